@@ -139,7 +139,7 @@ def fault_of(nodes, limit, links):
         status = nodes.status(node)
         since = sorted((link["peer"], link["since"]) for link in status["links"])
         if links.setdefault(node, since) != since or status["leader"] != "n1":
-            return f"n{node + 1} has lost a link or its leader: {status['verdict_line']}"
+            return f"n{node + 1} has lost a link or its leader: {status['summary']}"
     for node, process in enumerate(nodes.processes):
         if peak_memory(process) > limit / SHARE:
             return f"n{node + 1} has had more than {limit / SHARE / 2**20:.0f} MiB of memory"

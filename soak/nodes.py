@@ -43,7 +43,7 @@ class Nodes:
         log = open(os.path.join(self.folder, f"n{node + 1}.log"), "ab")
         self.processes[node] = subprocess.Popen(
             [self.binary, "serve", "--name", self.names[node], "--cluster-name", "soak",
-             "--drills", "--join", ",".join(self.seeds), *addresses, *self.flags, *flags],
+             "--fault-injection", "--join", ",".join(self.seeds), *addresses, *self.flags, *flags],
             stdout=log, stderr=log, env=environment)
 
     def start_all(self):
@@ -65,12 +65,12 @@ class Nodes:
         return [process.wait() for process in self.processes if process]
 
     def cut(self, one, other):
-        self.http(one, f"/api/v1/drills/cut?peer={self.names[other]}", "POST")
-        self.http(other, f"/api/v1/drills/cut?peer={self.names[one]}", "POST")
+        self.http(one, f"/api/v1/fault-injection/cut?peer={self.names[other]}", "POST")
+        self.http(other, f"/api/v1/fault-injection/cut?peer={self.names[one]}", "POST")
 
     def heal(self, node):
         """Heals the links that this node has cut. Cuts made by other nodes stay."""
-        self.http(node, "/api/v1/drills/heal", "POST")
+        self.http(node, "/api/v1/fault-injection/heal", "POST")
 
     def http(self, node, path, method="GET"):
         address = f"http://127.0.0.1:{self.ports[node] + 1}{path}"
@@ -88,6 +88,6 @@ class Nodes:
 
     def whole(self):
         try:
-            return all(self.status(node)["verdict"] == "whole" for node in range(len(self.ports)))
+            return all(self.status(node)["cluster_state"] == "healthy" for node in range(len(self.ports)))
         except OSError:
             return False

@@ -90,7 +90,7 @@ class Nodes:
         seeds = ",".join(f"{host}:{LISTEN}" for host in HOSTS)
         log = open(self.folder / f"n{node + 1}.log", "ab")
         options = ["--name", f"n{node + 1}", "--cluster-name", "programs", "--join", seeds,
-                   "--expect", "3", "--drills", *ports]
+                   "--expect", "3", "--fault-injection", *ports]
         if self.strict:
             options += ["--consistency=strict", f"--data-dir={self.folder}/n{node + 1}",
                         "--ack-timeout=2s"]
@@ -120,7 +120,7 @@ class Nodes:
         return NODES[1 if self.status(0)["leader"] == "n3" else 2]
 
     def whole(self):
-        is_whole = lambda node: self.status(node)["verdict"] == "whole"
+        is_whole = lambda node: self.status(node)["cluster_state"] == "healthy"
         def is_settled():
             """HAProxy disconnects the clients when a node that has returned becomes the master."""
             urllib.request.urlopen(f"http://{HOSTS[0]}:{HTTP}/ready?master", timeout=5).close()
@@ -153,12 +153,12 @@ class Nodes:
         """Waits until the strict tables have three voters and a leader. Returns the leader."""
         def is_settled():
             group = self.status(0)["strict"]
-            return group["leader"] and sum(it["votes"] and it["up"] for it in group["members"]) == 3
+            return group["leader"] and sum(it["votes"] and it["up"] for it in group["nodes"]) == 3
         wait_for(is_settled, "three voters have a leader")
         return int(self.status(0)["strict"]["leader"][1:]) - 1
 
     def drill(self, node, path):
-        url = f"http://{HOSTS[node]}:{HTTP}/api/v1/drills/{path}"
+        url = f"http://{HOSTS[node]}:{HTTP}/api/v1/fault-injection/{path}"
         urllib.request.urlopen(url, data=b"", timeout=5).close()
 
     def cut_off(self, node):

@@ -72,7 +72,7 @@ def three_machines(folder):
         serve = f"exec tombolo serve --config {name}.toml --name {name}"
         nodes.append(machines[name].start(serve))
     operator = Shell(folder, profile=quoted("how-to/cluster.md", "alias redis-cli"))
-    operator.wait_for("tombolo status", "whole: 3 nodes")
+    operator.wait_for("tombolo status", "healthy: 3 nodes")
     assert "PONG" in plain.run(f"echo {PASSWORD} | " + quoted("how-to/cluster.md", "--askpass"))
     # Otherwise all that follows could pass without TLS or the password.
     assert "TLS" in plain.run("redis-cli -h node-1 -p 7379 ping || true")
@@ -149,7 +149,7 @@ def commands(plain, operator):
     assert operator.run(strict) == "OK\n"
     assert operator.run(quoted("how-to/security.md", "SETUSER shop")).startswith("OK\nOK\n")
     operator.run("redis-cli acl setuser report +tombolo")
-    assert '"whole"' in plain.run(quoted("reference/http.md", "curl --cacert"), PASSWORD="another one")
+    assert '"healthy"' in plain.run(quoted("reference/http.md", "curl --cacert"), PASSWORD="another one")
     for path in ("NODE:7380/ready?", "ca.pem https://NODE"):
         plain.wait_for(quoted("how-to/troubleshoot.md", path).replace("NODE", "node-2"), '"ready": true')
 
@@ -218,7 +218,7 @@ def two_machines(folder):
         (folder / f"{node}.toml").write_text(own)
         command = serve.replace("node-1", node).replace("node.toml", f"{node}.toml")
         Shell(folder, address).start(f"exec {command} --name {node}")
-    shell.wait_for(quoted("how-to/security.md", "tombolo status --http"), "whole: 2 nodes")
+    shell.wait_for(quoted("how-to/security.md", "tombolo status --http"), "healthy: 2 nodes")
     shell.wait_for(f"echo {PASSWORD} | {ping}", "PONG")
 
 

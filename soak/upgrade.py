@@ -209,7 +209,7 @@ class Upgrade:
         with self.fault(f"a split of {[cluster.names[it] for it in ones]}"):
             nemesis.separate(ones, others, self.dice.choice([RESET, SILENT]))
             for one in ones:
-                cluster.http(one, f"/api/v1/drills/cut?peer={PROGRAM}", "POST")
+                cluster.http(one, f"/api/v1/fault-injection/cut?peer={PROGRAM}", "POST")
             self.wait_for_writes(self.loads[:1], others, "in a majority")
             self.wait_for_writes(self.loads[1:], cluster.all, "on both sides of a split")
             for one in ones:
@@ -242,7 +242,7 @@ class Upgrade:
         """Checks the level, the users, the functions and the program's writes on every daemon."""
         cluster = self.cluster
         for node in cluster.all:
-            wait_for(lambda: cluster.status(node)["level"] == level, f"n{node + 1} at level {level}")
+            wait_for(lambda: cluster.status(node)["protocol_version"] == level, f"n{node + 1} at level {level}")
             for step in range(1, self.steps + 1):
                 cluster.expect(node, step, ["AUTH", *[f"step{step}"] * 2], ["FCALL", f"step{step}", 0])
             for table in ["ordered", "strict"]:
@@ -299,7 +299,7 @@ class Upgrade:
     def play(self):
         cluster = self.cluster
         self.begin()
-        level = cluster.status(0)["level"]
+        level = cluster.status(0)["protocol_version"]
         nodes = [PROGRAM, *cluster.all]
         for name, binary in [("forward", self.new), ("back", self.old)]:
             self.roll(self.dice.sample(nodes, len(nodes)), binary)

@@ -99,7 +99,7 @@ impl Server {
             nodes.push(Server::tombolo(&nodes)?);
         }
         for node in &nodes {
-            node.wait_for("whole", || Ok(node.lines("TOMBOLO STATUS")?.contains("whole")))?;
+            node.wait_for("healthy", || Ok(node.lines("TOMBOLO STATUS")?.contains("healthy")))?;
         }
         Ok(nodes)
     }

@@ -4,8 +4,8 @@
 use crate::load::{key, value};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Arrival, Change, Declaration, Dot, EntryRef, Epochs, Incarnation, Limits, Message, Millis,
-    OpRef, Table, TableId,
+    Arrival, Change, Dot, EntryRef, Epochs, Incarnation, Limits, Message, Millis, OpRef, Table,
+    TableConfig, TableId,
 };
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 use tombolo_wire::{Frame, MAX_FRAME};
@@ -25,7 +25,7 @@ impl TableCopy {
     /// Creates the empty copy of the process `me`.
     pub fn new(me: Incarnation) -> TableCopy {
         let (store, reader) = Records::open(Order::Hashed, 1);
-        let declared = Declaration::last_writer_wins();
+        let declared = TableConfig::last_writer_wins();
         let limits = Limits::default();
         TableCopy { table: Table::new(me, store, limits, &declared, Epochs::default()), reader }
     }

@@ -8,8 +8,8 @@ mod memory;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, NOW, me, peer};
 use tombolo_core::{
-    Answer, Change, Declaration, Effect, Epochs, Event, JoinState, Message, Millis, Node, Policy,
-    Request, Settings, TableId, Tables,
+    Answer, Change, Effect, Epochs, Event, JoinState, Message, Millis, Node, Policy, Request,
+    Settings, TableConfig, TableId, Tables,
 };
 use tombolo_wire::{Frame, decode_frame};
 
@@ -45,9 +45,9 @@ impl Victim {
             0 => Policy::LastWriterWins,
             1 => Policy::Newest,
             2 => Policy::MergeOnly,
-            _ => Policy::YieldIsland,
+            _ => Policy::LargerSideWins,
         };
-        let declaration = Declaration { policy, ..Declaration::default() };
+        let declaration = TableConfig { policy, ..TableConfig::default() };
         let node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
         let mut victim = Victim { node, table: TableId::of(TABLE), now: NOW };
         victim.handle(Event::Discovered { addresses: Vec::new(), complete: true });

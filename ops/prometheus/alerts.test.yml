@@ -5,7 +5,7 @@ tests:
   - name: TomboloSplit
     interval: 1m
     input_series:
-      - series: 'tombolo_verdict{job="tombolo", instance="n1", verdict="split"}'
+      - series: 'tombolo_cluster_state{job="tombolo", instance="n1", state="split"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 2m
@@ -17,21 +17,21 @@ tests:
             exp_annotations:
               summary: Nodes of tombolo cannot hear each other
               runbook: docs/how-to/troubleshoot.md#tombolosplit
-  - name: TomboloMemberDown
+  - name: TomboloNodeDown
     interval: 1m
     input_series:
-      - series: 'tombolo_verdict{job="tombolo", instance="n1", verdict="down"}'
+      - series: 'tombolo_cluster_state{job="tombolo", instance="n1", state="degraded"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 6m
-        alertname: TomboloMemberDown
+        alertname: TomboloNodeDown
         exp_alerts:
           - exp_labels:
               severity: warning
               job: tombolo
             exp_annotations:
               summary: A node of tombolo has ended without a goodbye
-              runbook: docs/how-to/troubleshoot.md#tombolomemberdown
+              runbook: docs/how-to/troubleshoot.md#tombolonodedown
   - name: TomboloNotReady
     interval: 1m
     input_series:
@@ -55,7 +55,7 @@ tests:
         values: '0x9'
       - series: 'tombolo_ready{job="tombolo", instance="n1"}'
         values: '1x9'
-      - series: 'tombolo_verdict{job="tombolo", instance="n1", verdict="split"}'
+      - series: 'tombolo_cluster_state{job="tombolo", instance="n1", state="split"}'
         values: '0x9'
       - series: 'tombolo_serving{job="tombolo", instance="n2"}'
         values: '1x9'
@@ -69,7 +69,7 @@ tests:
         values: '0x9'
       - series: 'tombolo_serving{job="tombolo", instance="n5"}'
         values: '0x9'
-      - series: 'tombolo_verdict{job="tombolo", instance="n5", verdict="split"}'
+      - series: 'tombolo_cluster_state{job="tombolo", instance="n5", state="split"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 1m
@@ -85,14 +85,14 @@ tests:
             exp_annotations:
               summary: n1 is ready, but does not serve
               runbook: docs/how-to/troubleshoot.md#tombolonotserving
-  - name: TomboloUnreachable
+  - name: TomboloScrapeFails
     interval: 1m
     input_series:
       - series: 'up{job="tombolo", instance="n1"}'
         values: '0x9'
     alert_rule_test:
       - eval_time: 2m
-        alertname: TomboloUnreachable
+        alertname: TomboloScrapeFails
         exp_alerts:
           - exp_labels:
               severity: critical
@@ -100,7 +100,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: n1 does not answer Prometheus
-              runbook: docs/how-to/troubleshoot.md#tombolounreachable
+              runbook: docs/how-to/troubleshoot.md#tomboloscrapefails
   - name: TomboloBehind
     interval: 1m
     input_series:
@@ -166,14 +166,14 @@ tests:
             exp_annotations:
               summary: n2 cannot take the writes of n1
               runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
-  - name: TomboloConflictsWait
+  - name: TomboloUnresolvedConflicts
     interval: 1m
     input_series:
-      - series: 'tombolo_table_undecided{job="tombolo", instance="n1", table="carts"}'
+      - series: 'tombolo_table_unresolved{job="tombolo", instance="n1", table="carts"}'
         values: '2x9'
     alert_rule_test:
       - eval_time: 6m
-        alertname: TomboloConflictsWait
+        alertname: TomboloUnresolvedConflicts
         exp_alerts:
           - exp_labels:
               severity: warning
@@ -181,7 +181,7 @@ tests:
               table: carts
             exp_annotations:
               summary: 2 keys of table carts wait for a decision
-              runbook: docs/how-to/troubleshoot.md#tomboloconflictswait
+              runbook: docs/how-to/troubleshoot.md#tombolounresolvedconflicts
   - name: TomboloConflictFunctionMissing
     interval: 1m
     input_series:
@@ -198,14 +198,14 @@ tests:
             exp_annotations:
               summary: Table carts lacks its conflict function
               runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
-  - name: TomboloTableApart
+  - name: TomboloMergeBlocked
     interval: 1m
     input_series:
-      - series: 'tombolo_table_held_apart{job="tombolo", instance="n1", table="carts"}'
+      - series: 'tombolo_table_merge_blocked{job="tombolo", instance="n1", table="carts"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 6m
-        alertname: TomboloTableApart
+        alertname: TomboloMergeBlocked
         exp_alerts:
           - exp_labels:
               severity: warning
@@ -213,7 +213,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Table carts waits to be joined
-              runbook: docs/how-to/troubleshoot.md#tombolotableapart
+              runbook: docs/how-to/troubleshoot.md#tombolomergeblocked
   - name: TomboloMergeLacksMemory
     interval: 1m
     input_series:
@@ -233,7 +233,7 @@ tests:
   - name: TomboloBudgetExceeded
     interval: 1m
     input_series:
-      - series: 'tombolo_table_given_up_total{job="tombolo", instance="n1", table="carts"}'
+      - series: 'tombolo_table_budget_exceeded_total{job="tombolo", instance="n1", table="carts"}'
         values: '0 0 5x20'
     alert_rule_test:
       - eval_time: 3m
@@ -248,14 +248,14 @@ tests:
               runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
       - eval_time: 20m
         alertname: TomboloBudgetExceeded
-  - name: TomboloDeclaredDifferently
+  - name: TomboloTableConfigMismatch
     interval: 1m
     input_series:
-      - series: 'tombolo_table_conflict{job="tombolo", instance="n1", table="carts"}'
+      - series: 'tombolo_table_config_mismatch{job="tombolo", instance="n1", table="carts"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 6m
-        alertname: TomboloDeclaredDifferently
+        alertname: TomboloTableConfigMismatch
         exp_alerts:
           - exp_labels:
               severity: critical
@@ -263,7 +263,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Nodes declare table carts in different ways
-              runbook: docs/how-to/troubleshoot.md#tombolodeclareddifferently
+              runbook: docs/how-to/troubleshoot.md#tombolotableconfigmismatch
   - name: TomboloTablesDiffer
     interval: 1m
     input_series:
@@ -316,20 +316,20 @@ tests:
             exp_annotations:
               summary: n1 cannot look for other nodes
               runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
-  - name: TomboloLedgerFull
+  - name: TomboloConflictLogFull
     interval: 1m
     input_series:
-      - series: 'tombolo_table_ledger_dropped_total{job="tombolo", instance="n1", table="carts"}'
+      - series: 'tombolo_table_conflict_log_dropped_total{job="tombolo", instance="n1", table="carts"}'
         values: '0 0 5x9'
       - series: 'tombolo_table_zonal{job="tombolo", instance="n1", table="carts"}'
         values: '0x9'
-      - series: 'tombolo_table_ledger_dropped_total{job="tombolo", instance="n1", table="sessions"}'
+      - series: 'tombolo_table_conflict_log_dropped_total{job="tombolo", instance="n1", table="sessions"}'
         values: '0+500x9'
       - series: 'tombolo_table_zonal{job="tombolo", instance="n1", table="sessions"}'
         values: '1x9'
     alert_rule_test:
       - eval_time: 4m
-        alertname: TomboloLedgerFull
+        alertname: TomboloConflictLogFull
         exp_alerts:
           - exp_labels:
               severity: warning
@@ -338,7 +338,7 @@ tests:
               table: carts
             exp_annotations:
               summary: The conflict ledger of table carts drops entries
-              runbook: docs/how-to/troubleshoot.md#tombololedgerfull
+              runbook: docs/how-to/troubleshoot.md#tomboloconflictlogfull
   - name: TomboloMemoryFull
     interval: 1m
     input_series:
@@ -364,7 +364,7 @@ tests:
         values: '86520x9'
       - series: 'tombolo_certificate_expiry_timestamp_seconds{job="tombolo", instance="n1", shown_to="nodes"}'
         values: '8640000x9'
-      - series: 'tombolo_certificate_expiry_timestamp_seconds{job="tombolo", instance="n1", shown_to="nodes", authority="true"}'
+      - series: 'tombolo_certificate_expiry_timestamp_seconds{job="tombolo", instance="n1", shown_to="nodes", ca="true"}'
         values: '86520x9'
     alert_rule_test:
       - eval_time: 2m
@@ -383,7 +383,7 @@ tests:
               job: tombolo
               instance: n1
               shown_to: nodes
-              authority: "true"
+              ca: "true"
             exp_annotations:
               summary: The authority of n1 for nodes expires in 1d 0h 0m 0s
               runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
@@ -423,7 +423,7 @@ tests:
             exp_annotations:
               summary: "The strict tables of n1 need an operator"
               runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
-  - name: TomboloStrictVoterAway
+  - name: TomboloStrictVoterDown
     interval: 1m
     input_series:
       - series: 'tombolo_strict_voters{job="tombolo", instance="n1"}'
@@ -432,14 +432,14 @@ tests:
         values: '2x9'
     alert_rule_test:
       - eval_time: 6m
-        alertname: TomboloStrictVoterAway
+        alertname: TomboloStrictVoterDown
         exp_alerts:
           - exp_labels:
               severity: warning
               job: tombolo
             exp_annotations:
               summary: "Voters of tombolo are away: 1"
-              runbook: docs/how-to/troubleshoot.md#tombolostrictvoteraway
+              runbook: docs/how-to/troubleshoot.md#tombolostrictvoterdown
   - name: TomboloStrictBehind
     interval: 1m
     input_series:
@@ -481,7 +481,7 @@ tests:
   - name: TomboloTooFewNodes
     interval: 1m
     input_series:
-      - series: 'tombolo_members{job="tombolo", instance="n1", state="up"}'
+      - series: 'tombolo_nodes{job="tombolo", instance="n1", state="up"}'
         values: '3x9 1x9'
       - series: 'tombolo_expected_nodes{job="tombolo", instance="n1"}'
         values: '3x19'
@@ -605,7 +605,7 @@ tests:
     input_series:
       - series: 'tombolo_protocol_max{job="tombolo", instance="n1"}'
         values: '16x9'
-      - series: 'tombolo_protocol_level{job="tombolo", instance="n1"}'
+      - series: 'tombolo_protocol_version{job="tombolo", instance="n1"}'
         values: '15x5 16x3'
       - series: 'tombolo_uptime_seconds{job="tombolo", instance="n1"}'
         values: '604600+60x9'

@@ -3,21 +3,21 @@ groups:
   - name: tombolo
     rules:
       - alert: TomboloSplit
-        expr: 'max by (job) (tombolo_verdict{verdict="split"}) == 1'
+        expr: 'max by (job) (tombolo_cluster_state{state="split"}) == 1'
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "Nodes of {{ $labels.job }} cannot hear each other"
           runbook: docs/how-to/troubleshoot.md#tombolosplit
-      - alert: TomboloMemberDown
-        expr: 'max by (job) (tombolo_verdict{verdict="down"}) == 1'
+      - alert: TomboloNodeDown
+        expr: 'max by (job) (tombolo_cluster_state{state="degraded"}) == 1'
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A node of {{ $labels.job }} has ended without a goodbye"
-          runbook: docs/how-to/troubleshoot.md#tombolomemberdown
+          runbook: docs/how-to/troubleshoot.md#tombolonodedown
       - alert: TomboloNotReady
         expr: tombolo_ready == 0
         for: 2m
@@ -30,21 +30,21 @@ groups:
         # The three usual causes have alerts of their own.
         expr: |
           tombolo_serving == 0 unless on (job, instance)
-          (tombolo_ready == 0 or tombolo_strict_available == 0 or tombolo_verdict{verdict="split"} == 1)
+          (tombolo_ready == 0 or tombolo_strict_available == 0 or tombolo_cluster_state{state="split"} == 1)
         for: 2m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is ready, but does not serve"
           runbook: docs/how-to/troubleshoot.md#tombolonotserving
-      - alert: TomboloUnreachable
+      - alert: TomboloScrapeFails
         expr: 'up{job="tombolo"} == 0'
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          runbook: docs/how-to/troubleshoot.md#tombolounreachable
+          runbook: docs/how-to/troubleshoot.md#tomboloscrapefails
       - alert: TomboloBehind
         expr: tombolo_lag_seconds > 10
         for: 2m
@@ -69,14 +69,14 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} cannot take the writes of {{ $labels.instance }}"
           runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
-      - alert: TomboloConflictsWait
-        expr: max by (job, table) (tombolo_table_undecided) > 0
+      - alert: TomboloUnresolvedConflicts
+        expr: max by (job, table) (tombolo_table_unresolved) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "{{ $value }} keys of table {{ $labels.table }} wait for a decision"
-          runbook: docs/how-to/troubleshoot.md#tomboloconflictswait
+          runbook: docs/how-to/troubleshoot.md#tombolounresolvedconflicts
       - alert: TomboloConflictFunctionMissing
         expr: max by (job, table) (tombolo_table_function_missing) > 0
         for: 1m
@@ -85,14 +85,14 @@ groups:
         annotations:
           summary: "Table {{ $labels.table }} lacks its conflict function"
           runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
-      - alert: TomboloTableApart
-        expr: max by (job, table) (tombolo_table_held_apart) > 0
+      - alert: TomboloMergeBlocked
+        expr: max by (job, table) (tombolo_table_merge_blocked) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Table {{ $labels.table }} waits to be joined"
-          runbook: docs/how-to/troubleshoot.md#tombolotableapart
+          runbook: docs/how-to/troubleshoot.md#tombolomergeblocked
       - alert: TomboloMergeLacksMemory
         expr: max by (job, table) (tombolo_table_missing_bytes) > 0
         for: 1m
@@ -102,20 +102,20 @@ groups:
           summary: "Table {{ $labels.table }} lacks {{ $value | humanize1024 }}B to merge"
           runbook: docs/how-to/troubleshoot.md#tombolomergelacksmemory
       - alert: TomboloBudgetExceeded
-        expr: sum by (job, table) (increase(tombolo_table_given_up_total[10m])) > 0
+        expr: sum by (job, table) (increase(tombolo_table_budget_exceeded_total[10m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "Table {{ $labels.table }} gives up what it has kept for an absent node"
           runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
-      - alert: TomboloDeclaredDifferently
-        expr: max by (job, table) (tombolo_table_conflict) == 1
+      - alert: TomboloTableConfigMismatch
+        expr: max by (job, table) (tombolo_table_config_mismatch) == 1
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: "Nodes declare table {{ $labels.table }} in different ways"
-          runbook: docs/how-to/troubleshoot.md#tombolodeclareddifferently
+          runbook: docs/how-to/troubleshoot.md#tombolotableconfigmismatch
       - alert: TomboloTablesDiffer
         expr: |
           max by (job, table) (tombolo_table_fingerprint) != min by (job, table) (tombolo_table_fingerprint)
@@ -142,17 +142,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot look for other nodes"
           runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
-      - alert: TomboloLedgerFull
+      - alert: TomboloConflictLogFull
         # The sites of a zonal table have conflicts all the time.
         expr: |
-          increase(tombolo_table_ledger_dropped_total[1h]) > 0
+          increase(tombolo_table_conflict_log_dropped_total[1h]) > 0
           unless max_over_time(tombolo_table_zonal[1h]) == 1
         for: 0m
         labels:
           severity: warning
         annotations:
           summary: "The conflict ledger of table {{ $labels.table }} drops entries"
-          runbook: docs/how-to/troubleshoot.md#tombololedgerfull
+          runbook: docs/how-to/troubleshoot.md#tomboloconflictlogfull
       - alert: TomboloMemoryFull
         expr: tombolo_memory_used_bytes / tombolo_memory_limit_bytes > 0.8
         for: 1m
@@ -167,7 +167,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The {{ if $labels.authority }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
+          summary: "The {{ if $labels.ca }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
       - alert: TomboloStrictUnavailable
         expr: tombolo_strict_available == 0
@@ -185,14 +185,14 @@ groups:
         annotations:
           summary: "The strict tables of {{ $labels.instance }} need an operator"
           runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
-      - alert: TomboloStrictVoterAway
+      - alert: TomboloStrictVoterDown
         expr: max by (job) (tombolo_strict_voters - tombolo_strict_voters_up) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Voters of {{ $labels.job }} are away: {{ $value }}"
-          runbook: docs/how-to/troubleshoot.md#tombolostrictvoteraway
+          runbook: docs/how-to/troubleshoot.md#tombolostrictvoterdown
       - alert: TomboloStrictBehind
         # A far member always lacks the entries of one round trip, so those of a second are allowed.
         expr: |
@@ -206,7 +206,7 @@ groups:
           summary: "{{ $labels.node }} lacks {{ $value }} entries of the strict tables"
           runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
       - alert: TomboloTooFewNodes
-        expr: 'max by (job) (tombolo_members{state="up"}) < max by (job) (tombolo_expected_nodes)'
+        expr: 'max by (job) (tombolo_nodes{state="up"}) < max by (job) (tombolo_expected_nodes)'
         for: 5m
         labels:
           severity: critical
@@ -254,7 +254,7 @@ groups:
           summary: "More than 1 % of the commands on {{ $labels.instance }} take over 100 ms"
           runbook: docs/how-to/troubleshoot.md#tombolocommandsslow
       - alert: TomboloUpgradeUnfinished
-        expr: max by (job) (tombolo_uptime_seconds and tombolo_protocol_max > tombolo_protocol_level) > 7 * 86400
+        expr: max by (job) (tombolo_uptime_seconds and tombolo_protocol_max > tombolo_protocol_version) > 7 * 86400
         for: 0m
         labels:
           severity: warning

@@ -136,7 +136,7 @@ class Cluster(Nodes):
     def remove(self, name):
         """Tries to take a node out of the cluster. Returns true if it is no member afterwards."""
         try:
-            self.http(self.leader(), f"/api/v1/members/remove?name={name}", "POST")
+            self.http(self.leader(), f"/api/v1/nodes/remove?name={name}", "POST")
         except OSError as error:
             return isinstance(error, urllib.error.HTTPError) and error.code == 404
         return True
@@ -167,7 +167,7 @@ class Cluster(Nodes):
 
     def all_vote(self):
         """True if every node votes with the log that it has now, and nobody else does."""
-        groups = [(status["strict"] or {}).get("members", []) for status in self.ask_all()]
+        groups = [(status["strict"] or {}).get("nodes", []) for status in self.ask_all()]
         return bool(groups) and all(
             [member["votes"] and member["up"] for member in group] == [True] * len(self.all)
             for group in groups)

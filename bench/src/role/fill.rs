@@ -4,7 +4,7 @@ use crate::load::{key, value};
 use anyhow::{Context, Result};
 use clap::Args;
 use std::fs;
-use tombolo::{Declaration, Kind, Node};
+use tombolo::{Kind, Node, TableConfig};
 
 /// Options of the role.
 #[derive(Args, Debug)]
@@ -22,7 +22,7 @@ pub fn play(options: &Fill) -> Result<()> {
     let table = runtime.block_on(async {
         let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
         // The table keeps the node running after this block has dropped it.
-        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
+        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
         Ok::<_, anyhow::Error>(node.raw_table_with("table", declaration).await?)
     })?;
     // The memory of the empty node does not count.

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tombolo::raw::RawTable;
-use tombolo::{Declaration, Kind, Node, Table};
+use tombolo::{Kind, Node, Table, TableConfig};
 
 /// Number of records, and duration of each load.
 #[derive(Args, Debug)]
@@ -93,7 +93,7 @@ pub fn play(options: &Lookups) -> Result<()> {
         )
     })?;
     let table = |name, kind| {
-        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
+        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
         runtime.block_on(node.raw_table_with(name, declaration))
     };
     let subjects: [Box<dyn Subject>; 4] = [

@@ -513,14 +513,14 @@ pub struct RestoreArgs {
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DeclaredArgs {
     /// Policy for concurrent writes: last_writer_wins, newest, merge_only, last_version(/FIELD),
-    /// last_modified, lua(NAME), resolve(NAME), ignore or yield_island.
+    /// last_modified, lua(NAME), resolve(NAME), ignore or larger_side_wins.
     #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
     pub policy: Option<String>,
     /// Treatment of records whose node is down: keep or hide.
     #[arg(long, value_name = "keep|hide", value_parser = word::<tombolo::OwnerDown>)]
     pub owner_down: Option<String>,
     /// Merge with islands that return: auto, or hold to wait for `tombolo approve`.
-    #[arg(long, value_name = "auto|hold", value_parser = word::<tombolo::Merge>)]
+    #[arg(long, value_name = "auto|manual", value_parser = word::<tombolo::Merge>)]
     pub merge: Option<String>,
     /// Time to live of records that are written without an expiry. None means for ever.
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]

@@ -46,7 +46,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     let mut has_all_texts = true;
     for table in saved_tables(api, args).unwrap_or_default() {
         has_all_texts &= !warn_of_missing_text(&table);
-        warn_of_undecided_keys(&table);
+        warn_of_unresolved_keys(&table);
     }
     Ok(status_of(has_all_texts))
 }
@@ -65,7 +65,7 @@ fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
 
 /// Prints a warning, and returns true, if the node had no text of the table's Lua function to save.
 fn warn_of_missing_text(table: &TableStatus) -> bool {
-    let (Policy::Lua(_), Some(alarm)) = (&table.declaration.policy, &table.missing_function) else {
+    let (Policy::Lua(_), Some(alarm)) = (&table.config.policy, &table.missing_function) else {
         return false;
     };
     let name = &table.name;
@@ -74,11 +74,11 @@ fn warn_of_missing_text(table: &TableStatus) -> bool {
 }
 
 /// Prints a warning if the backup has only one of several concurrent values of some keys.
-fn warn_of_undecided_keys(table: &TableStatus) {
-    let keys = match table.declaration.policy {
-        // A daemon decides none of these, but counts none as undecided while a node is down.
+fn warn_of_unresolved_keys(table: &TableStatus) {
+    let keys = match table.config.policy {
+        // A daemon decides none of these, but counts none as unresolved while a node is down.
         Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
-        _ => table.ledger.undecided,
+        _ => table.conflict_log.unresolved,
     };
     if keys > 0 {
         print_line(format!(

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use serde::Deserialize;
-use tombolo::status::{Risk, StrictStatus, Verdict};
+use tombolo::status::{ClusterState, Risk, StrictStatus};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
@@ -89,7 +89,7 @@ pub fn run(args: &ServeArgs) -> Exit {
 struct Report {
     name: String,
     cluster: String,
-    verdict: Verdict,
+    cluster_state: ClusterState,
     strict: Option<StrictStatus>,
     risks: Vec<Risk>,
     #[serde(default)]
@@ -106,10 +106,10 @@ struct TableReport {
 /// Prints the risks that a node names. Returns true if it sees the whole cluster, and no risk.
 fn check_cluster(api: &Api) -> Result<bool, ApiError> {
     let report: Report = api.get("status")?;
-    let Report { name, cluster, verdict, strict, risks, tables } = report;
-    let blind_spot = match verdict {
-        Verdict::Joining => Some("has not joined its cluster: check again when it has"),
-        Verdict::Down | Verdict::Split => {
+    let Report { name, cluster, cluster_state, strict, risks, tables } = report;
+    let blind_spot = match cluster_state {
+        ClusterState::Joining => Some("has not joined its cluster: check again when it has"),
+        ClusterState::Degraded | ClusterState::Split => {
             Some("does not reach every member: check again when it does")
         }
         _ => None,
@@ -142,8 +142,9 @@ fn print_risk(risk: &Risk) {
 
 /// Returns the risk that a running node would name too late, because it hurts at the start.
 fn risk_of_the_start(config: &Config) -> Option<Risk> {
-    let lacks_expect =
-        !config.discovery.is_empty() && config.expect.is_none() && config.begin_after.is_some();
+    let lacks_expect = !config.discovery.is_empty()
+        && config.expect.is_none()
+        && config.bootstrap_timeout.is_some();
     lacks_expect.then(|| Risk {
         name: "no_expect".to_owned(),
         danger: "Discovery is used without --expect. If this node finds no other at its start, it \
@@ -275,7 +276,7 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     );
     note(
         is_outside(config.http) && config.drills,
-        "--drills: whoever has the password can cut this node's links",
+        "--fault-injection: whoever has the password can cut this node's links",
     );
     weak
 }

@@ -46,9 +46,13 @@ pub fn drop(api: &Api, args: &TableArgs) -> Exit {
 fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
-    let epoch = if table.epoch > 0 { format!(" epoch={}", table.epoch) } else { String::new() };
+    let epoch = if table.config_version > 0 {
+        format!(" epoch={}", table.config_version)
+    } else {
+        String::new()
+    };
     let index = body.get("index").map(|index| format!(" index={index}")).unwrap_or_default();
-    print_line(format!("table {}: {}{epoch}{index}", table.name, table.declaration));
+    print_line(format!("table {}: {}{epoch}{index}", table.name, table.config));
     Ok(ExitCode::SUCCESS)
 }
 

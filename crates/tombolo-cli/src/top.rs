@@ -76,7 +76,7 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
         .column("TABLE", |table| &table.name)
         .column(">WRITES/S", |table| grouped(writes(table)))
         .column(">RECORDS", |table| grouped(table.records as u64))
-        .toned(">TO DECIDE", |table| counted(table.ledger.undecided as u64, Tone::Bad));
+        .toned(">TO DECIDE", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad));
     let mut page = verdict_line(now, colours);
     page.gap().add("", &links.render("", colours)).gap().add("", &tables.render("", colours));
     page

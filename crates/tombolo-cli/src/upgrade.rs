@@ -34,7 +34,7 @@ pub fn run(args: &UpgradeArgs) -> Exit {
     let UpgradeCommand::Finish = args.command;
     let api = Api::new(&args.http);
     let answer: Value = api.parsed(&api.post("upgrade/finish", &json!({}))?)?;
-    let level = &answer["level"];
+    let level = &answer["protocol_version"];
     print_line(format!("the cluster is at protocol level {level}; no upgrade is under way"));
     Ok(ExitCode::SUCCESS)
 }

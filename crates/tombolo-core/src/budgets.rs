@@ -33,7 +33,7 @@ impl Budget {
     /// The name in the status and the metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Budget::Leftovers => "leftovers",
+            Budget::Leftovers => "garbage",
             Budget::Reclaimed => "reclaimed",
             Budget::Tombstones => "tombstones",
             Budget::Deletes => "deletes",

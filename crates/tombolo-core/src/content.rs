@@ -8,7 +8,7 @@ mod leases;
 use crate::atomic::{Remembered, RequestId, TOLD_BYTES};
 use crate::clock::{Dot, VersionVector};
 use crate::conflict::{Conflicts, Resolvable, Resolved};
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::entry::{Change, EntryRef, Mark};
 use crate::executed::Executed;
 use crate::feed::Feed;
@@ -196,7 +196,7 @@ impl<S: Store> Content<S> {
 
     /// Applies an altered declaration. Siblings that lose under the new policy stay until
     /// [`Content::judge_anew`].
-    pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
+    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
         self.replica.adopt(declaration, epochs);
         self.conflicts.adopt(declaration, self.replica.time());
     }

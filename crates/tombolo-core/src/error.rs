@@ -1,6 +1,6 @@
 //! Errors of the core. Each error says what state it leaves.
 
-use crate::declaration::{Declaration, DeclarationError, Kind};
+use crate::declaration::{Kind, TableConfig, TableConfigError};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,18 +12,18 @@ use alloc::vec::Vec;
     "table {table:?} is declared {theirs} on {peer} and {ours} here; {}",
     self.remedy()
 )]
-pub struct DeclarationMismatch {
+pub struct TableConfigMismatch {
     /// The table's name.
     pub table: String,
     /// Name of the node whose declaration differs.
     pub peer: String,
     /// The declaration on this node.
-    pub ours: Declaration,
+    pub ours: TableConfig,
     /// The declaration on the other node.
-    pub theirs: Declaration,
+    pub theirs: TableConfig,
 }
 
-impl DeclarationMismatch {
+impl TableConfigMismatch {
     fn remedy(&self) -> &'static str {
         if self.theirs.can_become(&self.ours) {
             "declare it the same way on both, or alter it (node.admin().alter, tombolo alter)"
@@ -42,10 +42,10 @@ impl DeclarationMismatch {
 pub enum DeclareError {
     /// The declaration is invalid.
     #[error(transparent)]
-    Invalid(#[from] DeclarationError),
+    Invalid(#[from] TableConfigError),
     /// The table is declared differently.
     #[error(transparent)]
-    Mismatch(Box<DeclarationMismatch>),
+    Mismatch(Box<TableConfigMismatch>),
     /// The table was dropped after the snapshot from which it is being restored.
     #[error("the table {0:?} was dropped")]
     Dropped(String),
@@ -85,7 +85,7 @@ pub enum AdminError {
         "no member is called {name:?}, or it is forgotten already; there is {}",
         if .known.is_empty() { "no other".into() } else { .known.join(", ") }
     )]
-    NoMember {
+    UnknownNode {
         /// The name that was asked for.
         name: String,
         /// Names of other members.
@@ -99,7 +99,7 @@ pub enum AdminError {
     Up(String),
     /// The table to merge is not held apart from any node.
     #[error("table {0:?} is not kept apart from any linked node")]
-    NothingHeld(String),
+    NoBlockedMerge(String),
     /// The limit of dropped names is reached. The name of every dropped table is remembered for
     /// ever.
     #[error(
@@ -109,7 +109,7 @@ pub enum AdminError {
     TooMany(String),
     /// The new declaration is invalid.
     #[error(transparent)]
-    Invalid(#[from] DeclarationError),
+    Invalid(#[from] TableConfigError),
     /// The kind of the records cannot be altered.
     #[error(
         "table {table:?} is kind={ours}, which cannot be altered; \
@@ -181,13 +181,13 @@ pub enum AdminError {
     Cluster(String),
 }
 
-impl Declaration {
+impl TableConfig {
     /// Checks that an alteration to `wanted` keeps what the records of `table` depend on.
     ///
     /// # Errors
     ///
     /// [`AdminError`] names the first setting that cannot change.
-    pub fn check_alteration(&self, table: &str, wanted: &Declaration) -> Result<(), AdminError> {
+    pub fn check_alteration(&self, table: &str, wanted: &TableConfig) -> Result<(), AdminError> {
         wanted.check()?;
         let table = table.into();
         let ours = self;

@@ -57,15 +57,15 @@ mod word;
 pub use budgets::{Budget, Overruns};
 pub use client_lease::{ClientLease, Entries, LeaseId};
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
-pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
+pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Unresolved};
 pub use declaration::{
-    Arguments, Consistency, Declaration, DeclarationError, Encoding, Epochs, Evict, Kind, Merge,
-    OwnerDown, Past, Policy, PolicyFacts, Versioned,
+    Arguments, Consistency, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
+    PolicyFacts, TableConfig, TableConfigError, Versioned,
 };
 pub use entry::{
     Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, Recency, fingerprint_of,
 };
-pub use error::{AdminError, DeclarationMismatch, DeclareError};
+pub use error::{AdminError, DeclareError, TableConfigMismatch};
 pub use feed::{BacklogReader, ChangeKind, KeyChange, ShrinkChange, TooOld};
 pub use id::{Incarnation, NodeId, TableId};
 
@@ -73,7 +73,7 @@ pub use lease::{Duty, Relay, Served};
 pub use list::some_of;
 pub use liveness::{
     DownCause, Evidence, LinkFailure, LinkSample, Liveness, LivenessTimeouts, MemberLiveness,
-    MemberState, PeerState, TICK,
+    NodeState, PeerState, TICK,
 };
 pub use members::{Known, LATEST_START, Member, Members, latest_believed_start};
 pub use message::{

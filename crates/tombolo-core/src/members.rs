@@ -388,7 +388,7 @@ impl Members {
         }
         let Some(known) = self.others.get_mut(name) else {
             let known = self.others.keys().take(20).cloned().collect();
-            return Err(AdminError::NoMember { name: name.into(), known });
+            return Err(AdminError::UnknownNode { name: name.into(), known });
         };
         if is_up(&known.member) {
             return Err(AdminError::Up(name.into()));

@@ -21,7 +21,7 @@ mod text;
 
 use crate::atomic::{Remembered, Reply, Request, RequestId, RequestRef};
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
 use crate::lease_notes::LeaseNotes;
@@ -67,7 +67,7 @@ pub enum Message {
         /// The table's name.
         name: String,
         /// The declaration of the table at the sender.
-        declaration: Declaration,
+        declaration: TableConfig,
         /// The earlier declarations of the table.
         epochs: Epochs,
     },
@@ -113,7 +113,7 @@ pub enum Message {
     },
     /// The sender holds its table apart from the receiver's, or takes no sync from it, because both
     /// were written independently. The message also describes the sender's island, for the policy
-    /// `yield_island`.
+    /// `larger_side_wins`.
     Apart {
         /// The table.
         table: TableId,

@@ -24,7 +24,7 @@ impl UnknownWord {
 
 /// Implements `Display` and `FromStr` for an enum, with one word for each variant.
 macro_rules! words {
-    ($type:ty, $what:literal, $($variant:path => $word:literal),+) => {
+    ($type:ty, $what:literal, $($variant:path => $word:literal $(| $former:literal)?),+) => {
         impl core::fmt::Display for $type {
             fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
                 f.write_str(match self { $($variant => $word),+ })
@@ -36,7 +36,7 @@ macro_rules! words {
 
             fn from_str(word: &str) -> Result<Self, $crate::word::UnknownWord> {
                 match word {
-                    $($word => Ok($variant),)+
+                    $($word $(| $former)? => Ok($variant),)+
                     _ => Err($crate::word::UnknownWord::among(word, $what, &[$($word),+])),
                 }
             }

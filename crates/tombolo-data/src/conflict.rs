@@ -22,11 +22,11 @@ impl Transaction<'_> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::Undecided`] if one has shown a stand-in. Drop the writes since then.
+    /// [`TransactionError::Unresolved`] if one has shown a stand-in. Drop the writes since then.
     #[inline]
     pub fn check_decided(&mut self) -> Result<(), TransactionError> {
-        if std::mem::take(&mut self.is_undecided) {
-            Err(TransactionError::Undecided)
+        if std::mem::take(&mut self.is_unresolved) {
+            Err(TransactionError::Unresolved)
         } else {
             Ok(())
         }
@@ -35,11 +35,11 @@ impl Transaction<'_> {
     /// Reads a record for a write that replaces it, whatever its value. Returns true if it has one.
     /// Never waits for the function.
     pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
-        let before = self.is_undecided;
+        let before = self.is_unresolved;
         let asks = std::mem::replace(&mut self.start.asks, false);
         let has_value = self.record(record, |entry| entry.is_some());
         self.start.asks = asks;
-        self.is_undecided = before;
+        self.is_unresolved = before;
         has_value
     }
 
@@ -69,7 +69,7 @@ impl Transaction<'_> {
     /// a member is down. Until then each read calls the function. The key is also missing if this
     /// transaction has revoked the leases of all its values.
     ///
-    /// Unlike a read, this call is not validated by the commit, and an undecided key is no error.
+    /// Unlike a read, this call is not validated by the commit, and an unresolved key is no error.
     pub(crate) fn is_missing_although_stored(&self, key: &[u8]) -> bool {
         let siblings = self.siblings_after_revocation(key).or_else(|| self.conflict(key));
         let Some(siblings) = siblings else { return false };
@@ -102,7 +102,7 @@ impl Transaction<'_> {
         {
             return decided.filter(|entry| entry.as_ref().is_visible(self.start.now));
         }
-        self.is_undecided = self.writes.is_some();
+        self.is_unresolved = self.writes.is_some();
         siblings.pop()
     }
 }

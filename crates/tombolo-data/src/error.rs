@@ -1,7 +1,7 @@
 //! The error of an operation in a transaction.
 
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Declaration, Encoding, Kind, OwnerDown, Policy};
+use tombolo_core::{Encoding, Kind, OwnerDown, Policy, TableConfig};
 
 /// Error of an operation in a [`Transaction`](crate::Transaction).
 ///
@@ -64,7 +64,7 @@ pub enum TransactionError {
          node, so nothing was written; decide with `tombolo resolve`, or unless the policy is \
          merge_only, try again on a node that has the function"
     )]
-    Undecided,
+    Unresolved,
     /// A clean-up after a node would have changed a record that it must spare.
     #[error("the node has returned and may have written this key since; leave the key as it is")]
     Spared,
@@ -124,7 +124,7 @@ pub enum StringsOnly {
 
 impl StringsOnly {
     /// Returns the first setting that rules out collections, or `None` if the table takes them.
-    pub(crate) fn of(declaration: &Declaration) -> Option<StringsOnly> {
+    pub(crate) fn of(declaration: &TableConfig) -> Option<StringsOnly> {
         let cause = if declaration.kind != Kind::Set {
             StringsOnly::Kind
         } else if declaration.encoding != Encoding::Bytes {

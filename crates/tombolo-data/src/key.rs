@@ -76,12 +76,12 @@ impl Transaction<'_> {
         if !self.start.rules.function_may_delete || self.conflict(key).is_none() {
             return self.delete(key);
         }
-        let was_undecided = self.is_undecided;
+        let was_unresolved = self.is_unresolved;
         let existed = self.exists(key);
         // If the function has failed, readers see the newest sibling, and a delete must still work.
         // A transaction that may not call the function has to run again where it may.
         if self.asks() {
-            self.is_undecided = was_undecided;
+            self.is_unresolved = was_unresolved;
         }
         self.delete(key).map(|_| existed)
     }

@@ -53,7 +53,7 @@ pub trait Records {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::Undecided`].
+    /// [`TransactionError::Unresolved`].
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
     /// Returns the entry that `key` would show if it had only these siblings. Never calls a

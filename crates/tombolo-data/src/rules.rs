@@ -3,7 +3,7 @@
 use crate::error::StringsOnly;
 use crate::time::ClockOffset;
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Consistency, Declaration, Evict, Kind, Millis, OwnerDown, Policy};
+use tombolo_core::{Consistency, Evict, Kind, Millis, OwnerDown, Policy, TableConfig};
 
 /// The settings of a table that transactions obey. Most come from its declaration.
 #[derive(Clone, Copy, Debug)]
@@ -13,7 +13,7 @@ pub struct Rules {
     /// The reason why the table takes no new collections.
     ///
     /// Invariant: `strings_only.is_some() || has_collections`. Both are true in a table with a
-    /// default TTL: see [`Declaration::shows_collections`].
+    /// default TTL: see [`TableConfig::shows_collections`].
     pub strings_only: Option<StringsOnly>,
     /// True if the table is a bag, and one transaction reaches all its keys.
     pub is_bag: bool,
@@ -43,7 +43,7 @@ pub struct Rules {
 
 impl Rules {
     /// Returns the rules of a table with this declaration.
-    pub fn of(declaration: &Declaration) -> Rules {
+    pub fn of(declaration: &TableConfig) -> Rules {
         Rules {
             has_collections: declaration.shows_collections(),
             strings_only: StringsOnly::of(declaration),

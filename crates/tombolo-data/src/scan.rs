@@ -48,7 +48,7 @@ impl<'a> Transaction<'a> {
         }
         // As after a read of a conflict, a transaction that may not call the function has to run
         // again where it may.
-        self.is_undecided |= needs_function && !self.asks() && self.writes.is_some();
+        self.is_unresolved |= needs_function && !self.asks() && self.writes.is_some();
         self.scan_view(ScanView::Shown, cursor, count, see)
     }
 

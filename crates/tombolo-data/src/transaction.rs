@@ -112,7 +112,7 @@ pub struct Transaction<'a> {
     /// The version of the table at every read that was noted. `None` if it has changed between two.
     pub(crate) version: Option<u64>,
     /// See [`Transaction::check_decided`].
-    pub(crate) is_undecided: bool,
+    pub(crate) is_unresolved: bool,
     /// `None` if it may only read. Boxed, because every command moves its transaction.
     pub(crate) writes: Option<Box<Writes>>,
     /// The meter of the work. `None` if the work has no limit.
@@ -189,7 +189,7 @@ impl<'a> Transaction<'a> {
             start,
             reads: None,
             version: None,
-            is_undecided: false,
+            is_unresolved: false,
             writes,
             meter: None,
             bag: None,

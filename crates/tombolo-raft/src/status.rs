@@ -3,10 +3,10 @@
 use crate::rules::Standing;
 use crate::voters;
 use std::path::Path;
-use tombolo_status::StrictMember;
+use tombolo_status::StrictNode;
 
 /// Explains why a node that belongs to a group hears from no leader.
-pub(crate) fn without_leader(members: &[StrictMember], has_majority: bool) -> String {
+pub(crate) fn without_leader(members: &[StrictNode], has_majority: bool) -> String {
     let voters = members.iter().filter(|member| member.votes);
     let missing: Vec<&str> = voters.clone().filter(|it| !it.up).map(|it| &*it.name).collect();
     let voters = voters.count();
@@ -44,7 +44,7 @@ pub(crate) const HANGING: &str =
 pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
 
 /// Names the zone whose loss would take the majority, if there is one.
-pub(crate) fn vital_zone(members: &[StrictMember]) -> Option<String> {
+pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
     let voters = members.iter().filter(|member| member.votes);
     let zones: Vec<_> = voters.map(|member| member.zone.as_deref()).collect();
     voters::vital_zone(&zones).map(|zone| {
@@ -74,7 +74,7 @@ pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<
 }
 
 /// The result of a recovery.
-pub(crate) fn recovered(name: &str, members: &[StrictMember]) -> String {
+pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
     let lost = members.iter().filter(|member| member.votes && !member.up);
     let lost: Vec<&str> = lost.map(|member| &*member.name).collect();
     format!(

@@ -21,11 +21,11 @@ const files = {
 /** Adds invented nodes and tables to an event of the live status. */
 function crowded(event, isFirst) {
   const { status } = event;
-  const [self] = status.members;
+  const [self] = status.nodes;
   const added = Array.from({ length: nodes }, (_, at) => `invented-${at + 1}`);
-  const all = [...status.members.map((member) => member.name), ...added];
-  for (const member of status.members) member.linked_to = all;
-  status.members.push(...added.map((name) => ({ ...self, name, is_self: false, linked_to: all })));
+  const all = [...status.nodes.map((member) => member.name), ...added];
+  for (const member of status.nodes) member.linked_to = all;
+  status.nodes.push(...added.map((name) => ({ ...self, name, is_self: false, linked_to: all })));
   const [table] = event.tables;
   if (isFirst && table) {
     const names = Array.from({ length: tables }, (_, at) => `invented-${at + 1}`);

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
 use tombolo::raw::RawTable;
 use tombolo::status::Risk;
-use tombolo::{Consistency, CreateError, Declaration, Evict, Node};
+use tombolo::{Consistency, CreateError, Evict, Node, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
@@ -71,7 +71,7 @@ pub(crate) async fn open(
 ) -> Result<RawTable, CreateError> {
     // A strict table never evicts.
     let evict = if consistency == Consistency::Strict { Evict::default() } else { evict };
-    let declaration = Declaration { evict, ..Declaration::database(consistency) };
+    let declaration = TableConfig { evict, ..TableConfig::database(consistency) };
     match declare(node, name, declaration, patience).await {
         // The database already exists with another declaration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {

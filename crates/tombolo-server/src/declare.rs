@@ -7,7 +7,7 @@ use std::time::Duration;
 use tombolo::UnknownWord;
 use tombolo::raw::RawTable;
 use tombolo::{
-    Consistency, CreateError, Declaration, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy,
+    Consistency, CreateError, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy, TableConfig,
 };
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
@@ -29,7 +29,7 @@ const ASKING: Duration = Duration::from_millis(10);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TableSpec {
     name: String,
-    declaration: Declaration,
+    declaration: TableConfig,
     number: Option<u8>,
 }
 
@@ -39,7 +39,7 @@ impl TableSpec {
     /// # Errors
     ///
     /// A text for the user, if the name, the declaration or the number is invalid.
-    pub fn new(name: &str, declaration: Declaration, number: Option<u8>) -> Result<Self, String> {
+    pub fn new(name: &str, declaration: TableConfig, number: Option<u8>) -> Result<Self, String> {
         check_name(name)?;
         declaration.check().map_err(|error| error.to_string())?;
         declaration.ttl_millis().map(check_ttl).transpose()?;
@@ -58,7 +58,7 @@ impl TableSpec {
     }
 
     /// Returns the settings of the table.
-    pub fn declaration(&self) -> &Declaration {
+    pub fn declaration(&self) -> &TableConfig {
         &self.declaration
     }
 
@@ -118,18 +118,18 @@ impl DeclarationChanges {
     }
 
     /// The declaration of a new table. By default it takes the commands of a numbered database.
-    pub(crate) fn declaration(self) -> Declaration {
+    pub(crate) fn declaration(self) -> TableConfig {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
-        Declaration { ttl, max_memory, ..self.over(Declaration::default()) }
+        TableConfig { ttl, max_memory, ..self.over(TableConfig::default()) }
     }
 
     /// Applies the changes to an existing declaration. The kind is applied too, although
     /// no table can change it: the node then refuses the alteration, and says why.
-    pub(crate) fn over(self, old: Declaration) -> Declaration {
-        Declaration {
+    pub(crate) fn over(self, old: TableConfig) -> TableConfig {
+        TableConfig {
             kind: self.kind.unwrap_or(old.kind),
             policy: self.policy.unwrap_or(old.policy),
             owner_down: self.owner_down.unwrap_or(old.owner_down),
@@ -191,8 +191,8 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
 
 /// Returns the declaration of the server's own tables. The policy is `last_writer_wins`, so that a
 /// deleted user stays deleted although another node has changed it earlier in a partition.
-pub(crate) fn own_declaration() -> Declaration {
-    Declaration::last_writer_wins()
+pub(crate) fn own_declaration() -> TableConfig {
+    TableConfig::last_writer_wins()
 }
 
 /// Refuses a new table while the memory is full: even an empty table takes about 40 KB.
@@ -207,7 +207,7 @@ pub(crate) fn check_room(node: &Node, name: &str) -> Result<(), tombolo::WriteEr
 pub(crate) async fn declare(
     node: &Node,
     name: &str,
-    declaration: Declaration,
+    declaration: TableConfig,
     patience: Duration,
 ) -> Result<RawTable, CreateError> {
     let mut opening = pin!(node.raw_table_with(name, declaration));
@@ -217,7 +217,9 @@ pub(crate) async fn declare(
             Err(_) if node.raw_table(name).is_none() => tokio::time::sleep(ASKING).await,
             // Only the wait for the table's content has ended.
             Err(_) => return node.raw_table(name).ok_or(CreateError::Stopped),
-            Ok(Err(error @ CreateError::ShutOut(_))) => return node.raw_table(name).ok_or(error),
+            Ok(Err(error @ CreateError::CannotJoin(_))) => {
+                return node.raw_table(name).ok_or(error);
+            }
             Ok(created) => return created,
         }
     }
@@ -243,7 +245,7 @@ mod tests {
         );
         let altered =
             changes(&[(Field::Merge, "Hold"), (Field::OwnerDown, "hide")]).over(new.clone());
-        let text = "kind=bag policy=last_version(/Version) owner_down=hide merge=hold ttl=5ms";
+        let text = "kind=bag policy=last_version(/Version) owner_down=hide merge=manual ttl=5ms";
         assert_eq!(altered.to_string(), text);
         assert_eq!(
             DeclarationChanges { ttl: Some(0), ..DeclarationChanges::default() }.over(altered).ttl,
@@ -265,7 +267,7 @@ mod tests {
     fn an_unknown_word_is_refused_with_the_list_of_known_ones() {
         let cases = [
             (Field::Kind, "list", "set, ordered_set or bag"),
-            (Field::Policy, "lww", "yield_island"),
+            (Field::Policy, "lww", "larger_side_wins"),
             (Field::OwnerDown, "no", "keep or hide"),
             (Field::Merge, "Never", "auto or hold"),
             (Field::Consistency, "quorum", "eventual, ordered, zonal or strict"),

@@ -7,7 +7,7 @@ use tombolo::admin::AdminError;
 use tombolo::conflict::ResolveError;
 use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
-use tombolo::status::LedgerStatus;
+use tombolo::status::ConflictLogStatus;
 use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};
 use tombolo_redis::acl::OWN_TABLES;
 
@@ -22,7 +22,7 @@ pub(crate) const LISTED: usize = 1_000;
 pub(crate) const MOST_LISTED: usize = 100_000;
 /// Limit on the bytes of keys and values in one list. Its first entry may exceed it.
 const LISTED_BYTES: usize = 16 << 20;
-/// Number of undecided keys that are copied under one hold of a table's lock.
+/// Number of unresolved keys that are copied under one hold of a table's lock.
 const KEYS_PER_LOCK: usize = 1_024;
 
 /// Error of an operator's action. The action changed nothing.
@@ -84,7 +84,7 @@ impl OperationError {
 impl From<AdminError> for OperationError {
     fn from(error: AdminError) -> OperationError {
         match error {
-            AdminError::NoTable(_) | AdminError::NoMember { .. } => {
+            AdminError::NoTable(_) | AdminError::UnknownNode { .. } => {
                 OperationError::Missing(error.to_string())
             }
             AdminError::Invalid(_) => OperationError::Bad(error.to_string()),
@@ -234,7 +234,7 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> 
     Ok(())
 }
 
-/// Lists the newest conflicts of the tables: at most `limit` entries and as many undecided keys.
+/// Lists the newest conflicts of the tables: at most `limit` entries and as many unresolved keys.
 ///
 /// A restricted user gets only the conflicts of keys that the user may read, and the counts in the
 /// result cover only those. The filter comes before the limit, so that the conflicts of other keys
@@ -245,21 +245,21 @@ pub(crate) async fn conflicts(
     rights: Rights<'_>,
 ) -> ConflictsView {
     let mut conflicts = Vec::new();
-    let mut undecided = Vec::new();
-    let mut ledgers = BTreeMap::new();
+    let mut unresolved = Vec::new();
+    let mut conflict_logs = BTreeMap::new();
     for table in tables {
         let mut ledger = table.ledger();
         let mut logged = table.conflicts();
         if rights.user.is_unrestricted() {
-            undecided.extend(table.undecided(limit));
+            unresolved.extend(table.unresolved(limit));
         } else {
             logged.retain(|conflict| rights.may_read_record(table, &conflict.key));
-            let (keys, total) = readable_undecided_keys(table, limit, rights).await;
-            undecided.extend(table.undecided_among(&keys));
+            let (keys, total) = readable_unresolved_keys(table, limit, rights).await;
+            unresolved.extend(table.unresolved_among(&keys));
             ledger.kept = logged.len();
-            ledger.undecided = total;
+            ledger.unresolved = total;
         }
-        ledgers.insert(table.name().to_owned(), ledger);
+        conflict_logs.insert(table.name().to_owned(), ledger);
         // A ledger has its oldest entry first.
         conflicts.extend(logged.into_iter().rev().take(limit));
         // Truncate after each table rather than at the end, which bounds the memory to one table's
@@ -270,21 +270,23 @@ pub(crate) async fn conflicts(
             let events = one.kept.iter().chain(&one.lost);
             one.key.len() + events.filter_map(|it| it.value.as_ref()).map(Vec::len).sum::<usize>()
         });
-        undecided.sort_by_key(|one| std::cmp::Reverse(one.since));
-        fit(&mut undecided, limit, |one| {
+        unresolved.sort_by_key(|one| std::cmp::Reverse(one.since));
+        fit(&mut unresolved, limit, |one| {
             let values = one.siblings.iter().filter_map(|it| it.value.as_ref());
             one.key.len() + values.map(Vec::len).sum::<usize>()
         });
     }
-    let total = |count: fn(&LedgerStatus) -> usize| ledgers.values().map(count).sum::<usize>();
+    let total =
+        |count: fn(&ConflictLogStatus) -> usize| conflict_logs.values().map(count).sum::<usize>();
     // Saturating, because writers may have changed the tables since the ledgers were read.
     let conflicts_left_out = total(|ledger| ledger.kept).saturating_sub(conflicts.len());
-    let undecided_left_out = total(|ledger| ledger.undecided).saturating_sub(undecided.len());
-    ConflictsView { conflicts, undecided, ledgers, conflicts_left_out, undecided_left_out }
+    let unresolved_left_out = total(|ledger| ledger.unresolved).saturating_sub(unresolved.len());
+    ConflictsView { conflicts, unresolved, conflict_logs, conflicts_left_out, unresolved_left_out }
 }
 
-/// Returns the first `limit` undecided keys that the user may read, and the count of all such keys.
-async fn readable_undecided_keys(
+/// Returns the first `limit` unresolved keys that the user may read, and the count of all such
+/// keys.
+async fn readable_unresolved_keys(
     table: &RawTable,
     limit: usize,
     rights: Rights<'_>,
@@ -293,7 +295,7 @@ async fn readable_undecided_keys(
     let mut total = 0;
     let mut from = Vec::new();
     loop {
-        let mut page = table.undecided_keys(&from, KEYS_PER_LOCK);
+        let mut page = table.unresolved_keys(&from, KEYS_PER_LOCK);
         let is_last_page = page.len() < KEYS_PER_LOCK;
         if let Some(last) = page.last() {
             // The smallest key that is greater than `last`.

@@ -79,9 +79,10 @@ impl Rights<'_> {
 
     /// Removes the records that the user may not read from the previews of merges.
     pub(crate) fn hide_in(self, tables: &mut [TableStatus]) {
-        for status in tables.iter_mut().filter(|status| !status.held.is_empty()) {
+        for status in tables.iter_mut().filter(|status| !status.pending_merges.is_empty()) {
             let table = self.node.raw_table(&status.name);
-            let previews = status.held.iter_mut().filter_map(|held| held.preview.as_mut());
+            let previews =
+                status.pending_merges.iter_mut().filter_map(|held| held.preview.as_mut());
             for keys in previews.flat_map(|preview| &mut preview.keys) {
                 keys.retain(|key| table.as_ref().is_some_and(|it| self.may_read_record(it, key)));
             }

@@ -2,7 +2,7 @@
 
 use tombolo::raw::RawTable;
 use tombolo::raw::Reservation;
-use tombolo::{Declaration, Node, WriteError};
+use tombolo::{Node, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::databases::{NUMBERS, is_placeholder, recorded, table_name, usual_name, usual_number};
@@ -14,7 +14,7 @@ use crate::operate::{OperationError, check_not_strict};
 pub(crate) async fn create(
     node: &Node,
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     number: Option<u8>,
 ) -> Result<(), OperationError> {
     let admin = node.admin();
@@ -32,7 +32,7 @@ pub(crate) async fn create(
         node.raw_table(name).filter(|it| has_it && it.declaration() == *declaration)
     {
         match table.barrier(PATIENCE).await {
-            Err(WriteError::Withdrawn) => {}
+            Err(WriteError::TableDropped) => {}
             passed => return passed.map_err(|error| OperationError::of_request(error, PATIENCE)),
         }
     }
@@ -77,7 +77,7 @@ pub(crate) async fn log_number(
 pub(crate) fn check_name(
     node: &Node,
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     is_fixed: impl Fn(u8) -> bool,
 ) -> Result<(), OperationError> {
     let is_new = |number: &u8| node.raw_table(&table_name(node, *number)).is_none();

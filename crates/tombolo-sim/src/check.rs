@@ -173,7 +173,7 @@ pub fn check_resolver(
             Some(Resolution::Delete) => Judgement::Delete,
             Some(Resolution::KeepBoth) => Judgement::KeepBoth,
             // A node treats a panic like a conflict that only people can decide.
-            None => Judgement::Undecided("the resolver panicked".to_string()),
+            None => Judgement::Unresolved("the resolver panicked".to_string()),
         }
     });
     for seed in settings.first_seed..settings.first_seed + settings.schedules {

@@ -3,8 +3,8 @@
 use crate::judge::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
-    BeginRule, Consistency, Declaration, Evict, Kind, Limits, LivenessTimeouts, Merge, NodeId,
-    OwnerDown, Policy, Settings, Versioned,
+    BeginRule, Consistency, Evict, Kind, Limits, LivenessTimeouts, Merge, NodeId, OwnerDown,
+    Policy, Settings, TableConfig, Versioned,
 };
 
 /// Milliseconds that stand for the second of the rules 4 and 16.
@@ -32,7 +32,7 @@ pub struct Config {
     /// Number of different keys. There are few, so that writes conflict often.
     pub keys: usize,
     /// The declaration of each table.
-    pub tables: Vec<Declaration>,
+    pub tables: Vec<TableConfig>,
     /// Values to write. If empty, values are generated.
     pub values: Vec<Vec<u8>>,
     /// Number of random steps before the end phase.
@@ -55,7 +55,7 @@ pub struct Config {
     /// Makes links break for a few milliseconds, again and again.
     pub short_losses: bool,
     /// Milliseconds without an answer after which a node begins a cluster.
-    pub begin_after: u64,
+    pub bootstrap_timeout: u64,
     /// Number of new nodes that must be linked before they begin a cluster, if any.
     pub expect: Option<usize>,
     /// Puts a proxy between the sites, which accepts the connections of a starting node even while
@@ -70,7 +70,7 @@ pub struct Config {
     /// Largest difference between two clocks, in milliseconds.
     pub max_drift: u64,
     /// Size of each table's conflict ledger, in bytes.
-    pub ledger_bytes: usize,
+    pub conflict_log_bytes: usize,
     /// Memory of the leftovers that may wait for an absent member, in bytes.
     pub waiting_bytes: usize,
     /// Largest difference that a table applies in one step, in bytes.
@@ -125,7 +125,7 @@ impl Config {
             serial: rng.chance(35),
             twins: rng.chance(8),
             short_losses: rng.chance(10),
-            begin_after: 120,
+            bootstrap_timeout: 120,
             expect: None,
             proxied: false,
             mute: [0, 10, 50][rng.below(3)],
@@ -133,7 +133,7 @@ impl Config {
             flapping: [8, 20, 45][rng.below(3)],
             max_drift: [10, 40, 40, 300][rng.below(4)],
             // 1,000 bytes hold a few entries, so that the ledger overflows.
-            ledger_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
+            conflict_log_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
             waiting_bytes: Limits::default().waiting_bytes,
             whole_at_end: crowd || rng.chance(60),
             snapshots: rng.chance(40),
@@ -165,7 +165,7 @@ impl Config {
     pub fn with_database(rng: &mut Rng, steps: usize) -> Config {
         let is_ordered = rng.chance(60);
         let consistency = if is_ordered { Consistency::Ordered } else { Consistency::Eventual };
-        let mut declaration = Declaration::database(consistency);
+        let mut declaration = TableConfig::database(consistency);
         let short_of_memory = rng.chance(25);
         if short_of_memory {
             declaration.evict = EVICTIONS[rng.below(EVICTIONS.len())];
@@ -200,7 +200,7 @@ impl Config {
     /// Draws the parameters of a random schedule with a database of two streams.
     pub fn with_streams(rng: &mut Rng, steps: usize) -> Config {
         let config = Config::with_database(rng, steps);
-        let tables = vec![Declaration::database(config.tables[0].consistency)];
+        let tables = vec![TableConfig::database(config.tables[0].consistency)];
         Config {
             keys: 2,
             tables,
@@ -217,7 +217,7 @@ impl Config {
     pub fn with_leases(rng: &mut Rng, steps: usize) -> Config {
         let calm = rng.chance(25);
         let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
-        let mut table = Declaration { owner_down: OwnerDown::Hide, ..some_declaration(rng) };
+        let mut table = TableConfig { owner_down: OwnerDown::Hide, ..some_declaration(rng) };
         if table.check().is_err() {
             table.policy = Policy::Newest;
         }
@@ -254,7 +254,7 @@ impl Config {
         self.rescoping = !self.calm && !self.leases && rng.chance(25);
         self.proxied = self.snapshots && rng.clone().chance(70);
         for table in &mut self.tables {
-            let zonal = Declaration { consistency: Consistency::Zonal, ..table.clone() };
+            let zonal = TableConfig { consistency: Consistency::Zonal, ..table.clone() };
             if zonal.check().is_ok() && rng.chance(90) {
                 *table = zonal;
             }
@@ -273,7 +273,7 @@ impl Config {
         let policy = Policy::Resolve("checked".to_string());
         Config {
             nodes: 2 + rng.below(3),
-            tables: vec![Declaration { policy, ..Declaration::default() }],
+            tables: vec![TableConfig { policy, ..TableConfig::default() }],
             values: values.to_vec(),
             steps,
             crashes: rng.chance(40),
@@ -289,7 +289,7 @@ impl Config {
             nodes,
             sites: 1,
             keys: 4,
-            tables: vec![Declaration::last_writer_wins()],
+            tables: vec![TableConfig::last_writer_wins()],
             values: Vec::new(),
             steps: 0,
             crashes: false,
@@ -300,14 +300,14 @@ impl Config {
             serial: false,
             twins: false,
             short_losses: false,
-            begin_after: 40,
+            bootstrap_timeout: 40,
             expect: None,
             proxied: false,
             mute: 0,
             slow: None,
             flapping: 0,
             max_drift: 40,
-            ledger_bytes: 1 << 20,
+            conflict_log_bytes: 1 << 20,
             waiting_bytes: Limits::default().waiting_bytes,
             one_step_bytes: 0,
             whole_at_end: false,
@@ -350,7 +350,7 @@ impl Config {
             steady_after: 200,
             begin: BeginRule {
                 expect: self.expect,
-                after: Some(self.begin_after),
+                after: Some(self.bootstrap_timeout),
                 after_closed: 20,
                 ..BeginRule::default()
             },
@@ -378,7 +378,7 @@ impl Config {
             // reaches it.
             removed_ahead: 6,
             chunk_bytes: 1,
-            ledger_bytes: self.ledger_bytes,
+            conflict_log_bytes: self.conflict_log_bytes,
             // The feed holds about three changes in half of the schedules, and a few hundred in the
             // others.
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
@@ -393,25 +393,25 @@ impl Config {
 }
 
 /// Draws a valid declaration. Last-writer-wins is the most frequent policy, as in practice.
-fn some_declaration(rng: &mut Rng) -> Declaration {
+fn some_declaration(rng: &mut Rng) -> TableConfig {
     let kind = match rng.below(10) {
         0..6 => Kind::Set,
         6..8 => Kind::OrderedSet,
         _ => Kind::Bag,
     };
     let per = (kind == Kind::Bag && rng.chance(50)).then(|| "/id".to_string());
-    let mut declaration = Declaration {
+    let mut declaration = TableConfig {
         kind,
         policy: some_policy(rng, per),
         owner_down: if rng.chance(25) { OwnerDown::Hide } else { OwnerDown::Keep },
-        merge: if rng.chance(8) { Merge::Hold } else { Merge::Auto },
+        merge: if rng.chance(8) { Merge::Manual } else { Merge::Auto },
         ttl: None,
         consistency: if rng.chance(10) && kind != Kind::Bag {
             Consistency::Ordered
         } else {
             Consistency::Eventual
         },
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     if kind == Kind::Bag && matches!(declaration.policy, Policy::Resolve(_)) {
         declaration.policy = Policy::Newest;
@@ -440,12 +440,12 @@ fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
         14 => Policy::LastModified { per: None },
         15..17 => Policy::Resolve(RESOLVERS[rng.below(RESOLVERS.len())].to_string()),
         17 => Policy::Ignore,
-        _ => Policy::YieldIsland,
+        _ => Policy::LargerSideWins,
     }
 }
 
 /// Draws an alteration of `declaration`. The kind of table and its storage cannot be altered.
-pub(crate) fn some_alteration(rng: &mut Rng, declaration: &Declaration) -> Declaration {
+pub(crate) fn some_alteration(rng: &mut Rng, declaration: &TableConfig) -> TableConfig {
     let mut altered = some_declaration(rng);
     altered.kind = declaration.kind;
     // `per` decides under which key of a bag an object is stored, so it cannot change either.

@@ -3,13 +3,13 @@
 use crate::backups::Backup;
 use crate::blackout::Blackout;
 use std::collections::BTreeMap;
-use tombolo_core::{Declaration, Dots, Dropped, Entry, Epochs, Member, TableId, VersionVector};
+use tombolo_core::{Dots, Dropped, Entry, Epochs, Member, TableConfig, TableId, VersionVector};
 
 /// A snapshot of one table, as its file holds it.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub(crate) name: String,
-    pub(crate) declaration: Declaration,
+    pub(crate) declaration: TableConfig,
     pub(crate) epochs: Epochs,
     pub(crate) members: Vec<Member>,
     /// The messages of the sync response that make up the snapshot, one per frame.

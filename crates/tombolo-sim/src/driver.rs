@@ -14,8 +14,8 @@ use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice,
-    Purpose, SyncBody, TableId,
+    DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, Purpose,
+    SyncBody, TableConfig, TableId,
 };
 
 impl World {
@@ -133,7 +133,7 @@ impl World {
 
     /// Declares a table on a process. The process refuses if it has another declaration of the
     /// table.
-    pub fn declare(&mut self, process: usize, number: usize, declaration: Declaration) {
+    pub fn declare(&mut self, process: usize, number: usize, declaration: TableConfig) {
         self.local(process);
         let now = self.steady();
         let name = World::table_name(number);

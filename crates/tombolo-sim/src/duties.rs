@@ -11,7 +11,7 @@ use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
-    AdminError, Declaration, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, Resolvable, Resolved,
+    AdminError, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, Resolvable, Resolved, TableConfig,
     TableId,
 };
 
@@ -48,7 +48,7 @@ impl World {
                     self.resolve(process, table, &resolvable, |_| Resolved::Delete);
                 }
                 // Every node raises the alarm itself, leader or not (rule 8).
-                Judgement::Undecided(cause) => {
+                Judgement::Unresolved(cause) => {
                     let raised =
                         self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
                     if raised == Some(true) {
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Alters a table through one process. Returns true if the declaration changed.
-    pub fn alter(&mut self, process: usize, name: &str, declaration: Declaration) -> bool {
+    pub fn alter(&mut self, process: usize, name: &str, declaration: TableConfig) -> bool {
         let now = self.steady();
         let altered = self.procs[process].node.alter(now, name, declaration);
         let Ok(effects) = altered else { return false };
@@ -202,7 +202,7 @@ impl World {
             Policy::LastModified { .. } => Sight::LastModified,
             Policy::Resolve(_) | Policy::Lua(_) => Sight::Resolve,
             Policy::Ignore => Sight::Ignore,
-            Policy::YieldIsland => Sight::YieldIsland,
+            Policy::LargerSideWins => Sight::LargerSideWins,
             _ => unreachable!("clippy refuses a policy without an arm"),
         };
         self.sight(sight);

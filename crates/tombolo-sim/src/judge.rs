@@ -16,7 +16,7 @@ pub enum Judgement {
     /// The siblings stay, without an alarm.
     KeepBoth,
     /// An operator has to decide, for the reason given.
-    Undecided(String),
+    Unresolved(String),
 }
 
 /// A conflict function under test. It gets the key and the siblings, the newest last.
@@ -43,7 +43,7 @@ pub fn judge(policy: &Policy, key: &[u8], siblings: &[Entry], own: Option<&Judge
         };
     }
     match policy {
-        Policy::MergeOnly => Judgement::Undecided("merge_only decides nothing".to_string()),
+        Policy::MergeOnly => Judgement::Unresolved("merge_only decides nothing".to_string()),
         Policy::Resolve(name) => match own {
             Some(resolver) => resolver(key, siblings),
             None => resolve(name, siblings),
@@ -69,7 +69,7 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
         | Policy::Resolve(_)
         | Policy::Lua(_)
         | Policy::Ignore
-        | Policy::YieldIsland => siblings.last(),
+        | Policy::LargerSideWins => siblings.last(),
         // The time breaks ties between equal versions, so that all nodes choose the same sibling.
         Policy::LastVersion(_) | Policy::LastModified { .. } => {
             siblings.iter().max_by_key(|entry| (version(entry), entry.as_ref().recency()))
@@ -106,6 +106,6 @@ fn resolve(name: &str, siblings: &[Entry]) -> Judgement {
         }
         "deletes" => Judgement::Delete,
         "keeps" => Judgement::KeepBoth,
-        _ => Judgement::Undecided("the resolver threw".to_string()),
+        _ => Judgement::Unresolved("the resolver threw".to_string()),
     }
 }

@@ -3,8 +3,8 @@
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Recency,
-    Stamp, TableId, VersionVector,
+    Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Recency, Stamp,
+    TableConfig, TableId, VersionVector,
 };
 use tombolo_data::{Aspect, Subject};
 
@@ -90,14 +90,14 @@ pub struct Log {
     /// Each clear marker, with the last write of each origin that its writer had of the key.
     clears: Vec<(Dot, VersionVector)>,
     /// All declarations that any process ever had, by epoch.
-    declared: BTreeMap<u8, Vec<Declaration>>,
+    declared: BTreeMap<u8, Vec<TableConfig>>,
     /// The writes that some process went on without, after it had shown parts of them (rule 16).
     pub lost: VersionVector,
 }
 
 impl Log {
     /// Records the declaration that a process uses.
-    pub fn declared(&mut self, declaration: &Declaration, epochs: &Epochs) {
+    pub fn declared(&mut self, declaration: &TableConfig, epochs: &Epochs) {
         // Keep every declaration: two islands may alter a table differently within one epoch.
         let known = self.declared.entry(epochs.current()).or_default();
         if !known.contains(declaration) {
@@ -107,12 +107,12 @@ impl Log {
 
     /// Tests if any process has had the table as a zonal one.
     pub fn was_zonal(&self) -> bool {
-        self.declared.values().flatten().any(Declaration::is_zonal)
+        self.declared.values().flatten().any(TableConfig::is_zonal)
     }
 
     /// Tests if any process has had the table as a zonal one in the epoch of `op`.
     pub fn is_zonal(&self, op: &Op) -> bool {
-        self.declared.get(&op.written_in).into_iter().flatten().any(Declaration::is_zonal)
+        self.declared.get(&op.written_in).into_iter().flatten().any(TableConfig::is_zonal)
     }
 
     /// Tests if a newer event may remove an older one that its writer had not seen: according to
@@ -125,7 +125,7 @@ impl Log {
 
     /// Tests if a newer event must remove an older one, according to all processes.
     pub fn must_beat(&self, older: u8, newer: u8) -> bool {
-        let is_lww = |all: &Vec<Declaration>| all.iter().all(|d| d.policy.is_last_writer_wins());
+        let is_lww = |all: &Vec<TableConfig>| all.iter().all(|d| d.policy.is_last_writer_wins());
         self.declared.range(older..=newer.max(older)).any(|(_, all)| is_lww(all))
     }
 

@@ -7,7 +7,7 @@ use crate::network::Channel;
 use crate::tables::WantedWrite;
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::{Declaration, Event, Kind};
+use tombolo_core::{Event, Kind, TableConfig};
 
 /// Number of rounds in which a cluster without faults must form.
 const WARM_UP: usize = 40;
@@ -238,7 +238,7 @@ impl World {
                 || self.write(process, &wanted)
         };
         // Only the leader writes to an ordered table.
-        if !wrote && self.config.tables.iter().any(Declaration::is_leased) {
+        if !wrote && self.config.tables.iter().any(TableConfig::is_leased) {
             self.some_request(process);
         }
     }

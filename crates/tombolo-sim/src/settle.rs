@@ -139,8 +139,8 @@ impl World {
                 let name = World::table_name(number);
                 let table = self.table_id(process, number);
                 let declared = self.procs[process].node.tables().declared(table);
-                // `yield_island` has to decide without an operator.
-                let by_itself = declared.is_none_or(|d| d.policy == Policy::YieldIsland);
+                // `larger_side_wins` has to decide without an operator.
+                let by_itself = declared.is_none_or(|d| d.policy == Policy::LargerSideWins);
                 let choose = self.rng.chance(30);
                 if !by_itself && self.decide(process, &name, choose) {
                     return;

@@ -23,8 +23,8 @@ listed! {
     Resolve,
     /// A table with the policy `ignore` was written.
     Ignore,
-    /// A table with the policy `yield_island` was written.
-    YieldIsland,
+    /// A table with the policy `larger_side_wins` was written.
+    LargerSideWins,
     /// A bag was written.
     Bag,
     /// A table with `owner_down=hide` was written.

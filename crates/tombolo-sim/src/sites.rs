@@ -5,7 +5,7 @@ use crate::sight::Sight;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{Consistency, Declaration, TableId};
+use tombolo_core::{Consistency, TableConfig, TableId};
 
 impl World {
     /// Tests if two processes are in different sites.
@@ -28,9 +28,9 @@ impl World {
         let number = self.rng.below(self.config.tables.len());
         let table = self.table_id(process, number);
         let declared = self.procs[process].node.tables().declared(table);
-        let Some(old) = declared.filter(Declaration::is_leased) else { return };
+        let Some(old) = declared.filter(TableConfig::is_leased) else { return };
         let consistency = if old.is_zonal() { Consistency::Ordered } else { Consistency::Zonal };
-        if self.alter(process, &World::table_name(number), Declaration { consistency, ..old }) {
+        if self.alter(process, &World::table_name(number), TableConfig { consistency, ..old }) {
             self.sight(Sight::Rescope);
         }
     }

@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
-    Declaration, Dot, Epochs, Evict, Incarnation, LeaseId, Limits, Mark, MemoryUse, Millis,
-    NewTable, OpRef, OwnerDown, Stamp, Table, TableId, Tables, VersionVector,
+    Dot, Epochs, Evict, Incarnation, LeaseId, Limits, Mark, MemoryUse, Millis, NewTable, OpRef,
+    OwnerDown, Stamp, Table, TableConfig, TableId, Tables, VersionVector,
 };
 use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
 use tombolo_store::Reader;
@@ -129,7 +129,7 @@ pub struct SimTables {
     limits: Limits,
     walks_shipped: bool,
     tables: RefCell<BTreeMap<TableId, Hosted>>,
-    declared: RefCell<BTreeMap<TableId, (Declaration, Epochs)>>,
+    declared: RefCell<BTreeMap<TableId, (TableConfig, Epochs)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
     /// The cluster time that the node currently uses.
@@ -215,12 +215,12 @@ impl SimTables {
     }
 
     /// Returns the declaration of a table.
-    pub fn declared(&self, id: TableId) -> Option<Declaration> {
+    pub fn declared(&self, id: TableId) -> Option<TableConfig> {
         self.declared.borrow().get(&id).map(|(declaration, _)| declaration.clone())
     }
 
     /// Returns the tables that were created since the last call, with their declarations.
-    pub fn take_made(&self) -> Vec<(TableId, Declaration, Epochs)> {
+    pub fn take_made(&self) -> Vec<(TableId, TableConfig, Epochs)> {
         let declared = self.declared.borrow();
         let made = self.made.take().into_iter();
         made.map(|id| (id, declared[&id].0.clone(), declared[&id].1.clone())).collect()
@@ -238,7 +238,7 @@ impl SimTables {
     }
 
     /// Applies an alteration to a table.
-    pub fn adopt(&self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
+    pub fn adopt(&self, id: TableId, declaration: &TableConfig, epochs: &Epochs) {
         self.write(id, |writer| {
             writer.table.adopt(declaration, epochs.clone());
             writer.keyspace.adopt(Rules::of(declaration));

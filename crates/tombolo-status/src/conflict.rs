@@ -25,18 +25,18 @@ pub struct Conflict {
     /// Outcome of the merge.
     #[serde(with = "json::word")]
     pub outcome: Outcome,
-    /// The write that the key holds as a result; `None` if it holds nothing, or is undecided.
+    /// The write that the key holds as a result; `None` if it holds nothing, or is unresolved.
     pub kept: Option<KeyEvent>,
-    /// The writes that were discarded. If the conflict is undecided, all siblings.
+    /// The writes that were discarded. If the conflict is unresolved, all siblings.
     pub lost: Vec<KeyEvent>,
-    /// Time at which an undecided conflict was decided.
+    /// Time at which an unresolved conflict was decided.
     #[serde(default, with = "json::maybe_time")]
     pub settled: Option<SystemTime>,
 }
 
 /// A key with siblings that no policy decides, so that an operator has to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Undecided {
+pub struct Unresolved {
     /// Name of the table.
     pub table: String,
     /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.

@@ -1,14 +1,14 @@
 //! `Default` for the types that cannot derive it, mostly because they hold a `SystemTime`.
 
-use crate::conflict::{Conflict, KeyEvent, Undecided};
+use crate::conflict::{Conflict, KeyEvent, Unresolved};
 use crate::discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, Reach};
 use crate::node::{
-    CertificateStatus, DownReason, FaultStatus, LinkStatus, MemberStatus, NodeDown, Refusal,
-    Status, TableSnapshot,
+    CertificateStatus, DownReason, FaultStatus, LinkStatus, NodeDown, NodeStatus, Refusal, Status,
+    TableSnapshot,
 };
-use crate::table::{HeldStatus, PauseStatus, PreviewStatus, ProgressStatus, SyncStatus};
+use crate::table::{PauseStatus, PendingMerge, PreviewStatus, ProgressStatus, SyncStatus};
 use std::time::UNIX_EPOCH;
-use tombolo_core::{Evidence, MemberState, Outcome};
+use tombolo_core::{Evidence, NodeState, Outcome};
 
 /// Implements `Default`. The fields after the semicolon get the defaults of their types.
 macro_rules! default {
@@ -23,14 +23,14 @@ macro_rules! default {
 
 default!(Status {
     started: UNIX_EPOCH, now: UNIX_EPOCH;
-    name, cluster, cluster_names, secrets, version, address, verdict, verdict_line, ready, missing,
-    members, sites, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
+    name, cluster, cluster_names, secrets, version, address, cluster_state, summary, ready, missing,
+    nodes, sites, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
     unavailable, joined, peer_tables, strict, freshness, paths, downs, long_tasks, faults,
-    snapshots, memory, certificates, level, not_serving, failover_scope, risks
+    snapshots, memory, certificates, protocol_version, not_serving, failover_scope, risks
 });
 
 default!(LinkStatus {
-    since: UNIX_EPOCH, last_heard: UNIX_EPOCH;
+    since: UNIX_EPOCH, last_seen: UNIX_EPOCH;
     peer, old_secret, old_cluster_name, encrypted, lag_ops, lag_bytes, round_trip, bytes_in,
     bytes_out, ops_in, ops_out, overflows, memory_used, memory_limit
 });
@@ -56,11 +56,11 @@ default!(KeyEvent {
 });
 
 default!(Conflict {
-    at: UNIX_EPOCH, outcome: Outcome::Undecided;
+    at: UNIX_EPOCH, outcome: Outcome::Unresolved;
     id, table, key, key_text, policy, kept, lost, settled
 });
 
-default!(Undecided {
+default!(Unresolved {
     since: UNIX_EPOCH;
     table, key, key_text, cause, siblings
 });
@@ -75,14 +75,14 @@ default!(BackendStatus {
     name, answered, asked, error, failing_since, addresses
 });
 
-default!(MemberStatus {
-    state: MemberState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
+default!(NodeStatus {
+    state: NodeState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
     name, address, linked_to, is_self, release, protocol_min, protocol_max
 });
 
 default!(CertificateStatus {
     expires: UNIX_EPOCH;
-    shown_to, file, authority
+    shown_to, file, is_ca
 });
 
 default!(Refusal {
@@ -110,7 +110,7 @@ default!(PauseStatus {
     guards
 });
 
-default!(HeldStatus {
+default!(PendingMerge {
     since: UNIX_EPOCH;
-    peer, apart, preview, shortage
+    peer, blocked, preview, missing_memory
 });

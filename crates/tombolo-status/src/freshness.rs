@@ -18,12 +18,12 @@ use tombolo_core::some_of;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {
     /// Bound for every other member that has not said goodbye.
-    pub members: Vec<MemberFreshness>,
+    pub nodes: Vec<NodeFreshness>,
 }
 
 /// Upper bound on the age of the data that this node has from one member.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct MemberFreshness {
+pub struct NodeFreshness {
     /// Name of the member.
     pub node: String,
     /// True if the member is linked, so that its writes arrive.
@@ -47,8 +47,8 @@ impl Freshness {
         self.oldest(|member| member.reachable)
     }
 
-    fn oldest(&self, counts: impl Fn(&MemberFreshness) -> bool) -> Option<Duration> {
-        let ages = self.members.iter().filter(|member| counts(member)).map(|member| member.age);
+    fn oldest(&self, counts: impl Fn(&NodeFreshness) -> bool) -> Option<Duration> {
+        let ages = self.nodes.iter().filter(|member| counts(member)).map(|member| member.age);
         // If any member's age is unknown, so is the maximum.
         ages.collect::<Option<Vec<_>>>().map(|ages| ages.into_iter().max().unwrap_or_default())
     }
@@ -61,14 +61,14 @@ impl Serialize for Freshness {
         let mut fields = to.serialize_struct("Freshness", 3)?;
         fields.serialize_field("summary", &self.to_string())?;
         fields.serialize_field("reachable_ms", &reachable)?;
-        fields.serialize_field("members", &self.members)?;
+        fields.serialize_field("nodes", &self.nodes)?;
         fields.end()
     }
 }
 
 impl fmt::Display for Freshness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reachable = self.members.iter().filter(|member| member.reachable);
+        let reachable = self.nodes.iter().filter(|member| member.reachable);
         let mut parts = Vec::new();
         if reachable.clone().next().is_none() {
             parts.push("no other member is reachable".to_owned());
@@ -78,8 +78,8 @@ impl fmt::Display for Freshness {
         }
         let unsynced = reachable.filter(|member| member.age.is_none());
         parts.extend(unsynced.map(|member| format!("{} is not yet synced with", member.node)));
-        let unreachable = self.members.iter().filter(|member| !member.reachable);
-        let describe = |member: &MemberFreshness| match member.age {
+        let unreachable = self.nodes.iter().filter(|member| !member.reachable);
+        let describe = |member: &NodeFreshness| match member.age {
             Some(age) => format!("{} silent for {}", member.node, span(age)),
             None => format!("{} was never linked", member.node),
         };
@@ -103,19 +103,19 @@ fn span(age: Duration) -> String {
 mod tests {
     use super::*;
 
-    fn member(node: &str, reachable: bool, age: Option<u64>) -> MemberFreshness {
+    fn member(node: &str, reachable: bool, age: Option<u64>) -> NodeFreshness {
         let age = age.map(Duration::from_millis);
-        MemberFreshness { node: node.to_owned(), reachable, age }
+        NodeFreshness { node: node.to_owned(), reachable, age }
     }
 
     #[test]
     fn freshness_reports_reachable_and_silent_members() {
-        let members = vec![
+        let nodes = vec![
             member("n2", true, Some(40)),
             member("n3", true, Some(12)),
             member("n7", false, Some(12_300)),
         ];
-        let freshness = Freshness { members };
+        let freshness = Freshness { nodes };
         let text = "every reachable member heard within 40 ms; n7 silent for 12 s";
         assert_eq!(freshness.to_string(), text);
         assert_eq!(freshness.reachable(), Some(Duration::from_millis(40)));
@@ -124,8 +124,8 @@ mod tests {
 
     #[test]
     fn one_unknown_age_makes_the_whole_unknown() {
-        let members = vec![member("n2", true, Some(40)), member("n3", true, None)];
-        let freshness = Freshness { members };
+        let nodes = vec![member("n2", true, Some(40)), member("n3", true, None)];
+        let freshness = Freshness { nodes };
         assert_eq!(
             freshness.to_string(),
             "every reachable member heard within 40 ms; n3 is not yet synced with"

@@ -23,22 +23,22 @@ mod risk;
 mod strict;
 mod table;
 
-pub use conflict::{Conflict, KeyEvent, Undecided};
+pub use conflict::{Conflict, KeyEvent, Unresolved};
 pub use discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reach};
 pub use failover_scope::FailoverScope;
-pub use freshness::{Freshness, MemberFreshness};
+pub use freshness::{Freshness, NodeFreshness};
 pub use latencies::Latencies;
 pub use memory::MemoryStatus;
 pub use node::{
-    CertificateStatus, ClockStatus, DownReason, FaultStatus, LinkStatus, LongTask, MemberStatus,
-    NodeDown, PathStatus, PeerTables, Refusal, SiteStatus, SnapshotStatus, Status, TableSnapshot,
-    Verdict,
+    CertificateStatus, ClockStatus, ClusterState, DownReason, FaultStatus, LinkStatus, LongTask,
+    NodeDown, NodeStatus, PathStatus, PeerTables, Refusal, SiteStatus, SnapshotStatus, Status,
+    TableSnapshot,
 };
 pub use offset::ClockOffset;
 pub use risk::Risk;
-pub use strict::{StrictMember, StrictStatus};
+pub use strict::{StrictNode, StrictStatus};
 pub use table::{
-    Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus,
-    ShortageStatus, Standing, SyncStatus, TableStatus,
+    ConflictLogStatus, Convergence, MissingMemory, NodeConvergence, PauseStatus, PendingMerge,
+    PreviewStatus, ProgressStatus, SyncStatus, TableStatus,
 };
-pub use tombolo_core::{Evidence, MemberState, Outcome};
+pub use tombolo_core::{Evidence, NodeState, Outcome};

@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Evidence, MemberState};
+use tombolo_core::{Evidence, NodeState};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
@@ -34,7 +34,7 @@ pub struct Status {
     pub version: String,
     /// Level of the cluster: the version of the protocol that this node writes. An upgrade is
     /// unfinished while the `protocol_max` of a member is higher.
-    pub level: u16,
+    pub protocol_version: u16,
     /// Address that the node advertises to other nodes.
     pub address: String,
     /// Start time of the process.
@@ -44,9 +44,9 @@ pub struct Status {
     #[serde(with = "json::time")]
     pub now: SystemTime,
     /// State of the cluster, as this node sees it.
-    pub verdict: Verdict,
+    pub cluster_state: ClusterState,
     /// The verdict as readable text, with the nodes and tables that it concerns.
-    pub verdict_line: String,
+    pub summary: String,
     /// True if the node is ready: `missing` is empty.
     pub ready: bool,
     /// Reasons why the node is not ready. See
@@ -58,7 +58,7 @@ pub struct Status {
     /// The group of nodes within which this node counts its majority.
     pub failover_scope: FailoverScope,
     /// All members, this node first.
-    pub members: Vec<MemberStatus>,
+    pub nodes: Vec<NodeStatus>,
     /// The sites, by name. Empty unless this node has a zone, and knows several sites.
     pub sites: Vec<SiteStatus>,
     /// Links of this node that are up.
@@ -112,31 +112,31 @@ pub struct Status {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Verdict {
+pub enum ClusterState {
     /// This node has not joined a cluster yet, nor begun one, and serves at most its strict tables.
     #[default]
     Joining,
     /// No other member is known.
     Alone,
     /// Every member is linked with every other and filled, and every table is complete here.
-    Whole,
+    Healthy,
     /// Every member is linked with every other; some table is still being synced.
     Converging,
     /// Every member is linked with every other, but some table is held apart from another island's
     /// copy. Either both islands wrote to it and its declaration requires a manual merge, or their
     /// declarations are incompatible.
-    Apart,
+    MergeBlocked,
     /// A call hangs on this node. The node has given it up. Unless the table is strict, the node
     /// leads it only while no other node can.
     Stuck,
     /// All running members are linked with each other, but some members ended without a goodbye.
     /// These remain members until they come back or are forgotten.
-    Down,
+    Degraded,
     /// Some members cannot reach each other, or are silent and may be alive on the other side.
     Split,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for ClusterState {
     /// Writes the word that stands for the verdict in JSON.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
@@ -149,7 +149,7 @@ pub struct SiteStatus {
     /// Name of the site. It is empty for the members without a zone.
     pub name: String,
     /// Names of the members, as far as this node has been linked with them.
-    pub members: Vec<String>,
+    pub nodes: Vec<String>,
     /// Time for which this node has had a write that no member of the site has reported: 0 for
     /// its own. Strict tables do not count. While clients write, it is a round trip or more.
     #[serde(with = "json::millis", rename = "lag_ms")]
@@ -158,14 +158,14 @@ pub struct SiteStatus {
 
 /// A member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MemberStatus {
+pub struct NodeStatus {
     /// Name of the member.
     pub name: String,
     /// Address that the member advertises.
     pub address: String,
     /// State of the member, as this node sees it.
     #[serde(with = "json::word")]
-    pub state: MemberState,
+    pub state: NodeState,
     /// Time at which the member entered its current state.
     #[serde(with = "json::time")]
     pub since: SystemTime,
@@ -208,7 +208,7 @@ pub struct LinkStatus {
     pub lag_bytes: u64,
     /// Time at which the last bytes from the peer arrived.
     #[serde(with = "json::time")]
-    pub last_heard: SystemTime,
+    pub last_seen: SystemTime,
     /// Round-trip time of the last ping.
     #[serde(rename = "round_trip_micros", with = "json::micros")]
     pub round_trip: Duration,
@@ -237,7 +237,7 @@ pub struct CertificateStatus {
     #[serde(with = "json::path")]
     pub file: PathBuf,
     /// True if this is the certificate of the authority.
-    pub authority: bool,
+    pub is_ca: bool,
     /// Earliest expiry time among the certificates in the file.
     #[serde(with = "json::time")]
     pub expires: SystemTime,
@@ -313,7 +313,7 @@ pub enum DownReason {
     /// The member said goodbye.
     Left,
     /// The link to the member was lost, and no other node can reach it.
-    Silent {
+    Unreachable {
         /// The fault that was found with the link.
         link: String,
     },
@@ -328,7 +328,7 @@ impl fmt::Display for DownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DownReason::Left => f.write_str(LEFT),
-            DownReason::Silent { link } => write!(f, "it is not heard any more ({link})"),
+            DownReason::Unreachable { link } => write!(f, "it is not heard any more ({link})"),
             DownReason::Superseded => f.write_str(SUPERSEDED),
         }
     }
@@ -344,7 +344,7 @@ impl FromStr for DownReason {
         Ok(match text {
             LEFT => DownReason::Left,
             SUPERSEDED => DownReason::Superseded,
-            _ => DownReason::Silent { link: link.to_owned() },
+            _ => DownReason::Unreachable { link: link.to_owned() },
         })
     }
 }
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_down_reason_round_trips_through_text() {
-        let silent = DownReason::Silent { link: "closed (by n2)".to_owned() };
+        let silent = DownReason::Unreachable { link: "closed (by n2)".to_owned() };
         for reason in [DownReason::Left, DownReason::Superseded, silent] {
             assert_eq!(reason.to_string().parse(), Ok(reason));
         }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StrictStatus {
     /// True once this node belongs to a group. The first strict table founds it.
-    pub founded: bool,
+    pub bootstrapped: bool,
     /// The leader, if this node hears from one that has a majority.
     pub leader: Option<String>,
     /// The reason why this node refuses requests to strict tables, with the remedy. `None` while it
@@ -21,7 +21,7 @@ pub struct StrictStatus {
     /// unless all clocks have jumped. Absolute expiries are converted by it.
     pub clock_offset_ms: i64,
     /// The voters and the learners, by name.
-    pub members: Vec<StrictMember>,
+    pub nodes: Vec<StrictNode>,
     /// Index of the last entry of the log that this node has applied.
     pub applied: u64,
     /// Bytes of this node's log, without its snapshot.
@@ -35,8 +35,8 @@ pub struct StrictStatus {
 
 impl StrictStatus {
     /// Returns the members that vote.
-    pub fn voters(&self) -> impl Iterator<Item = &StrictMember> {
-        self.members.iter().filter(|member| member.votes)
+    pub fn voters(&self) -> impl Iterator<Item = &StrictNode> {
+        self.nodes.iter().filter(|member| member.votes)
     }
 
     /// Returns true if this node refuses requests to strict tables, or has an alarm.
@@ -47,7 +47,7 @@ impl StrictStatus {
 
 /// A member of the Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct StrictMember {
+pub struct StrictNode {
     /// Name of the node.
     pub name: String,
     /// The zone of the node, if it has one and this node has been linked with it.

@@ -4,7 +4,7 @@ use crate::json;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Consistency, Declaration, Encoding, Evict, Kind, Merge, OwnerDown, Policy};
+use tombolo_core::{Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig};
 
 /// Declaration and state of one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -13,9 +13,9 @@ pub struct TableStatus {
     pub name: String,
     /// Declaration of the table. In JSON its fields are flattened into the table's status.
     #[serde(flatten, with = "DeclarationFields")]
-    pub declaration: Declaration,
+    pub config: TableConfig,
     /// Number of alterations of the declaration.
-    pub epoch: u8,
+    pub config_version: u8,
     /// Number of keys that hold a value.
     pub records: usize,
     /// Bytes of all keys and values, plus about 40 for each record.
@@ -44,9 +44,9 @@ pub struct TableStatus {
     /// Writes and deletes made through this node.
     pub writes: u64,
     /// Both declarations, if a linked node declares the table differently.
-    pub conflict: Option<String>,
+    pub config_mismatch: Option<String>,
     /// The alarm for a conflict function that has been missing for some seconds: a text that names
-    /// the function and the remedy. No value is lost meanwhile, but conflicts stay undecided.
+    /// the function and the remedy. No value is lost meanwhile, but conflicts stay unresolved.
     pub missing_function: Option<String>,
     /// Records that are hidden because their owner is down.
     pub hidden: u64,
@@ -54,15 +54,15 @@ pub struct TableStatus {
     pub siblings: usize,
     /// For each budget that was exceeded since this node started, the number of items that the
     /// table has given up although an absent node could need them.
-    pub given_up: BTreeMap<String, u64>,
+    pub budget_exceeded: BTreeMap<String, u64>,
     /// Size of the conflict ledger.
-    pub ledger: LedgerStatus,
+    pub conflict_log: ConflictLogStatus,
     /// Progress of the syncs that are bringing records, if there are any.
     pub progress: Option<ProgressStatus>,
     /// Result of the last sync that changed anything, for each node.
     pub syncs: Vec<SyncStatus>,
     /// Linked nodes with which the table is not merged yet.
-    pub held: Vec<HeldStatus>,
+    pub pending_merges: Vec<PendingMerge>,
     /// Linked nodes that have the table, too.
     pub other_nodes: Vec<String>,
     /// Linked nodes that declare the table differently. Not part of the JSON.
@@ -74,7 +74,7 @@ pub struct TableStatus {
 
 /// The fields of a declaration in JSON.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Declaration")]
+#[serde(remote = "TableConfig")]
 struct DeclarationFields {
     #[serde(with = "json::word")]
     kind: Kind,
@@ -141,23 +141,23 @@ pub struct SyncStatus {
 /// A linked node with which a table is not merged yet, because both sides may have written it
 /// during a network split, or because memory is lacking.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HeldStatus {
+pub struct PendingMerge {
     /// Name of the node.
     pub peer: String,
     /// Time since which the table is held apart from that node's copy.
     #[serde(with = "json::time")]
     pub since: SystemTime,
     /// True once it is certain that the two sides were separate islands.
-    pub apart: bool,
+    pub blocked: bool,
     /// Preview of the merge, once it has been computed.
     pub preview: Option<PreviewStatus>,
     /// The memory that the merge lacks. It then begins by itself once there is room.
-    pub shortage: Option<ShortageStatus>,
+    pub missing_memory: Option<MissingMemory>,
 }
 
 /// The memory that a node lacks to merge a table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ShortageStatus {
+pub struct MissingMemory {
     /// Name of the node: this one, or the peer.
     pub node: String,
     /// Bytes by which its `max-memory` is too low, at least.
@@ -187,7 +187,7 @@ pub struct PreviewStatus {
 
 /// Size of a table's conflict ledger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct LedgerStatus {
+pub struct ConflictLogStatus {
     /// Conflicts recorded since the node started.
     pub noted: u64,
     /// Conflicts still held.
@@ -199,7 +199,7 @@ pub struct LedgerStatus {
     /// Size limit of the ledger, in bytes.
     pub limit: usize,
     /// Keys that wait for a decision.
-    pub undecided: usize,
+    pub unresolved: usize,
 }
 
 /// Comparison of a table between all members.
@@ -210,12 +210,12 @@ pub struct Convergence {
     pub converged: bool,
     /// Comparison with each other member, by its last report. Reports come ten times a second and
     /// show one moment of the member, so a table that is being written is hardly ever converged.
-    pub members: Vec<Standing>,
+    pub nodes: Vec<NodeConvergence>,
 }
 
 /// Comparison of one member's table with this node's.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Standing {
+pub struct NodeConvergence {
     /// Name of the member.
     pub node: String,
     /// True if the member has reported on this table.

@@ -31,7 +31,7 @@ impl data::Records for Reader {
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
         let siblings: Vec<_> = siblings.iter().map(Entry::as_ref).collect();
         match self.records.lens.function().map(|view| view.view(key, &siblings)) {
-            None | Some(Shown::Undecided) => Err(TransactionError::Undecided),
+            None | Some(Shown::Unresolved) => Err(TransactionError::Unresolved),
             Some(shown) => Ok(shown.entry(&siblings).map(|entry| entry.to_entry())),
         }
     }

@@ -52,7 +52,7 @@ pub enum Shown {
     /// No value, as if the key did not exist.
     Nothing,
     /// No decision. Readers see the newest sibling.
-    Undecided,
+    Unresolved,
 }
 
 impl Shown {
@@ -69,7 +69,7 @@ impl Shown {
                 Some(EntryRef { value: Some(value), ..*siblings.get(*sibling).unwrap_or(&newest) })
             }
             Shown::Nothing => None,
-            Shown::Undecided => Some(newest),
+            Shown::Unresolved => Some(newest),
         }
     }
 }

@@ -43,7 +43,7 @@ pub fn statuses(shown_to: &str, ends: Vec<End>) -> Vec<CertificateStatus> {
     let status = |end: End| CertificateStatus {
         shown_to: shown_to.to_owned(),
         file: end.file,
-        authority: end.is_authority,
+        is_ca: end.is_authority,
         expires: UNIX_EPOCH + Duration::from_secs(end.expires),
     };
     ends.into_iter().map(status).collect()
@@ -54,7 +54,7 @@ pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<Strin
     let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let ending = ending(seconds(certificate.expires), seconds(now))?;
     let whom = &certificate.shown_to;
-    let what = if certificate.authority { "authority" } else { "certificate" };
+    let what = if certificate.is_ca { "authority" } else { "certificate" };
     Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
 }
 

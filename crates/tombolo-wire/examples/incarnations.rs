@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 use tombolo_core::{
-    Aim, Answered, BTreeStore, Change, Declaration, Dot, EntryRef, Epochs, Finished, Incarnation,
-    Limits, Mark, Message, Millis, NodeId, OpRef, Stamp, Sweep, SyncBody, Table, TableId,
+    Aim, Answered, BTreeStore, Change, Dot, EntryRef, Epochs, Finished, Incarnation, Limits, Mark,
+    Message, Millis, NodeId, OpRef, Stamp, Sweep, SyncBody, Table, TableConfig, TableId,
 };
 use tombolo_wire::encode_message;
 
@@ -19,7 +19,7 @@ fn incarnation(number: u64) -> Incarnation {
 
 fn table(me: Incarnation) -> Table<BTreeStore> {
     let store = BTreeStore::default();
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
     table.set_wall(NOW);
     table

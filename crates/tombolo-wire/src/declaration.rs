@@ -9,14 +9,14 @@ use crate::read::{Read, Reader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Consistency, Declaration, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past,
-    Policy, is_full_name,
+    Arguments, Consistency, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
+    TableConfig, is_full_name,
 };
 
 const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];
 const ENCODINGS: Tags<Encoding> = &[(0, Encoding::Bytes), (1, Encoding::Typed)];
 const OWNER_DOWNS: Tags<OwnerDown> = &[(1, OwnerDown::Keep), (2, OwnerDown::Hide)];
-const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Hold)];
+const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Manual)];
 const CONSISTENCIES: Tags<Consistency> = &[
     (0, Consistency::Eventual),
     (1, Consistency::Ordered),
@@ -55,7 +55,7 @@ pub(crate) enum Layout {
 }
 
 /// Appends the frame that declares a table in a backup.
-pub fn encode_backup_declaration(out: &mut Vec<u8>, name: &str, declaration: &Declaration) {
+pub fn encode_backup_declaration(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
     // A table that a restore creates has never been altered, so a backup needs no epochs.
     let epochs = Epochs::default();
     framed(out, DECLARE, |out| write_declare(out, Layout::Backup, name, declaration, &epochs));
@@ -67,7 +67,7 @@ pub struct BackupTable {
     /// The name of the table.
     pub name: String,
     /// The table's configuration.
-    pub declaration: Declaration,
+    pub declaration: TableConfig,
     /// True if the table was split into fragments, which releases up to 0.3.0 could do.
     pub had_fragments: bool,
 }
@@ -89,7 +89,7 @@ pub(crate) fn write_declare(
     out: &mut Vec<u8>,
     layout: Layout,
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     epochs: &Epochs,
 ) {
     write::string(out, name);
@@ -115,7 +115,7 @@ pub(crate) fn write_declare(
 }
 
 /// Reads a declaration in the layout [`Layout::Message`].
-pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<(String, Declaration, Epochs)> {
+pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<(String, TableConfig, Epochs)> {
     let (table, epochs) = read_table(reader, Layout::Message)?;
     Ok((table.name, table.declaration, epochs))
 }
@@ -133,7 +133,7 @@ fn read_table(reader: &mut Reader<'_>, layout: Layout) -> Read<(BackupTable, Epo
     let max_memory = Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0);
     let evict = reader.tag("evict", EVICTS)?;
     let encoding = reader.tag("encoding", ENCODINGS)?;
-    let declaration = Declaration {
+    let declaration = TableConfig {
         kind,
         policy,
         owner_down,
@@ -220,7 +220,7 @@ mod tests {
         });
         check(MERGES, 2, |merge| match merge {
             Merge::Auto => 1,
-            Merge::Hold => 2,
+            Merge::Manual => 2,
         });
         check(CONSISTENCIES, 4, |consistency| match consistency {
             Consistency::Eventual => 0,

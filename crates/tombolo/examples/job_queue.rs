@@ -24,7 +24,7 @@ async fn work(node: &Node, database: &Database) -> Result<(), WriteError> {
     loop {
         // This node's own list has a job only after a restart or an error.
         let up = node.other_nodes();
-        for name in node.members().iter().filter(|name| !up.contains(name)) {
+        for name in node.nodes().iter().filter(|name| !up.contains(name)) {
             while taken_by(name).move_front_to(&queue).await?.is_some() {}
         }
         if let Some(job) = queue.wait_move_front_to(&mine, SECOND).await? {

@@ -8,7 +8,7 @@
 
 mod common;
 
-use tombolo::{Declaration, Definition, Kind, OwnerDown, Policy, Table};
+use tombolo::{Definition, Kind, OwnerDown, Policy, Table, TableConfig};
 
 /// Room, user and node. With the node in the key, a user may be connected to several.
 type Presence = Table<(String, String, String), ()>;
@@ -16,15 +16,15 @@ type Presence = Table<(String, String, String), ()>;
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let declaration = Declaration {
+    let declaration = TableConfig {
         // The records of a room lie side by side.
         kind: Kind::OrderedSet,
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::default()
+        ..TableConfig::default()
     };
     let presence: Presence =
-        node.open::<Table<_, _>>(Definition::declared("presence", declaration)).await?;
+        node.open::<Table<_, _>>(Definition::from_config("presence", declaration)).await?;
     let key = |room: &str, user: &str| (room.to_owned(), user.to_owned(), node.name().to_owned());
 
     println!("type `enter ROOM USER`, `leave ROOM USER` or `list ROOM`");

@@ -22,7 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Consistency, Declaration, Encoding, Evict, Kind, Merge, OwnerDown, Policy, Versioned,
+    Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig, Versioned,
 };
 use tracing::Instrument;
 
@@ -30,8 +30,8 @@ use tracing::Instrument;
 const SAMPLE: usize = 64;
 
 /// The usual declaration of a table of Rust types.
-const fn typed(kind: Kind) -> Declaration {
-    Declaration {
+const fn typed(kind: Kind) -> TableConfig {
+    TableConfig {
         kind,
         policy: Policy::Newest,
         owner_down: OwnerDown::Keep,
@@ -78,7 +78,7 @@ const fn typed(kind: Kind) -> Declaration {
 #[must_use = "a definition does nothing before it is opened"]
 pub struct Definition<'a, H: Handle> {
     name: &'a str,
-    declaration: Declaration,
+    declaration: TableConfig,
     named: NamedSettings,
     function: Option<(&'a str, FunctionOf<H>)>,
 }
@@ -101,20 +101,20 @@ impl NamedSettings {
     /// program has not named. `sorts_as_bytes` is true if the keys are text or bytes.
     fn complete(
         self,
-        ours: &Declaration,
-        theirs: &Declaration,
+        ours: &TableConfig,
+        theirs: &TableConfig,
         sorts_as_bytes: bool,
-    ) -> Declaration {
+    ) -> TableConfig {
         // Other keys are JSON in a table of bytes, where `10` sorts before `9`.
         let needs_typed_order = ours.kind == Kind::OrderedSet && !sorts_as_bytes;
         let is_shared = theirs.encoding == Encoding::Bytes && !needs_typed_order;
         let encoding = if is_shared { Encoding::Bytes } else { ours.encoding };
         if self.all {
-            return Declaration { encoding, ..ours.clone() };
+            return TableConfig { encoding, ..ours.clone() };
         }
         // An ordered set does all that a set does.
         let takes_their_kind = ours.kind == Kind::Set && theirs.kind == Kind::OrderedSet;
-        Declaration {
+        TableConfig {
             kind: if takes_their_kind { theirs.kind } else { ours.kind },
             policy: if self.policy { ours.policy.clone() } else { theirs.policy.clone() },
             owner_down: if self.owner_down { ours.owner_down } else { theirs.owner_down },
@@ -131,12 +131,12 @@ impl NamedSettings {
     /// 0.4.0 made `last_writer_wins` of a definition that names no policy, so that is tried too.
     fn alternatives(
         self,
-        ours: &Declaration,
-        theirs: &Declaration,
+        ours: &TableConfig,
+        theirs: &TableConfig,
         sorts_as_bytes: bool,
-    ) -> Vec<Declaration> {
+    ) -> Vec<TableConfig> {
         let names_policy = self.all || self.policy;
-        let former = Declaration { policy: Policy::LastWriterWins, ..ours.clone() };
+        let former = TableConfig { policy: Policy::LastWriterWins, ..ours.clone() };
         let mut found = Vec::from_iter((!names_policy).then_some(former));
         found.push(self.complete(ours, theirs, sorts_as_bytes));
         found.retain(|declaration| declaration.check().is_ok());
@@ -154,7 +154,7 @@ enum Function<K, V> {
 
 impl<H: Handle> fmt::Debug for Definition<'_, H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Definition({:?}, {})", self.name, self.declaration())
+        write!(f, "Definition({:?}, {})", self.name, self.config())
     }
 }
 
@@ -172,15 +172,15 @@ impl<'a, H: Handle> Definition<'a, H> {
 
     /// Defines a table by a declaration, such as one from a file. An existing table must have all
     /// of its settings. Its encoding is ignored.
-    pub fn declared(name: &'a str, declaration: Declaration) -> Self {
-        let declaration = Declaration { encoding: H::USUAL.encoding, ..declaration };
+    pub fn from_config(name: &'a str, declaration: TableConfig) -> Self {
+        let declaration = TableConfig { encoding: H::USUAL.encoding, ..declaration };
         let named = NamedSettings { all: true, ..NamedSettings::NONE };
         Definition { name, declaration, named, function: None }
     }
 
     /// Returns the declaration that a new table gets, as [`alter`](crate::admin::Admin::alter)
     /// takes it. It has the defaults for all settings that the definition does not name.
-    pub fn declaration(&self) -> Declaration {
+    pub fn config(&self) -> TableConfig {
         let policy = match self.function {
             None => self.declaration.policy.clone(),
             Some((name, Function::Resolve(_))) => Policy::Resolve(name.to_owned()),
@@ -188,7 +188,7 @@ impl<'a, H: Handle> Definition<'a, H> {
                 Policy::LastVersion(Versioned { field: name.to_owned(), per: None })
             }
         };
-        Declaration { policy, ..self.declaration.clone() }
+        TableConfig { policy, ..self.declaration.clone() }
     }
 
     /// Sets the rule for concurrent writes of one key. Without this, a new table gets
@@ -205,7 +205,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// last. It returns the value that replaces them, or `None` to delete the key.
     ///
     /// Every node calls it, so its result must depend on nothing but its arguments. If it panics,
-    /// or a value is of another type, all values stay, and [`Table::undecided`] lists the key.
+    /// or a value is of another type, all values stay, and [`Table::unresolved`] lists the key.
     #[expect(clippy::type_complexity, reason = "a name would hide the signature from the reader")]
     pub const fn resolve(
         mut self,
@@ -314,7 +314,7 @@ pub trait Opens: Sized {
     /// The type of the values.
     type Value: Serialize + DeserializeOwned + 'static;
     /// The declaration of a definition that has only a name.
-    const USUAL: Declaration;
+    const USUAL: TableConfig;
 
     /// Returns the handle of an open table, unless that has other types.
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError>;
@@ -369,7 +369,7 @@ where
 {
     type Key = K;
     type Value = V;
-    const USUAL: Declaration = typed(Kind::Set);
+    const USUAL: TableConfig = typed(Kind::Set);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
         let table = Table::new(raw, node.ack.0, node.ack.1);
@@ -384,7 +384,7 @@ where
 {
     type Key = K;
     type Value = V;
-    const USUAL: Declaration = typed(Kind::Bag);
+    const USUAL: TableConfig = typed(Kind::Bag);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
         let bag = Bag::new(raw, node.ack.0, node.ack.1);
@@ -395,7 +395,7 @@ where
 impl Opens for Database {
     type Key = ();
     type Value = ();
-    const USUAL: Declaration = {
+    const USUAL: TableConfig = {
         let mut usual = typed(Kind::Set);
         usual.consistency = Consistency::Ordered;
         usual.encoding = Encoding::Bytes;
@@ -425,7 +425,7 @@ impl Node {
     ///     Definition::new("online").policy(Policy::MergeOnly);
     ///
     /// if let Err(CreateError::Mismatch(_)) = node.open(ONLINE).await {
-    ///     node.admin().alter("online", ONLINE.declaration()).await?;
+    ///     node.admin().alter("online", ONLINE.config()).await?;
     /// }
     /// node.open(ONLINE).await?.insert("ada", &3).await?;
     /// # Ok(())
@@ -449,7 +449,7 @@ impl Node {
         let definition: Definition<'_, H> = definition.into();
         let Definition { name, named, .. } = definition;
         let sorts_as_bytes = plain::is_verbatim::<H::Key>();
-        let declaration = definition.declaration();
+        let declaration = definition.config();
         let raw = self.open_raw(name, declaration, H::USUAL, named, sorts_as_bytes).await?;
         let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;
         check_shapes::<H>(&raw)?;
@@ -467,8 +467,8 @@ impl Node {
     fn open_raw<'a>(
         &'a self,
         name: &'a str,
-        declaration: Declaration,
-        usual: Declaration,
+        declaration: TableConfig,
+        usual: TableConfig,
         named: NamedSettings,
         sorts_as_bytes: bool,
     ) -> Pin<Box<dyn Future<Output = Result<RawTable, CreateError>> + Send + 'a>> {

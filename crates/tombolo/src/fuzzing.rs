@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
 use tombolo_core::{
-    BTreeStore, Declaration, Epochs, Incarnation, Limits, Message, Millis, NodeId, Table,
+    BTreeStore, Epochs, Incarnation, Limits, Message, Millis, NodeId, Table, TableConfig,
 };
 use tombolo_wire::hello::{Lane, MAGIC, Secret};
 
@@ -32,7 +32,7 @@ pub fn file(bytes: &[u8]) {
 /// Fills a table from the block of a snapshot.
 fn replay(mut block: &[u8]) {
     let store = BTreeStore::default();
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let mut table =
         Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
     while let Ok(Some((piece, rest))) = message(block) {

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tombolo_core::{
-    Declaration, Dot, EntryRef, Epochs, Mark, Member, Message, NodeId, OpRef, Stamp, TableId,
+    Dot, EntryRef, Epochs, Mark, Member, Message, NodeId, OpRef, Stamp, TableConfig, TableId,
 };
-use tombolo_status::Verdict;
+use tombolo_status::ClusterState;
 use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
 use tombolo_wire::{encode_message, encode_op};
 
@@ -27,7 +27,7 @@ pub(crate) async fn pair() -> [Node; 2] {
     let start = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let a = start("a").start().await.unwrap();
     let b = start("b").join([a.status().address]).start().await.unwrap();
-    until("the nodes are whole", || b.status().verdict == Verdict::Whole).await;
+    until("the nodes are whole", || b.status().cluster_state == ClusterState::Healthy).await;
     [a, b]
 }
 
@@ -100,7 +100,7 @@ fn member(id: NodeId) -> Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     let [a, _b] = pair().await;
-    let table = a.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = a.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let message = |message: Message| {
         let mut frame = Vec::new();
         encode_message(&mut frame, &message);
@@ -122,7 +122,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
             Lane::Data,
             message(Message::Declare {
                 name: "t\u{1}1\u{1}1".to_owned(),
-                declaration: Declaration::last_writer_wins(),
+                declaration: TableConfig::last_writer_wins(),
                 epochs: Epochs::default(),
             }),
         ),
@@ -141,7 +141,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
-    assert_eq!(a.status().members.len(), 2 + 8, "nobody was made up");
+    assert_eq!(a.status().nodes.len(), 2 + 8, "nobody was made up");
     let receipt = table.insert(b"key", b"value", None).unwrap();
     let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
@@ -196,7 +196,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     for (node, other) in [(&a, "b"), (&b, "a")] {
         let status = node.status();
         assert!(status.links.iter().any(|link| link.peer == other), "{other} is linked");
-        let known = status.members.iter().find(|member| member.name == other).unwrap();
+        let known = status.nodes.iter().find(|member| member.name == other).unwrap();
         assert!(
             crate::clock::millis_at(known.started).0 < tomorrow / 1_000,
             "{other} is who it was"
@@ -207,7 +207,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let [a, b] = pair().await;
-    let table = a.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = a.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     until("both have the table", || b.raw_table("t").is_some()).await;
     let mut insider = Insider::link(&a, "insider").await.unwrap();
     let id = TableId::of("t");
@@ -222,7 +222,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
     let declare = Message::Declare {
         name: "t".to_owned(),
-        declaration: Declaration::last_writer_wins(),
+        declaration: TableConfig::last_writer_wins(),
         epochs: Epochs::default(),
     };
     let write = |out: &mut Vec<u8>| {
@@ -257,8 +257,7 @@ async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_for
     until("it is named", is_named).await;
     until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
     let is_invented = |name: &str| name.starts_with("nobody-");
-    until("they are forgotten", || !a.status().members.iter().any(|it| is_invented(&it.name)))
-        .await;
+    until("they are forgotten", || !a.status().nodes.iter().any(|it| is_invented(&it.name))).await;
     assert!(a.status().refusals.iter().all(|it| it.peer != "b"));
 }
 
@@ -270,6 +269,6 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     let marker = NodeId { name: "marker".to_owned(), started: 1 };
     let rumour = Message::Members(vec![member(late), member(marker)]);
     insider.send(Lane::Control, |out| encode_message(out, &rumour)).await;
-    until("the rumour is there", || a.status().members.iter().any(|it| it.name == "marker")).await;
+    until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
     Insider::link(&a, "c").await.unwrap();
 }

@@ -44,7 +44,7 @@ pub use definition::{Definition, Handle};
 pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
 pub use model::start_error::StartError;
-pub use node::departure::Departure;
+pub use node::departure::NodeDownEvent;
 pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
 pub use table::dump::DumpError;
@@ -52,8 +52,8 @@ pub use table::freshness::Stale;
 pub use table::lease::Lease;
 pub use table::pause::PauseGuard;
 pub use tombolo_core::{
-    Consistency, Declaration, DeclarationError, DeclarationMismatch, Encoding, Evict, Kind, Merge,
-    OwnerDown, Policy, Refused, UnknownWord, Versioned,
+    Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, Refused, TableConfig,
+    TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
 };
 pub use tombolo_data::StreamId;
 pub use tombolo_discovery as discovery;

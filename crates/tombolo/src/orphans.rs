@@ -227,7 +227,7 @@ impl Cleaner {
             return false;
         }
         let shown = match self.raw.records().conflict(stored, self.raw.now()) {
-            // An undecided key stays.
+            // An unresolved key stays.
             Some(all) => self.raw.records().decide(stored, &all).unwrap_or(None),
             None => self.raw.get_record(stored).map(|kept| kept.entry().to_entry()),
         };

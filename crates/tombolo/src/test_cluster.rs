@@ -7,7 +7,7 @@ use std::ops::Index;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_platform::timer::sleep;
-use tombolo_status::{MemberState, Status};
+use tombolo_status::{NodeState, Status};
 
 /// Time after which a wait of the cluster fails the test.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -160,7 +160,7 @@ impl Cluster {
         let all: Vec<(usize, Status)> = self.running().map(|(at, it)| (at, it.status())).collect();
         for (index, status) in &all {
             let side = || all.iter().filter(|(other, _)| self.sides[*other] == self.sides[*index]);
-            let up = status.members.iter().filter(|member| member.state == MemberState::Up);
+            let up = status.nodes.iter().filter(|member| member.state == NodeState::Up);
             let count = side().count();
             if up.count() != count || status.links.len() + 1 != count {
                 return Some(format!("n{index} does not see exactly {count} nodes"));

@@ -110,7 +110,7 @@ impl Process {
     async fn obey(&mut self, words: &[&str]) -> Result<()> {
         match words {
             ["members", count] => {
-                self.node.wait_for_members(count.parse()?, TIMEOUT).await?;
+                self.node.wait_for_nodes(count.parse()?, TIMEOUT).await?;
             }
             ["open"] => {
                 self.node.wait_for_ready(TIMEOUT).await?;

@@ -5,9 +5,17 @@ use clap::{Arg, ArgAction};
 /// Settings whose values may contain a password, and must not appear in messages.
 pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
-/// Returns the second name of a setting, which works as a flag, a variable and a key.
+/// Returns the former name of a setting, which still works as a flag, a variable and a key.
 pub(super) fn alias(name: &str) -> Option<&'static str> {
-    (name == "data-dir").then_some("snapshot-dir")
+    match name {
+        "data-dir" => Some("snapshot-dir"),
+        "bootstrap" => Some("begin"),
+        "bootstrap-timeout" => Some("begin-after"),
+        "node-timeout" => Some("silence-timeout"),
+        "conflict-log-bytes" => Some("ledger-bytes"),
+        "fault-injection" => Some("drills"),
+        _ => None,
+    }
 }
 
 /// Values that a setting accepts.
@@ -79,7 +87,7 @@ impl Setting {
         let action = if self.is_list { ArgAction::Append } else { ArgAction::Set };
         let flag = Arg::new(self.name)
             .long(self.name)
-            .visible_aliases(alias(self.name))
+            .aliases(alias(self.name))
             .value_name(self.placeholder)
             .help(self.help())
             .action(action)

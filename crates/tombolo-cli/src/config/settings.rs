@@ -112,14 +112,14 @@ settings! {
 
     /// Time after which a node begins a new cluster if no known address answers, or never. A site
     /// that restarts during a network partition serves from its snapshots after this time.
-    "begin-after" begin_after: Option<Duration> = PATIENCE, default "30s";
+    "bootstrap-timeout" bootstrap_timeout: Option<Duration> = PATIENCE, default "30s";
 
     /// Begins a cluster only when this many new nodes are linked, this one included.
     "expect" expect: Option<usize> = NODES;
 
     /// Begins a cluster at once, unless a known address leads to one. Use it only for the first
     /// start, or when you know that no other node has data.
-    "begin" begin: bool = TRUTH, default "false";
+    "bootstrap" begin: bool = TRUTH, default "false";
 
     /// Shared secret of the cluster's nodes; `tombolo secret` prints a strong one. Prefer the file
     /// or the variable: other users of the machine can read flags. Repeat it with the old secret
@@ -210,7 +210,7 @@ settings! {
     "ping-interval" ping_interval: Duration = DURATION, default "1s";
 
     /// Time without any input after which a link is closed; at least twice --ping-interval.
-    "silence-timeout" silence_timeout: Duration = DURATION, default "3s";
+    "node-timeout" node_timeout: Duration = DURATION, default "3s";
 
     /// Time for which a member that no node can reach still counts as up.
     "suspicion-timeout" suspicion_timeout: Duration = DURATION, default "2400ms";
@@ -228,7 +228,7 @@ settings! {
     "maxmemory-policy" maxmemory_policy: Option<Evict> = EVICTION;
 
     /// Size of the conflict ledger of each table.
-    "ledger-bytes" ledger_bytes: usize = SIZE, default "1MiB";
+    "conflict-log-bytes" conflict_log_bytes: usize = SIZE, default "1MiB";
 
     /// Directory for the log of strict tables and the snapshots of all others, which the node loads
     /// when it starts. Each node needs its own [default: nothing is kept].
@@ -237,8 +237,8 @@ settings! {
     /// Interval at which snapshots of changed tables are written there.
     "snapshot-every" snapshot_every: Duration = DURATION, default "60s";
 
-    /// Allows POST /api/v1/drills/..., which cuts and restores links.
-    "drills" drills: bool = TRUTH, default "false";
+    /// Allows POST /api/v1/fault-injection/..., which cuts and restores links.
+    "fault-injection" drills: bool = TRUTH, default "false";
 
     /// Log messages to write to stderr, such as info, debug or tombolo=debug.
     "log" log: Targets = FILTER, default "info";

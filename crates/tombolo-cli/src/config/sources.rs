@@ -182,14 +182,19 @@ impl Sources {
 
     /// Describes each value that was given and does not apply. `config` is made of these sources.
     pub fn overruled(&self, config: &Config) -> Vec<String> {
-        // A site that restarts from its snapshots waits for `begin-after`, also with `expect`.
+        // A site that restarts from its snapshots waits for `bootstrap-timeout`, also with
+        // `expect`.
         let may_restart_site = config.zone.is_some() && config.data_dir.is_some();
         let reasons = [
             ("snapshot-every", config.data_dir.is_none(), "nothing is saved without --data-dir"),
             ("advertise-resp", config.sentinel.is_none(), "only --sentinel tells it to clients"),
-            ("expect", config.begin, "--begin overrules it"),
-            ("begin-after", config.begin, "--begin overrules it"),
-            ("begin-after", config.expect.is_some() && !may_restart_site, "--expect overrules it"),
+            ("expect", config.begin, "--bootstrap overrules it"),
+            ("bootstrap-timeout", config.begin, "--bootstrap overrules it"),
+            (
+                "bootstrap-timeout",
+                config.expect.is_some() && !may_restart_site,
+                "--expect overrules it",
+            ),
         ];
         let idle =
             reasons.iter().filter(|(name, is_so, _)| *is_so && self.given.contains_key(name));

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use tombolo::Declaration;
+use tombolo::TableConfig;
 use tombolo_server::TableSpec;
 
 use super::settings::Config;
@@ -59,7 +59,7 @@ fn parse<'t>(name: &str, options: impl Iterator<Item = &'t str>) -> Result<Table
     if is_numbered || name == "default" || name.starts_with("tombolo:") {
         return Err("the server creates the table of this name. Choose another name".to_owned());
     }
-    let mut declaration = Declaration::default();
+    let mut declaration = TableConfig::default();
     let mut number = None;
     let mut given = BTreeSet::new();
     for option in options {

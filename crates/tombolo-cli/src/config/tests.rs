@@ -115,7 +115,8 @@ fn several_cluster_names_are_taken_from_anywhere() {
 
 #[test]
 fn a_file_takes_dashes_underscores_and_lists() {
-    let file = "ack_timeout = '250ms'\nmax-drift = '2m'\njoin = ['a:1', '[::1]:2']\ndrills = true";
+    let file = "ack_timeout = '250ms'\nmax-drift = '2m'\njoin = ['a:1', '[::1]:2']\n\
+                fault-injection = true";
     let config = config(Flags::default(), &[], Some(file)).unwrap();
     assert_eq!(config.ack_timeout, Duration::from_millis(250));
     assert_eq!(config.max_drift, Duration::from_secs(120));
@@ -160,10 +161,10 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_SYNC_RATE", "0MB", value::RATE.accepted),
         ("TOMBOLO_SYNC_RATE", "1.5MB", value::RATE.accepted),
         ("TOMBOLO_SYNC_RATE", "50MB/min", value::RATE.accepted),
-        ("TOMBOLO_LEDGER_BYTES", "-1", value::SIZE.accepted),
-        ("TOMBOLO_LEDGER_BYTES", "99999999999999999999", value::SIZE.accepted),
-        ("TOMBOLO_LEDGER_BYTES", "1MB/s", value::SIZE.accepted),
-        ("TOMBOLO_DRILLS", "yes", value::TRUTH.accepted),
+        ("TOMBOLO_CONFLICT_LOG_BYTES", "-1", value::SIZE.accepted),
+        ("TOMBOLO_CONFLICT_LOG_BYTES", "99999999999999999999", value::SIZE.accepted),
+        ("TOMBOLO_CONFLICT_LOG_BYTES", "1MB/s", value::SIZE.accepted),
+        ("TOMBOLO_FAULT_INJECTION", "yes", value::TRUTH.accepted),
         ("TOMBOLO_LOG", "inof", value::FILTER.accepted),
         ("TOMBOLO_LOG", "tombolo=loud", value::FILTER.accepted),
     ] {
@@ -175,15 +176,15 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
 
 #[test]
 fn bytes_are_taken_with_units() {
-    let variables = [("TOMBOLO_SYNC_RATE", "50MB"), ("TOMBOLO_LEDGER_BYTES", "4MiB")];
+    let variables = [("TOMBOLO_SYNC_RATE", "50MB"), ("TOMBOLO_CONFLICT_LOG_BYTES", "4MiB")];
     let from_variables = config(Flags::default(), &variables, None).unwrap();
     assert_eq!(from_variables.sync_rate, Some(50_000_000));
-    assert_eq!(from_variables.ledger_bytes, 4 << 20);
-    let file = "sync_rate = '2 KiB/s'\nledger-bytes = 65536";
+    assert_eq!(from_variables.conflict_log_bytes, 4 << 20);
+    let file = "sync_rate = '2 KiB/s'\nconflict-log-bytes = 65536";
     let from_file = config(Flags::default(), &[], Some(file)).unwrap();
-    assert_eq!((from_file.sync_rate, from_file.ledger_bytes), (Some(2_048), 65_536));
+    assert_eq!((from_file.sync_rate, from_file.conflict_log_bytes), (Some(2_048), 65_536));
     let unset = config(Flags::default(), &[], None).unwrap();
-    assert_eq!((unset.sync_rate, unset.ledger_bytes), (None, 1 << 20));
+    assert_eq!((unset.sync_rate, unset.conflict_log_bytes), (None, 1 << 20));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use tombolo::status::{Conflict, KeyEvent, Outcome, Undecided};
+use tombolo::status::{Conflict, KeyEvent, Outcome, Unresolved};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::terminal::{Page, Tone};
@@ -16,15 +16,15 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
     let mut page = Page::new(colours);
     let (tone, headline) = headline(view);
     page.toned(tone, headline);
-    for waiting in &view.undecided {
-        page.gap().add("", &undecided(waiting, now, hint, colours));
+    for waiting in &view.unresolved {
+        page.gap().add("", &unresolved(waiting, now, hint, colours));
     }
-    if view.undecided_left_out > 0 {
-        page.gap().line(format!("{} more wait and are not listed", view.undecided_left_out));
+    if view.unresolved_left_out > 0 {
+        page.gap().line(format!("{} more wait and are not listed", view.unresolved_left_out));
     }
     if !view.conflicts.is_empty() {
         page.gap().add("", &ledger(&view.conflicts, now).render("", colours));
-        let undoable = view.conflicts.iter().any(|one| one.outcome != Outcome::Undecided);
+        let undoable = view.conflicts.iter().any(|one| one.outcome != Outcome::Unresolved);
         if undoable {
             page.gap()
                 .line(format!("to put back what was lost: tombolo undo ID --table TABLE{hint}"));
@@ -33,11 +33,11 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
     if view.conflicts_left_out > 0 {
         page.line(format!("{} older ones are not listed", view.conflicts_left_out));
     }
-    for (table, ledger) in &view.ledgers {
+    for (table, ledger) in &view.conflict_logs {
         if ledger.dropped > 0 {
             let line = format!(
                 "the ledger of table {table} dropped its {} oldest entries to stay within {}: \
-                 raise --ledger-bytes to keep more",
+                 raise --conflict-log-bytes to keep more",
                 grouped(ledger.dropped),
                 bytes(ledger.limit as u64)
             );
@@ -48,7 +48,7 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
 }
 
 fn headline(view: &ConflictsView) -> (Tone, String) {
-    let waiting: usize = view.undecided.len() + view.undecided_left_out;
+    let waiting: usize = view.unresolved.len() + view.unresolved_left_out;
     let noted = view.conflicts.len() + view.conflicts_left_out;
     match (waiting, noted) {
         (0, 0) => (Tone::Plain, "no conflict was noted, and no key waits for somebody".to_owned()),
@@ -58,8 +58,8 @@ fn headline(view: &ConflictsView) -> (Tone, String) {
     }
 }
 
-/// Renders one undecided key with its values, and the command to resolve it.
-fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) -> Page {
+/// Renders one unresolved key with its values, and the command to resolve it.
+fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) -> Page {
     let mut page = Page::new(colours);
     page.line(format!(
         "table {}, key {}, for {}: {}",
@@ -90,7 +90,7 @@ fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) ->
 }
 
 /// The key as an argument for the shell, and the option that it needs.
-fn key_words(waiting: &Undecided) -> (String, &'static str) {
+fn key_words(waiting: &Unresolved) -> (String, &'static str) {
     let typed = str::from_utf8(&waiting.key).ok().filter(|key| {
         // clap would read a key that begins with a dash as an option.
         !key.contains(crate::terminal::is_harmful) && !key.starts_with('-') && !key.is_empty()
@@ -104,7 +104,7 @@ fn key_words(waiting: &Undecided) -> (String, &'static str) {
 }
 
 fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
-    let open = |one: &&Conflict| one.outcome == Outcome::Undecided && one.settled.is_none();
+    let open = |one: &&Conflict| one.outcome == Outcome::Unresolved && one.settled.is_none();
     // Open conflicts come first, whatever their age, because they need a decision.
     let first = conflicts.iter().filter(open);
     let rest = conflicts.iter().filter(|one| !open(one));
@@ -115,8 +115,8 @@ fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
         .column("KEY", |one| shortened(&one.key_text, SHOWN))
         .column("POLICY", |one| &one.policy)
         .toned("OUTCOME", |one| match (one.outcome, one.settled) {
-            (Outcome::Undecided, Some(_)) => ("undecided, settled since".to_owned(), Tone::Faint),
-            (Outcome::Undecided, None) => ("undecided".to_owned(), Tone::Bad),
+            (Outcome::Unresolved, Some(_)) => ("unresolved, settled since".to_owned(), Tone::Faint),
+            (Outcome::Unresolved, None) => ("unresolved".to_owned(), Tone::Bad),
             (other, _) => (other.to_string(), Tone::Plain),
         })
         .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), event))

@@ -1,5 +1,5 @@
 use clap::Parser;
-use tombolo::status::{Conflict, KeyEvent, LedgerStatus, Outcome, Undecided};
+use tombolo::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
 
 use super::*;
 use crate::args::{Cli, Command};
@@ -31,7 +31,7 @@ fn conflict(id: &str, outcome: Outcome) -> Conflict {
 }
 
 fn view() -> ConflictsView {
-    let waiting = Undecided {
+    let waiting = Unresolved {
         table: "carts".into(),
         key: b"it's".to_vec(),
         key_text: "it's".into(),
@@ -39,19 +39,19 @@ fn view() -> ConflictsView {
         cause: "the policy merge_only keeps all values".into(),
         siblings: vec![event("n1:7", Some("a\x1b[2J")), event("n3:2", Some("b"))],
     };
-    let open = Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Undecided) };
-    let ledger = LedgerStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
+    let open = Conflict { kept: None, ..conflict("00000000000000bb", Outcome::Unresolved) };
+    let ledger = ConflictLogStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
     ConflictsView {
         conflicts: vec![conflict("00000000000000aa", Outcome::Discarded), open],
-        undecided: vec![waiting],
-        ledgers: [("carts".to_owned(), ledger)].into(),
+        unresolved: vec![waiting],
+        conflict_logs: [("carts".to_owned(), ledger)].into(),
         conflicts_left_out: 3,
-        undecided_left_out: 0,
+        unresolved_left_out: 0,
     }
 }
 
 #[test]
-fn undecided_keys_come_first_with_the_command_to_resolve_them() {
+fn unresolved_keys_come_first_with_the_command_to_resolve_them() {
     let golden = "\
 1 key waits for somebody to decide
 
@@ -62,14 +62,14 @@ table carts, key it's, for 10 s: the policy merge_only keeps all values
   decide: tombolo resolve carts 'it'\\''s' --take n3:2 --http h:1
           or --value V, or --delete, in place of --take
 
-ID                AGE  TABLE  KEY  POLICY  OUTCOME    KEPT        LOST
-00000000000000bb  5 s  carts  ada  newest  undecided  -           one (n1:4), a delete (n1:5)
-00000000000000aa  5 s  carts  ada  newest  discarded  two (n2:9)  one (n1:4), a delete (n1:5)
+ID                AGE  TABLE  KEY  POLICY  OUTCOME     KEPT        LOST
+00000000000000bb  5 s  carts  ada  newest  unresolved  -           one (n1:4), a delete (n1:5)
+00000000000000aa  5 s  carts  ada  newest  discarded   two (n2:9)  one (n1:4), a delete (n1:5)
 
 to put back what was lost: tombolo undo ID --table TABLE --http h:1
 3 older ones are not listed
 the ledger of table carts dropped its 1,200 oldest entries to stay within 1.0 MiB: raise \
---ledger-bytes to keep more
+--conflict-log-bytes to keep more
 ";
     assert_eq!(&*render(&view(), at(100_000), " --http h:1", false), golden);
 }
@@ -80,7 +80,7 @@ fn a_key_that_cannot_be_typed_is_given_in_base64() {
         [(&b"\xff"[..], "'/w=='"), (b"-x", "'LXg='"), (b"", "''"), (b"a\nb", "YQpi")]
     {
         let mut view = view();
-        view.undecided[0].key = key.to_vec();
+        view.unresolved[0].key = key.to_vec();
         let text = render(&view, at(0), "", false);
         assert!(text.contains(&format!("carts {base64} --take n3:2 --base64\n")), "{text}");
     }

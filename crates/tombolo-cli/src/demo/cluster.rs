@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use tombolo::Status;
-use tombolo::status::{MemberState, Verdict};
+use tombolo::status::{ClusterState, NodeState};
 
 use super::node::{Node, Plan};
 use crate::client::{Client, Reply};
@@ -123,9 +123,9 @@ impl Cluster {
         let mut text = format!("no {what} after {} s:", within.as_secs());
         for node in &self.nodes {
             let says = match node.status() {
-                Ok(view) if view.ready => view.verdict_line,
+                Ok(view) if view.ready => view.summary,
                 Ok(view) => {
-                    format!("{}; not ready: {}", view.verdict_line, view.missing.join(", "))
+                    format!("{}; not ready: {}", view.summary, view.missing.join(", "))
                 }
                 Err(error) => error.to_string(),
             };
@@ -168,10 +168,10 @@ impl Drop for Cluster {
 
 /// True if the node is ready and sees `count` nodes with links between all of them.
 pub(super) fn is_whole(view: &Status, count: usize) -> bool {
-    let up = view.members.iter().filter(|member| member.state == MemberState::Up).count();
+    let up = view.nodes.iter().filter(|member| member.state == NodeState::Up).count();
     // The verdict on a cluster of one node is `alone`.
-    let verdict = if count == 1 { Verdict::Alone } else { Verdict::Whole };
-    view.ready && view.verdict == verdict && up == count
+    let verdict = if count == 1 { ClusterState::Alone } else { ClusterState::Healthy };
+    view.ready && view.cluster_state == verdict && up == count
 }
 
 /// Creates a directory for the logs among the temporary files. It is never removed, so that the

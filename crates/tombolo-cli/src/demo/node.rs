@@ -68,7 +68,7 @@ impl Plan {
 
     /// The arguments of the process. None of them contains a space.
     fn arguments(&self) -> String {
-        // The tour cuts links, which a node allows only with `--drills`.
+        // The tour cuts links, which a node allows only with `--fault-injection`.
         let Plan { name, resp, http, cluster, others, place } = self;
         let join =
             if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
@@ -76,7 +76,7 @@ impl Plan {
             format!(" --zone {zone} --advertise {relay} --consistency zonal --failover-scope site")
         });
         let ports = format!("--resp {resp} --http {http} --listen {cluster}");
-        format!("serve --name {name} {ports}{join}{zonal} --drills")
+        format!("serve --name {name} {ports}{join}{zonal} --fault-injection")
     }
 }
 
@@ -174,7 +174,7 @@ impl Node {
 
     /// Starts a drill on this node.
     pub(super) fn drill(&self, path: &str) -> Result<()> {
-        let done = self.api().upload(&format!("drills/{path}"), io::empty(), 0);
+        let done = self.api().upload(&format!("fault-injection/{path}"), io::empty(), 0);
         done.map(drop).with_context(|| format!("the drill {path} on {}", self.plan.name))
     }
 

@@ -167,7 +167,7 @@ pub(super) fn suggest_commands(cluster: &Cluster) {
     let hosts: Vec<&str> = far.iter().map(|node| node.plan.http.as_str()).collect();
     let peers: Vec<&str> = rest.iter().map(|node| node.plan.name.as_str()).collect();
     // curl makes a request for each combination of the items in braces.
-    let drills = format!("http://{{{}}}/api/v1/drills", hosts.join(","));
+    let drills = format!("http://{{{}}}/api/v1/fault-injection", hosts.join(","));
     let mut page = Page::new(false);
     page.gap().line("try");
     for site in [0, last] {

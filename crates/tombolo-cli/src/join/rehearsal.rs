@@ -1,6 +1,6 @@
 use std::time::SystemTime;
 
-use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
+use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
 use tombolo::{Policy, Status};
 
 use crate::terminal::{Page, Tone};
@@ -15,18 +15,18 @@ const SHOWN: usize = 32;
 /// the option that makes the suggested commands ask the same node.
 pub(super) fn render(view: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
     let tables = view.tables.iter().filter(|table| only.is_none_or(|name| table.name == name));
-    let held: Vec<&TableStatus> = tables.filter(|table| !table.held.is_empty()).collect();
+    let held: Vec<&TableStatus> = tables.filter(|table| !table.pending_merges.is_empty()).collect();
     if held.is_empty() {
         return nothing(view);
     }
     let mut page = Page::new(colours);
     page.line(format!("what a join would do on {}", view.name));
     for table in held {
-        let policy = &table.declaration.policy;
-        let merge = table.declaration.merge;
+        let policy = &table.config.policy;
+        let merge = table.config.merge;
         page.gap().part(Tone::Strong, &table.name).line(format!("  policy={policy} merge={merge}"));
         page.add("", &counts(table, view.now).render("  ", colours));
-        for peer in &table.held {
+        for peer in &table.pending_merges {
             keys(peer, &mut page);
         }
         // Each table ends with the commands that can follow, ready to copy.
@@ -42,24 +42,24 @@ fn nothing(view: &Status) -> Page {
         page.line("this node rehearses: what comes back from now on is kept apart and shown here");
     } else {
         page.line(
-            "to see first what a heal does: declare the table merge=hold (`tombolo alter TABLE \
-             --merge hold`),",
+            "to see first what a heal does: declare the table merge=manual (`tombolo alter TABLE \
+             --merge manual`),",
         );
         page.line(
-            "or have all tables held for a drill (POST /api/v1/drills/rehearse?on=true on a node \
-             with --drills)",
+            "or have all tables held for a drill (POST /api/v1/fault-injection/rehearse?on=true \
+             on a node with --fault-injection)",
         );
     }
     page
 }
 
-fn counts(table: &TableStatus, now: SystemTime) -> Grid<&HeldStatus> {
+fn counts(table: &TableStatus, now: SystemTime) -> Grid<&PendingMerge> {
     // Without a preview the counts are not known yet, which is not the same as 0.
-    let number = |held: &HeldStatus, count: fn(&PreviewStatus) -> u64, tone| {
+    let number = |held: &PendingMerge, count: fn(&PreviewStatus) -> u64, tone| {
         held.preview.as_ref().map_or(("-".to_owned(), Tone::Plain), |it| counted(count(it), tone))
     };
     let looked = |preview: &PreviewStatus| age(preview.looked, now) + " ago";
-    Grid::of(&table.held)
+    Grid::of(&table.pending_merges)
         .column("PEER", |held| &held.peer)
         .column(">FOR", |held| age(held.since, now))
         .column(">LOOKED", |held| held.preview.as_ref().map_or("-".to_owned(), looked))
@@ -67,20 +67,20 @@ fn counts(table: &TableStatus, now: SystemTime) -> Grid<&HeldStatus> {
         .toned(">UPDATE", |held| number(held, |it| it.updates, Tone::Plain))
         .toned(">DELETE", |held| number(held, |it| it.deletes, Tone::Plain))
         .toned(">CONFLICT", |held| number(held, |it| it.conflicts, Tone::Busy))
-        .column("NOTE", |held| note(held, &table.declaration.policy))
+        .column("NOTE", |held| note(held, &table.config.policy))
 }
 
-fn note(held: &HeldStatus, policy: &Policy) -> String {
+fn note(held: &PendingMerge, policy: &Policy) -> String {
     match &held.preview {
-        _ if held.shortage.is_some() => "memory is lacking, see `tombolo status`".to_owned(),
-        _ if !held.apart => "it may yet turn out that both are one island".to_owned(),
+        _ if held.missing_memory.is_some() => "memory is lacking, see `tombolo status`".to_owned(),
+        _ if !held.blocked => "it may yet turn out that both are one island".to_owned(),
         None => "being looked at, ask again".to_owned(),
         Some(preview) if preview.conflicts > 0 => format!("conflicts: {}", policy.facts().outcome),
         Some(_) => String::new(),
     }
 }
 
-fn keys(held: &HeldStatus, page: &mut Page) {
+fn keys(held: &PendingMerge, page: &mut Page) {
     let Some(preview) = &held.preview else { return };
     let [added, deleted, conflicting] = &preview.keys;
     let lists = [
@@ -106,7 +106,7 @@ fn key(key: &[u8]) -> String {
 fn ways(table: &TableStatus, view: &Status, hint: &str, page: &mut Page) {
     let name = shell_word(&table.name);
     // A table with the policy `ignore` always waits for a choice.
-    if table.declaration.policy != Policy::Ignore {
+    if table.config.policy != Policy::Ignore {
         page.line(format!("  join: tombolo approve {name}{hint}"));
     }
     page.line(format!("  keep the side of {}: tombolo choose {name}{hint}", view.name));

@@ -1,5 +1,5 @@
-use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
-use tombolo::{Declaration, Merge, Policy, Status};
+use tombolo::status::{PendingMerge, PreviewStatus, TableStatus};
+use tombolo::{Merge, Policy, Status, TableConfig};
 
 use super::rehearsal::render;
 use crate::fixtures::at;
@@ -7,10 +7,10 @@ use crate::fixtures::at;
 fn table(name: &str) -> TableStatus {
     TableStatus {
         name: name.into(),
-        declaration: Declaration {
+        config: TableConfig {
             policy: Policy::Newest,
-            merge: Merge::Hold,
-            ..Declaration::last_writer_wins()
+            merge: Merge::Manual,
+            ..TableConfig::last_writer_wins()
         },
         records: 1_200,
         writable: true,
@@ -37,21 +37,21 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
         ],
         looked: at(96_000),
     };
-    let apart = HeldStatus {
+    let apart = PendingMerge {
         peer: "n2".into(),
         since: at(90_000),
-        apart: true,
+        blocked: true,
         preview: Some(preview),
-        shortage: None,
+        missing_memory: None,
     };
     let early =
-        HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, ..Default::default() };
-    let carts = TableStatus { held: vec![apart, early], ..table("carts") };
+        PendingMerge { peer: "n3".into(), since: at(99_500), blocked: false, ..Default::default() };
+    let carts = TableStatus { pending_merges: vec![apart, early], ..table("carts") };
     let view = view(vec![carts, table("other")]);
     let golden = "\
 what a join would do on n1
 
-carts  policy=newest merge=hold
+carts  policy=newest merge=manual
   PEER   FOR   LOOKED    ADD  UPDATE  DELETE  CONFLICT  NOTE
   n2    10 s  4 s ago  1,000       2       0         1  conflicts: the newest value stays
   n3     0 s        -      -       -       -         -  it may yet turn out that both are one \
@@ -64,5 +64,5 @@ island
     assert_eq!(&*render(&view, None, " --http h:1", false), golden);
     let none = render(&view, Some("other"), "", false);
     assert!(none.starts_with("no table of n1 is kept apart from a node\n"), "{none}");
-    assert!(none.contains("merge=hold") && none.contains("rehearse"), "{none}");
+    assert!(none.contains("merge=manual") && none.contains("rehearse"), "{none}");
 }

@@ -151,17 +151,17 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
         .max_drift(config.max_drift)
         .forget_after(config.forget_after)
         .ping_interval(config.ping_interval)
-        .silence_timeout(config.silence_timeout)
+        .node_timeout(config.node_timeout)
         .suspicion_timeout(config.suspicion_timeout)
-        .ledger_bytes(config.ledger_bytes)
+        .conflict_log_bytes(config.conflict_log_bytes)
         .started_after(started_after)
-        .begin_after(config.begin_after)
+        .bootstrap_timeout(config.bootstrap_timeout)
         .on_current_runtime();
     if let Some(nodes) = config.expect {
         builder = builder.expect(nodes);
     }
     if config.begin {
-        builder = builder.begin();
+        builder = builder.bootstrap();
     }
     if let Some(bytes) = grant.max_memory {
         builder = builder.max_memory(bytes);

@@ -10,7 +10,7 @@ use tombolo_server::resp::{Address, SentinelPort};
 
 use crate::config::Config;
 
-/// Time beyond `silence-timeout` that other nodes may need to notice a lost link.
+/// Time beyond `node-timeout` that other nodes may need to notice a lost link.
 const MARGIN: Duration = Duration::from_secs(1);
 
 /// Describes the Sentinel on `listener`. `resp` is the address of the socket for data.
@@ -33,7 +33,7 @@ pub(super) fn port(
         names: config.cluster_names.clone(),
         data: told.clone().unwrap_or_else(|| address_of(resp)),
         address: address_of(listener.local_addr()?),
-        named_after_loss: config.silence_timeout + MARGIN,
+        named_after_loss: config.node_timeout + MARGIN,
         listener,
     })
 }

@@ -15,7 +15,7 @@ mod wait;
 use std::process::ExitCode;
 
 use tombolo::Status;
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 
 use crate::args::{StatusArgs, StatusCheck};
 use crate::client::{Api, ApiError, STATUS_WITHIN};
@@ -76,7 +76,8 @@ fn passes(check: StatusCheck, view: &Status) -> bool {
         // A node that has not joined its cluster yet may know no table at all.
         StatusCheck::Synced => !view.tables.is_empty() && view.tables.iter().all(render::is_synced),
         StatusCheck::Healthy => {
-            matches!(view.verdict, Verdict::Whole | Verdict::Alone) && !render::has_fault(view)
+            matches!(view.cluster_state, ClusterState::Healthy | ClusterState::Alone)
+                && !render::has_fault(view)
         }
     }
 }

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{
-    LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SiteStatus, StrictMember,
-    StrictStatus, SyncStatus, TableStatus, Verdict,
+    ClusterState, LinkStatus, NodeState, NodeStatus, ProgressStatus, Reach, SiteStatus, StrictNode,
+    StrictStatus, SyncStatus, TableStatus,
 };
 
 use crate::terminal::{Page, Tone};
@@ -25,7 +25,7 @@ pub fn render(view: &Status, colours: bool) -> Page {
         view.name,
         view.address,
         view.version,
-        view.level,
+        view.protocol_version,
         view.failover_scope,
         memory(view)
     );
@@ -40,7 +40,7 @@ pub fn render(view: &Status, colours: bool) -> Page {
     if !view.links.is_empty() {
         page.gap().add("", &links(view).render("", colours));
     }
-    if let Some(group) = view.strict.as_ref().filter(|group| group.founded) {
+    if let Some(group) = view.strict.as_ref().filter(|group| group.bootstrapped) {
         page.gap().add("", &strict_members(group).render("", colours));
         if let Some(survives) = group.survives {
             let voters = if survives == 1 { "voter" } else { "voters" };
@@ -73,9 +73,9 @@ pub(super) fn has_fault(view: &Status) -> bool {
 
 /// A warning if fewer nodes are up than the settings name.
 fn too_few(view: &Status) -> Option<String> {
-    let up = view.members.iter().filter(|member| member.state == MemberState::Up).count();
+    let up = view.nodes.iter().filter(|member| member.state == NodeState::Up).count();
     let expected = view.discovery.expected;
-    (view.verdict != Verdict::Joining && up < expected).then(|| {
+    (view.cluster_state != ClusterState::Joining && up < expected).then(|| {
         format!(
             "only {up} of {expected} expected nodes are up: start the others, or correct --expect \
              or --join"
@@ -96,14 +96,14 @@ fn memory(view: &Status) -> String {
 
 /// The verdict and its reason in one line.
 pub fn verdict_line(view: &Status, colours: bool) -> Page {
-    let tone = match view.verdict {
+    let tone = match view.cluster_state {
         _ if has_fault(view) => Tone::Bad,
-        Verdict::Whole | Verdict::Alone => Tone::Good,
-        Verdict::Joining | Verdict::Converging | Verdict::Apart => Tone::Busy,
+        ClusterState::Healthy | ClusterState::Alone => Tone::Good,
+        ClusterState::Joining | ClusterState::Converging | ClusterState::MergeBlocked => Tone::Busy,
         _ => Tone::Bad,
     };
-    let verdict = view.verdict.to_string();
-    let line = &view.verdict_line;
+    let verdict = view.cluster_state.to_string();
+    let line = &view.summary;
     // The reason often begins with the verdict itself, which would be printed twice.
     let line = match line.strip_prefix(verdict.as_str()) {
         Some(rest) => rest.trim_start_matches([':', ',', ' ']),
@@ -151,7 +151,7 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
     lines.extend(changes(view));
     lines.extend(life(view));
     for table in &view.tables {
-        if let Some(conflict) = &table.conflict {
+        if let Some(conflict) = &table.config_mismatch {
             lines.push(format!("table {}: {conflict}", table.name));
         }
         lines.extend(attention(table));
@@ -175,9 +175,9 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
 
 /// Progress of an upgrade that is not finished.
 fn upgrade(view: &Status) -> Option<String> {
-    let highest = view.members.iter().filter_map(|member| member.protocol_max).max();
-    let goal = highest.filter(|goal| *goal > view.level)?;
-    let old = view.members.iter().filter(|member| member.protocol_max != highest);
+    let highest = view.nodes.iter().filter_map(|member| member.protocol_max).max();
+    let goal = highest.filter(|goal| *goal > view.protocol_version)?;
+    let old = view.nodes.iter().filter(|member| member.protocol_max != highest);
     let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
     let next = if old.is_empty() {
         "every member speaks it; `tombolo upgrade finish` ends the way back".to_owned()
@@ -269,8 +269,8 @@ fn attention(table: &TableStatus) -> Vec<String> {
     if let Some(alarm) = &table.missing_function {
         lines.push(format!("table {}: {alarm}", table.name));
     }
-    if table.ledger.undecided > 0 {
-        let waiting = keys(table.ledger.undecided as u64);
+    if table.conflict_log.unresolved > 0 {
+        let waiting = keys(table.conflict_log.unresolved as u64);
         let line = format!(
             "table {}: {waiting} for somebody to decide, see `tombolo conflicts`",
             table.name
@@ -278,9 +278,9 @@ fn attention(table: &TableStatus) -> Vec<String> {
         lines.push(line);
     }
     let apart: Vec<&str> = table
-        .held
+        .pending_merges
         .iter()
-        .filter(|held| held.apart && held.shortage.is_none())
+        .filter(|held| held.blocked && held.missing_memory.is_none())
         .map(|held| held.peer.as_str())
         .collect();
     if !apart.is_empty() {
@@ -290,33 +290,33 @@ fn attention(table: &TableStatus) -> Vec<String> {
             apart.join(", ")
         ));
     }
-    for (budget, items) in &table.given_up {
+    for (budget, items) in &table.budget_exceeded {
         lines.push(format!(
             "table {}: {} {budget} did not fit their budget while a node was away",
             table.name,
             grouped(*items)
         ));
     }
-    if table.ledger.dropped > 0 {
+    if table.conflict_log.dropped > 0 {
         lines.push(format!(
-            "table {}: the ledger dropped its {} oldest conflicts, raise --ledger-bytes",
+            "table {}: the ledger dropped its {} oldest conflicts, raise --conflict-log-bytes",
             table.name,
-            grouped(table.ledger.dropped)
+            grouped(table.conflict_log.dropped)
         ));
     }
     lines
 }
 
-fn members(view: &Status) -> Grid<&MemberStatus> {
-    let mut members: Vec<&MemberStatus> = view.members.iter().collect();
+fn members(view: &Status) -> Grid<&NodeStatus> {
+    let mut members: Vec<&NodeStatus> = view.nodes.iter().collect();
     // Earlier processes of a name come before later ones.
     members.sort_by_key(|member| (&member.name, member.started));
-    let hears = |member: &MemberStatus| {
+    let hears = |member: &NodeStatus| {
         let mut hears = member.linked_to.clone();
         hears.sort();
         match member.state {
-            MemberState::Up if hears.is_empty() => "nobody".to_owned(),
-            MemberState::Up => hears.join(" "),
+            NodeState::Up if hears.is_empty() => "nobody".to_owned(),
+            NodeState::Up => hears.join(" "),
             _ => "-".to_owned(),
         }
     };
@@ -324,9 +324,9 @@ fn members(view: &Status) -> Grid<&MemberStatus> {
         .column("MEMBER", |member| member.name.clone() + if member.is_self { " *" } else { "" })
         .column("ADDRESS", |member| &member.address)
         .toned("STATE", |member| match member.state {
-            MemberState::Up => (member.state, Tone::Good),
-            MemberState::Left => (member.state, Tone::Faint),
-            MemberState::Down => (member.state, Tone::Bad),
+            NodeState::Up => (member.state, Tone::Good),
+            NodeState::Left => (member.state, Tone::Faint),
+            NodeState::Down => (member.state, Tone::Bad),
         })
         .column(">SINCE", |member| age(member.since, view.now))
         .column(">STARTED", |member| age(member.started, view.now) + " ago")
@@ -341,12 +341,12 @@ fn members(view: &Status) -> Grid<&MemberStatus> {
 fn sites(view: &Status) -> Grid<&SiteStatus> {
     let name = |site: &SiteStatus| {
         let name = if site.name.is_empty() { "-" } else { site.name.as_str() };
-        let mark = if site.members.contains(&view.name) { " *" } else { "" };
+        let mark = if site.nodes.contains(&view.name) { " *" } else { "" };
         format!("{name}{mark}")
     };
     Grid::of(&view.sites)
         .column("SITE", name)
-        .column("NODES", |site| site.members.join(" "))
+        .column("NODES", |site| site.nodes.join(" "))
         .column(">LAG", |site| format!("{:.1} s", site.lag.as_secs_f64()))
         .toned("STATE", |site| {
             if site.lag > BEHIND { ("behind", Tone::Bad) } else { ("current", Tone::Good) }
@@ -362,20 +362,20 @@ fn links(view: &Status) -> Grid<&LinkStatus> {
         .toned(">LAG OPS", |link| counted(link.lag_ops, Tone::Busy))
         .toned(">LAG BYTES", |link| (bytes(link.lag_bytes), Tone::Busy.unless_zero(link.lag_ops)))
         .column(">ROUND TRIP", |link| measured(link.round_trip))
-        .column(">LAST HEARD", |link| age(link.last_heard, view.now) + " ago")
+        .column(">LAST HEARD", |link| age(link.last_seen, view.now) + " ago")
         .column(">OPS SENT", |link| grouped(link.ops_out))
         .column(">OPS RECEIVED", |link| grouped(link.ops_in))
         .column(">OVERFLOWS", |link| grouped(link.overflows))
 }
 
 /// Members of the Raft group that keeps the strict tables.
-fn strict_members(group: &StrictStatus) -> Grid<&StrictMember> {
-    let role = |member: &StrictMember| match member.votes {
+fn strict_members(group: &StrictStatus) -> Grid<&StrictNode> {
+    let role = |member: &StrictNode| match member.votes {
         true if member.up && group.leader.as_ref() == Some(&member.name) => "leader",
         true => "voter",
         false => "learner",
     };
-    Grid::of(&group.members)
+    Grid::of(&group.nodes)
         .column("STRICT", |member| &member.name)
         .column("ROLE", role)
         .column("ZONE", |member| member.zone.as_deref().unwrap_or("-"))
@@ -391,7 +391,7 @@ fn tables(view: &Status) -> Grid<&TableStatus> {
         .column(">TOMBSTONES", |table| grouped(table.tombstones as u64))
         .column(">HIDDEN", |table| grouped(table.hidden))
         .column(">SIBLINGS", |table| grouped(table.siblings as u64))
-        .toned(">UNDECIDED", |table| counted(table.ledger.undecided as u64, Tone::Bad))
+        .toned(">UNDECIDED", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad))
         .column("FINGERPRINT", |table| format!("{:016x}", table.fingerprint))
         .toned("STATE", state)
 }
@@ -400,19 +400,19 @@ fn tables(view: &Status) -> Grid<&TableStatus> {
 fn declarations(view: &Status) -> Grid<&TableStatus> {
     Grid::of(in_order(view))
         .column("TABLE", |table| &table.name)
-        .column("KIND", |table| table.declaration.kind)
-        .column("CONSISTENCY", |table| table.declaration.consistency)
-        .column("POLICY", |table| &table.declaration.policy)
-        .column("OWNER DOWN", |table| table.declaration.owner_down)
-        .column("MERGE", |table| table.declaration.merge)
-        .column("EVICT", |table| table.declaration.evict)
-        .column(">TTL", |table| match table.declaration.ttl_millis() {
+        .column("KIND", |table| table.config.kind)
+        .column("CONSISTENCY", |table| table.config.consistency)
+        .column("POLICY", |table| &table.config.policy)
+        .column("OWNER DOWN", |table| table.config.owner_down)
+        .column("MERGE", |table| table.config.merge)
+        .column("EVICT", |table| table.config.evict)
+        .column(">TTL", |table| match table.config.ttl_millis() {
             None => "-".to_owned(),
             // `span` rounds to seconds, so shorter times are shown in milliseconds.
             Some(millis @ ..1_000) => format!("{millis} ms"),
             Some(millis) => span(Duration::from_millis(millis)),
         })
-        .column(">EPOCH", |table| table.epoch)
+        .column(">EPOCH", |table| table.config_version)
 }
 
 /// Changes made by the last syncs. Syncs without changes are left out.
@@ -459,7 +459,7 @@ pub(super) fn sync_percent(table: &TableStatus) -> u64 {
 /// Describes the table's state, for the column STATE and for the progress of `--wait`.
 pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     // Check the states in order of cause: the first that applies explains the later ones.
-    if table.conflict.is_some() {
+    if table.config_mismatch.is_some() {
         return ("declared differently elsewhere".to_owned(), Tone::Bad);
     }
     if let Some(progress) = &table.progress
@@ -478,7 +478,7 @@ pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     if table.catching_up {
         return ("catching up".to_owned(), Tone::Busy);
     }
-    if !table.held.is_empty() {
+    if !table.pending_merges.is_empty() {
         return (format!("kept apart from {}", held(table)), Tone::Busy);
     }
     ("complete".to_owned(), Tone::Good)
@@ -498,5 +498,5 @@ fn how_far(progress: &ProgressStatus) -> String {
 
 /// The peers that a table is kept apart from.
 pub fn held(table: &TableStatus) -> String {
-    table.held.iter().map(|held| held.peer.as_str()).collect::<Vec<_>>().join(", ")
+    table.pending_merges.iter().map(|held| held.peer.as_str()).collect::<Vec<_>>().join(", ")
 }

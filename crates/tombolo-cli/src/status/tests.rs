@@ -1,9 +1,9 @@
 use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{
-    BackendStatus, DiscoveryPhase, DiscoveryStatus, Evidence, HeldStatus, LedgerStatus, LinkStatus,
-    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, SiteStatus, StrictMember,
-    StrictStatus, SyncStatus, TableStatus,
+    BackendStatus, ConflictLogStatus, DiscoveryPhase, DiscoveryStatus, Evidence, LinkStatus,
+    MemoryStatus, NodeState, NodeStatus, PendingMerge, ProgressStatus, Refusal, SiteStatus,
+    StrictNode, StrictStatus, SyncStatus, TableStatus,
 };
 
 use super::*;
@@ -14,18 +14,18 @@ fn view() -> Status {
         name: "n1".into(),
         cluster: "tombolo".into(),
         version: "0.1.0".into(),
-        level: 1,
+        protocol_version: 1,
         address: "127.0.0.1:7381".into(),
         started: at(1_000_000),
         now: at(1_125_000),
-        verdict: Verdict::Split,
-        verdict_line: "split: n1 does not hear n3".into(),
+        cluster_state: ClusterState::Split,
+        summary: "split: n1 does not hear n3".into(),
         ready: true,
         missing: vec![],
-        members: vec![
-            member("n1", MemberState::Up, &["n2"]),
-            member("n2", MemberState::Up, &["n3", "n1"]),
-            member("n3", MemberState::Down, &[]),
+        nodes: vec![
+            member("n1", NodeState::Up, &["n2"]),
+            member("n2", NodeState::Up, &["n3", "n1"]),
+            member("n3", NodeState::Down, &[]),
         ],
         links: vec![LinkStatus {
             peer: "n2".into(),
@@ -35,7 +35,7 @@ fn view() -> Status {
             encrypted: false,
             lag_ops: 12_345,
             lag_bytes: 1_572_864,
-            last_heard: at(1_124_000),
+            last_seen: at(1_124_000),
             round_trip: Duration::from_micros(180),
             memory_used: None,
             memory_limit: None,
@@ -47,7 +47,7 @@ fn view() -> Status {
         }],
         tables: vec![TableStatus {
             name: "default".into(),
-            declaration: tombolo::Declaration {
+            config: tombolo::TableConfig {
                 policy: tombolo::Policy::LastWriterWins,
                 ..Default::default()
             },
@@ -75,8 +75,8 @@ fn view() -> Status {
     }
 }
 
-fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
-    MemberStatus {
+fn member(name: &str, state: NodeState, linked_to: &[&str]) -> NodeStatus {
+    NodeStatus {
         name: name.into(),
         address: format!("127.0.0.1:{name}"),
         state,
@@ -119,7 +119,7 @@ default  set   eventual     last_writer_wins  keep        auto   noeviction    -
 
 #[test]
 fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
-    let member = |name: &str, votes, up: bool, lag| StrictMember {
+    let member = |name: &str, votes, up: bool, lag| StrictNode {
         name: name.into(),
         zone: up.then(|| "eu".into()),
         votes,
@@ -127,9 +127,9 @@ fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
         lag,
     };
     let strict = StrictStatus {
-        founded: true,
+        bootstrapped: true,
         leader: Some("n1".into()),
-        members: vec![
+        nodes: vec![
             member("n1", true, true, Some(0)),
             member("n2", true, false, Some(1_200)),
             member("n3", false, true, None),
@@ -153,7 +153,7 @@ the strict tables survive the failure of 0 more voters
 fn each_site_is_shown_with_its_nodes_and_its_lag() {
     let site = |name: &str, members: &[&str], millis| SiteStatus {
         name: name.into(),
-        members: members.iter().map(|name| (*name).to_owned()).collect(),
+        nodes: members.iter().map(|name| (*name).to_owned()).collect(),
         lag: Duration::from_millis(millis),
     };
     let sites = vec![
@@ -225,7 +225,7 @@ fn warnings_are_on_top() {
         failing_since: Some(view.now - Duration::from_secs(9)),
         addresses: vec![],
     }];
-    view.tables[0].conflict = Some("here a, on n2 b".into());
+    view.tables[0].config_mismatch = Some("here a, on n2 b".into());
     let text = render(&view, false);
     let head: Vec<&str> = text.lines().skip(2).take(4).collect();
     assert_eq!(
@@ -252,20 +252,21 @@ fn the_effects_of_a_split_are_shown() {
         conflicts: 1,
     };
     let idle = SyncStatus { peer: "n9".into(), at: at(1_120_000), ..Default::default() };
-    let held = HeldStatus { peer: "n2".into(), since: at(0), apart: true, ..Default::default() };
+    let held =
+        PendingMerge { peer: "n2".into(), since: at(0), blocked: true, ..Default::default() };
     let table = &mut view.tables[0];
     table.syncs = vec![sync("n3", 1_000), idle];
-    table.ledger = LedgerStatus { undecided: 2, dropped: 5, ..Default::default() };
+    table.conflict_log = ConflictLogStatus { unresolved: 2, dropped: 5, ..Default::default() };
     table.hidden = 12;
     table.siblings = 3;
-    table.held = vec![held];
+    table.pending_merges = vec![held];
     let text = render(&view, false);
     for line in [
         "a drill rehearses: tables are kept apart from whoever comes back, see `tombolo \
          preview`",
         "table default: 2 keys wait for somebody to decide, see `tombolo conflicts`",
         "table default is kept apart from n2's, see `tombolo preview`",
-        "table default: the ledger dropped its 5 oldest conflicts, raise --ledger-bytes",
+        "table default: the ledger dropped its 5 oldest conflicts, raise --conflict-log-bytes",
         "default  1,002,003  90 MiB           4      12         3          2  00000000000000ff  \
          kept apart from n2",
         "default  n3              5 s ago    1,000        2            1",

@@ -166,7 +166,7 @@ impl<'a> Round<'a> {
             // A node that does not answer is reported as such elsewhere.
             let Ok(view) = node.api.status(STATUS_WITHIN) else { continue };
             let table = view.tables.iter().find(|table| table.name == self.table);
-            if let Some(peers) = table.filter(|table| !table.held.is_empty()).map(held) {
+            if let Some(peers) = table.filter(|table| !table.pending_merges.is_empty()).map(held) {
                 lines.push(format!(
                     "{} keeps it apart from {peers}: see `tombolo preview --http {}`",
                     node.name,

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tombolo::Status;
-use tombolo::status::{MemberState, MemberStatus};
+use tombolo::status::{NodeState, NodeStatus};
 
 use crate::client::{Api, ApiError, STATUS_WITHIN, dialled};
 
@@ -67,7 +67,8 @@ pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
     let tables = asked.iter().flat_map(|(_, view)| &view.tables);
     let tables = tables.map(|table| table.name.clone()).collect();
     let all = asked.iter().flat_map(|(_, view)| &view.tables);
-    let conflicts = all.filter_map(|table| Some((table.name.clone(), table.conflict.clone()?)));
+    let conflicts =
+        all.filter_map(|table| Some((table.name.clone(), table.config_mismatch.clone()?)));
     let conflicts = conflicts.collect();
     let peer = |(address, view): &(String, Status)| Peer {
         name: view.name.clone(),
@@ -85,14 +86,12 @@ fn is_of_one_cluster(one: &Status, other: &Status) -> bool {
 }
 
 /// The members that are known but have not been asked. Those that left the cluster do not count.
-fn members(asked: &[(String, Status)]) -> Vec<MemberStatus> {
-    let mut found: Vec<MemberStatus> = Vec::new();
-    for member in asked.iter().flat_map(|(_, view)| &view.members) {
+fn members(asked: &[(String, Status)]) -> Vec<NodeStatus> {
+    let mut found: Vec<NodeStatus> = Vec::new();
+    for member in asked.iter().flat_map(|(_, view)| &view.nodes) {
         let known = asked.iter().any(|(_, view)| view.name == member.name)
-            || found
-                .iter()
-                .any(|other| other.name == member.name && other.state == MemberState::Up);
-        if !known && member.state != MemberState::Left {
+            || found.iter().any(|other| other.name == member.name && other.state == NodeState::Up);
+        if !known && member.state != NodeState::Left {
             // Nodes may disagree on a member. One that any node reports as up is worth asking.
             found.retain(|other| other.name != member.name);
             found.push(member.clone());
@@ -101,8 +100,8 @@ fn members(asked: &[(String, Status)]) -> Vec<MemberStatus> {
     found
 }
 
-fn look_for(member: &MemberStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
-    if member.state != MemberState::Up {
+fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
+    if member.state != NodeState::Up {
         return Err("it is down or cut off".to_owned());
     }
     let Some((first, view)) = asked.first() else { return Err("nobody knows it".to_owned()) };

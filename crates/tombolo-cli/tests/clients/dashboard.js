@@ -48,7 +48,7 @@ const visit = (page, name) =>
   page.getByRole("navigation").getByRole("link", { name }).click();
 
 async function splitAndHeal(page, redis) {
-  await verdict(page, "whole");
+  await verdict(page, "healthy");
   const picture = page.getByRole("img", { name: "In this node's island: n1, n2, n3." });
   await picture.waitFor();
   await visit(page, "Drills");
@@ -71,7 +71,7 @@ async function splitAndHeal(page, redis) {
   }
   await visit(page, "Drills");
   await page.getByRole("button", { name: "Heal", exact: true }).click();
-  await verdict(page, "whole");
+  await verdict(page, "healthy");
   await page.getByText("not serving").waitFor({ state: "detached" });
 }
 
@@ -221,16 +221,16 @@ async function seeSites(browser, problems) {
   await nodes.waitFor();
   assert.equal(await nodes.getByRole("rowheader").count(), 0);
   event.status.sites = [
-    { name: "ap", members: ["n2"], lag_ms: 420 },
-    { name: "eu", members: ["n1", "n3"], lag_ms: 0 },
+    { name: "ap", nodes: ["n2"], lag_ms: 420 },
+    { name: "eu", nodes: ["n1", "n3"], lag_ms: 0 },
   ];
   await page.getByRole("img", { name: "ap, 0.4 s behind: n2. eu, this site: n1, n3." }).waitFor();
   const rows = await nodes.locator("tbody tr").allInnerTexts();
   const firstWords = rows.map((row) => row.trim().split(/\s/)[0]);
   assert.deepEqual(firstWords, ["ap", "n2", "eu", "n1", "n3"]);
   event.status.sites = [
-    { name: "", members: ["n2"], lag_ms: 75_000 },
-    { name: "eu", members: ["n1"], lag_ms: 0 },
+    { name: "", nodes: ["n2"], lag_ms: 75_000 },
+    { name: "eu", nodes: ["n1"], lag_ms: 0 },
   ];
   for (const name of ["no zone 75 s behind", "eu this site", "site not known"]) {
     await nodes.getByRole("rowheader", { name }).waitFor();
@@ -246,10 +246,10 @@ async function seeStrictTables(browser, problems) {
   const page = await open(browser, problems);
   const event = await repeatEvent(page);
   event.status.strict = {
-    founded: true,
+    bootstrapped: true,
     leader: "n1",
     unavailable: null,
-    members: [
+    nodes: [
       { name: "n1", zone: "eu/a", votes: true, up: true, lag: 0 },
       { name: "n2", zone: "eu/a", votes: true, up: true, lag: 0 },
       { name: "n3", zone: null, votes: true, up: true, lag: 0 },
@@ -331,7 +331,7 @@ async function main() {
   await seeSites(browser, problems);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
-  await verdict(small, "whole");
+  await verdict(small, "healthy");
   const wide = await small.evaluate(() => document.documentElement.scrollWidth > innerWidth);
   assert.ok(!wide, "the page is wider than a phone");
   assert.deepEqual(problems, []);

@@ -120,7 +120,7 @@ fn discovery_without_expect_is_named_before_the_first_start() {
     let check = ["check", "--http", "127.0.0.1:1", "--discovery", "file:peers"];
     let (code, text) = run(tombolo().args(check));
     assert!(code == 1 && text.contains("risk: Discovery is used without --expect"), "{text}");
-    for safe in [["--expect", "3"], ["--begin-after", "never"]] {
+    for safe in [["--expect", "3"], ["--bootstrap-timeout", "never"]] {
         let (code, text) = run(tombolo().args(check).args(safe));
         assert!(code == 0 && !text.contains("risk:"), "{text}");
     }

@@ -17,7 +17,7 @@ fn a_split_is_seen_and_healed_and_its_conflict_is_resolved_by_clicking() {
     };
     // Splits are found sooner than by default, so that the test is short.
     let quick = ["--ping-interval", "200ms", "--suspicion-timeout", "300ms"];
-    let nodes = trio(&[&["--drills"][..], &quick].concat());
+    let nodes = trio(&[&["--fault-injection"][..], &quick].concat());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/dashboard.js");
     let mut command = Command::new("node");
     command.env("NODE_PATH", libraries).arg(script);

@@ -69,7 +69,7 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
         "lag of the sites while eu writes: ap ",
         "a lock in a strict table has to ask other sites: eu ",
         "ap2  zone ap/b",
-        "drills/cut?peer={eu1,eu2,us1,us2}",
+        "fault-injection/cut?peer={eu1,eu2,us1,us2}",
         "Ctrl-C ends all nodes",
     ] {
         demo.wait_for_output(text);

@@ -35,7 +35,7 @@ fn all_show(name: &str, nodes: &[Node], words: &str, expected: &str) {
 #[test]
 fn users_are_present_for_as_long_as_their_server_lives() {
     for name in languages().map(|ending| format!("presence.{ending}")) {
-        let nodes = trio(&["--drills"]);
+        let nodes = trio(&["--fault-injection"]);
         run(example(&name, &nodes[..1], "setup"));
         wait_until_equal(&nodes);
         let near = Process::start(example(&name, &nodes[..2], "serve lobby ada bob"));
@@ -57,7 +57,7 @@ fn users_are_present_for_as_long_as_their_server_lives() {
 #[test]
 fn the_carts_of_both_sides_merge() {
     for name in languages().map(|ending| format!("cart.{ending}")) {
-        let nodes = trio(&["--drills"]);
+        let nodes = trio(&["--fault-injection"]);
         let ask = |at: usize, words: &str| run(example(&name, &nodes[at..=at], words));
         ask(0, "setup");
         ask(0, "put ada tea 1");

@@ -26,12 +26,12 @@ const TABLES: [&str; 9] = [
     "lww POLICY last_writer_wins KIND ordered_set TTL 3000000000000",
     "bag KIND bag",
     "plain",
-    "siblings POLICY merge_only MERGE hold",
+    "siblings POLICY merge_only MERGE manual",
     "version POLICY last_version(/v) OWNER_DOWN hide",
     "modified POLICY last_modified",
     "lua POLICY lua(seven)",
     "ignore POLICY ignore",
-    "yield POLICY yield_island",
+    "yield POLICY larger_side_wins",
 ];
 
 /// Commands that write every type. The expiries and the ids in `once` are in the year 2200.
@@ -115,7 +115,7 @@ fn declarations(node: &Node) -> String {
     let lines = tables.filter(|table| !table.name.starts_with("tombolo:")).map(|table| {
         let records = node.request("GET", &format!("/api/v1/records?table={}", table.name)).body;
         let record = if records.contains("frozen") { ", with its record" } else { "" };
-        format!("{} {}{record}\n", table.name, table.declaration)
+        format!("{} {}{record}\n", table.name, table.config)
     });
     let mut lines: Vec<String> = lines.collect();
     lines.sort();
@@ -137,7 +137,7 @@ fn sample(dir: &Path) -> Node {
         let record = json!({ "table": name(table), "key": "k", "value": r#"{"v":"frozen"}"# });
         Api::new(&node.http()).post("records/set", &record).unwrap();
     }
-    run("TOMBOLO ALTER siblings MERGE auto; TOMBOLO ALTER siblings MERGE hold");
+    run("TOMBOLO ALTER siblings MERGE auto; TOMBOLO ALTER siblings MERGE manual");
     succeed(tombolo().args(["create", "typed", "--encoding=typed", "--http", &node.http()]));
     let large = format!("SELECT strict; SET large {}; DEL large", "x".repeat(1 << 20));
     wait_until("a snapshot of the log", || {
@@ -174,7 +174,9 @@ fn compare(node: &Node, folder: &Path) {
 /// Returns what [`declarations`] must show for the sample in a folder.
 fn tables(folder: &Path) -> String {
     // A table that had fragments in 0.2.0 or 0.3.0 is restored as one ordinary table.
-    fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "")
+    let tables = fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "");
+    // Two values have had other names since 0.4.0.
+    tables.replace("merge=hold", "merge=manual").replace("yield_island", "larger_side_wins")
 }
 
 fn unpack(folder: &Path) -> TempDir {

@@ -38,7 +38,7 @@ fn each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
 /// Cuts the last node off from the others.
 pub fn split(nodes: &[Node; 3]) {
     for (node, peer) in [(2, "n1"), (2, "n2"), (0, "n3"), (1, "n3")] {
-        let path = format!("/api/v1/drills/cut?peer={peer}");
+        let path = format!("/api/v1/fault-injection/cut?peer={peer}");
         assert_eq!(nodes[node].request("POST", &path).code, 200);
     }
     wait_until("the split", || nodes[2].status().is_some_and(|view| view.links.is_empty()));
@@ -46,7 +46,7 @@ pub fn split(nodes: &[Node; 3]) {
 
 pub fn heal(nodes: &[Node]) {
     for node in nodes {
-        assert_eq!(node.request("POST", "/api/v1/drills/heal").code, 200);
+        assert_eq!(node.request("POST", "/api/v1/fault-injection/heal").code, 200);
     }
 }
 
@@ -79,7 +79,7 @@ impl Pair<'_> {
         let name = format!("n{at}");
         let dir = self.folder.join(&name);
         let join = self.ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
-        let usual = ["--drills", "--join", &join, "--data-dir", dir.to_str().unwrap()];
+        let usual = ["--fault-injection", "--join", &join, "--data-dir", dir.to_str().unwrap()];
         Node::start_on(self.ports[at], &name, &[&usual[..], self.flags].concat())
     }
 }
@@ -97,7 +97,7 @@ fn records(node: &Node) -> Option<usize> {
 fn a_node_without_clients_deletes_no_key_that_the_others_have_renewed() {
     // More than the budget of leftovers holds.
     const KEYS: Range<usize> = 0..2_000;
-    let nodes = trio(&["--drills"]);
+    let nodes = trio(&["--fault-injection"]);
     for line in ["HSET h# a 1 b 2", "HINCRBY h# c 3", "RPUSH l# a b", "ZADD z# 1 a", "INCR c#"] {
         each(&nodes[0], KEYS, line);
     }
@@ -143,7 +143,7 @@ fn a_node_with_an_old_snapshot_starts_and_keeps_its_own_writes() {
     let mut nodes = [0, 1].map(|at| pair.start(at));
     wait_until_whole(&nodes);
     each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
-    assert_eq!(nodes[1].request("POST", "/api/v1/drills/cut?peer=n0").code, 200);
+    assert_eq!(nodes[1].request("POST", "/api/v1/fault-injection/cut?peer=n0").code, 200);
     wait_until("the split", || nodes[1].status().is_some_and(|view| view.links.is_empty()));
     each(&nodes[1], 0..1, "SET own# write");
     stop(&mut nodes[1]);
@@ -160,7 +160,8 @@ fn a_node_with_an_old_snapshot_starts_and_keeps_its_own_writes() {
 #[test]
 fn a_full_cache_evicts_as_it_merges() {
     let limit = LIMIT.to_string();
-    let nodes = trio(&["--drills", "--max-memory", &limit, "--maxmemory-policy", "allkeys-lru"]);
+    let nodes =
+        trio(&["--fault-injection", "--max-memory", &limit, "--maxmemory-policy", "allkeys-lru"]);
     split(&nodes);
     for (node, side) in [(0, "left"), (2, "right")] {
         each(&nodes[node], 0..50 * PERCENT, &format!("SET {side}# $"));
@@ -179,7 +180,13 @@ fn a_full_cache_evicts_as_it_merges() {
 fn a_cache_that_merges_evicts_no_part_of_a_hash() {
     const KEYS: Range<usize> = 0..100 * PERCENT / 8;
     let limit = LIMIT.to_string();
-    let nodes = trio(&["--drills", "--max-memory", &limit, "--maxmemory-policy", "allkeys-random"]);
+    let nodes = trio(&[
+        "--fault-injection",
+        "--max-memory",
+        &limit,
+        "--maxmemory-policy",
+        "allkeys-random",
+    ]);
     split(&nodes);
     for (node, side) in [(0, "left"), (2, "right")] {
         each(&nodes[node], KEYS, &format!("HSET {side}# a $ b $ c $ d $ e $ f $ g $ h $"));
@@ -197,15 +204,19 @@ fn a_cache_that_merges_evicts_no_part_of_a_hash() {
 
 #[test]
 fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room() {
-    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    let nodes = trio(&["--fault-injection", "--max-memory", &LIMIT.to_string()]);
     split(&nodes);
     each(&nodes[0], 0..75 * PERCENT, "SET left# $");
     each(&nodes[2], 0..75 * PERCENT, "SET right# $");
     heal(&nodes);
     for node in &nodes {
         let shortage = wait_for("the alarm", || {
-            let status = node.status().filter(|it| it.verdict_line.contains("cannot merge"))?;
-            status.tables.into_iter().flat_map(|table| table.held).find_map(|held| held.shortage)
+            let status = node.status().filter(|it| it.summary.contains("cannot merge"))?;
+            status
+                .tables
+                .into_iter()
+                .flat_map(|table| table.pending_merges)
+                .find_map(|held| held.missing_memory)
         });
         assert!((LIMIT * 4 / 10..LIMIT).contains(&shortage.bytes), "{shortage:?}");
         node.process.wait_for_output("lacks at least");
@@ -220,7 +231,7 @@ fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room(
 
 #[test]
 fn of_two_tables_that_do_not_fit_together_one_merges_completely() {
-    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    let nodes = trio(&["--fault-injection", "--max-memory", &LIMIT.to_string()]);
     let count = 33 * PERCENT;
     let on_database = |node: &Node, database: &str| {
         let mut client = connect(node);
@@ -251,7 +262,7 @@ fn of_two_tables_that_do_not_fit_together_one_merges_completely() {
 
 #[test]
 fn a_full_node_takes_hashes_whose_fields_were_all_replaced() {
-    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    let nodes = trio(&["--fault-injection", "--max-memory", &LIMIT.to_string()]);
     // Each is one page. Its old and its new fields together would be a tree.
     let hash =
         |name| (0..3).map(|at| format!(" {name}{at} {}", "x".repeat(500))).collect::<String>();
@@ -286,7 +297,7 @@ fn eviction_finds_the_few_keys_that_expire() {
 
 #[test]
 fn tombstones_beyond_their_budget_raise_an_alarm() {
-    let nodes = trio(&["--drills"]);
+    let nodes = trio(&["--fault-injection"]);
     let create = ["TOMBOLO", "CREATE", "flags", "POLICY", "last_writer_wins"];
     assert_eq!(nodes[0].call(&create), Reply::Simple("OK".into()));
     wait_until_whole(&nodes);
@@ -300,6 +311,12 @@ fn tombstones_beyond_their_budget_raise_an_alarm() {
     }
     nodes[0].process.wait_for_output("deleted keys may return with an older write");
     let metrics = nodes[0].request("GET", "/metrics").body;
-    assert!(metrics.contains("tombolo_table_given_up_total{table=\"default\"} 0"), "{metrics}");
-    assert!(!metrics.contains("tombolo_table_given_up_total{table=\"flags\"} 0"), "{metrics}");
+    assert!(
+        metrics.contains("tombolo_table_budget_exceeded_total{table=\"default\"} 0"),
+        "{metrics}"
+    );
+    assert!(
+        !metrics.contains("tombolo_table_budget_exceeded_total{table=\"flags\"} 0"),
+        "{metrics}"
+    );
 }

@@ -2,7 +2,7 @@
 
 use crate::common::{Node, PATIENCE, free_ports, tombolo, trio, wait_until, wait_until_equal};
 use rustix::process::Signal;
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 use tombolo_cli::client::{Reply, request};
 
 #[test]
@@ -13,7 +13,7 @@ fn a_discovery_file_may_appear_late_and_contain_a_wrong_line() {
     let nodes = ["n1", "n2"].map(|name| Node::start(name, &["--discovery", &spec]));
     for node in &nodes {
         wait_until("an answer", || node.status().is_some());
-        assert_eq!(node.status().unwrap().verdict, Verdict::Joining);
+        assert_eq!(node.status().unwrap().cluster_state, ClusterState::Joining);
         let ready = node.request("GET", "/ready");
         assert_eq!((ready.code, ready.body.contains("not there yet")), (503, true));
     }
@@ -47,8 +47,8 @@ fn both_refuse(first: &[&str], second: &[&str], why: &str) {
             node.status().is_some_and(|view| !view.refusals.is_empty())
         });
     }
-    assert_eq!(one.status().unwrap().verdict, Verdict::Alone);
-    assert_eq!(other.status().unwrap().verdict, Verdict::Joining);
+    assert_eq!(one.status().unwrap().cluster_state, ClusterState::Alone);
+    assert_eq!(other.status().unwrap().cluster_state, ClusterState::Joining);
     let log = one.process.output() + &other.process.output();
     assert!(!log.contains("s3cret-of-n1") && !log.contains("s3cret-of-n2"), "{log}");
 }
@@ -106,7 +106,7 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
     assert!(code == Some(1) && error.contains("\"n3\" is up"), "{error}");
     drop(three);
     for node in [&one, &two] {
-        wait_until("down", || status(node).1.starts_with("down: n3 is down for "));
+        wait_until("down", || status(node).1.starts_with("degraded: n3 is down for "));
     }
     let join = two.cluster();
     let pod = Node::start("pod", &["--join", &join]);
@@ -116,7 +116,7 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
     crate::common::wait_until_whole(&nodes);
     for node in &nodes {
         let view = node.status().unwrap();
-        assert!(view.members.iter().all(|member| member.name != "n3"), "{:?}", view.members);
+        assert!(view.nodes.iter().all(|member| member.name != "n3"), "{:?}", view.nodes);
         assert_eq!(status(node).0, 0);
     }
     for node in &nodes[..2] {
@@ -134,14 +134,14 @@ fn status(node: &Node) -> (i32, String) {
 
 #[test]
 fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
-    let nodes = trio(&["--drills"]);
+    let nodes = trio(&["--fault-injection"]);
     let (code, line) = status(&nodes[0]);
-    assert_eq!((code, line.starts_with("whole: 3 nodes")), (0, true), "{line}");
+    assert_eq!((code, line.starts_with("healthy: 3 nodes")), (0, true), "{line}");
 
-    let unknown = nodes[0].request("POST", "/api/v1/drills/cut?peer=n9");
+    let unknown = nodes[0].request("POST", "/api/v1/fault-injection/cut?peer=n9");
     assert_eq!((unknown.code, unknown.body.contains("Known: n2, n3")), (404, true));
     for (node, peer) in [(0, "n3"), (2, "n1")] {
-        let path = format!("/api/v1/drills/cut?peer={peer}");
+        let path = format!("/api/v1/fault-injection/cut?peer={peer}");
         assert_eq!(nodes[node].request("POST", &path).code, 200);
     }
     // n2 is linked to both others, and learns from them that they have no link to each other.
@@ -153,7 +153,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     wait_until("relayed", || nodes[2].call(&["GET", "far"]) == Reply::Bulk(Some("away".into())));
 
     for node in [0, 2] {
-        assert_eq!(nodes[node].request("POST", "/api/v1/drills/heal").code, 200);
+        assert_eq!(nodes[node].request("POST", "/api/v1/fault-injection/heal").code, 200);
     }
     wait_until("whole again", || status(&nodes[1]).0 == 0);
     let json = tombolo().args(["status", "--json", "--http", &nodes[0].http()]).output().unwrap();
@@ -174,7 +174,7 @@ const MERGING: &str = "two clusters that never met are merging";
 fn lone(name: &str, file: &std::path::Path) -> Node {
     std::fs::write(file, "").unwrap();
     let spec = format!("file:{}", file.display());
-    let node = Node::start(name, &["--begin", "--drills", "--discovery", &spec]);
+    let node = Node::start(name, &["--bootstrap", "--fault-injection", "--discovery", &spec]);
     node.wait_until_ready();
     node
 }
@@ -231,13 +231,13 @@ fn new_nodes_restarts_and_healed_splits_are_no_other_cluster() {
 
     // A split, in which both sides write.
     for peer in ["a", "b"] {
-        let path = format!("/api/v1/drills/cut?peer={peer}");
+        let path = format!("/api/v1/fault-injection/cut?peer={peer}");
         assert_eq!(nodes[2].request("POST", &path).code, 200);
     }
     wait_until("the split", || nodes[2].status().is_some_and(|view| view.links.is_empty()));
     set(&nodes[0], "left");
     set(&nodes[2], "right");
-    assert_eq!(nodes[2].request("POST", "/api/v1/drills/heal").code, 200);
+    assert_eq!(nodes[2].request("POST", "/api/v1/fault-injection/heal").code, 200);
     crate::common::wait_until_whole(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 use tombolo::Status;
-use tombolo::status::{MemberState, Verdict};
+use tombolo::status::{ClusterState, NodeState};
 
 use crate::common::{
     Node, Process, free_ports, tombolo, trio, wait_for, wait_until, wait_until_whole,
@@ -73,23 +73,25 @@ fn create(nodes: &[Node], arguments: &[&str]) {
 /// Cuts the links between the first node and the others.
 fn split(nodes: &[Node; 3]) {
     for (node, peer) in [(0, "n2"), (0, "n3"), (1, "n1"), (2, "n1")] {
-        let path = format!("/api/v1/drills/cut?peer={peer}");
+        let path = format!("/api/v1/fault-injection/cut?peer={peer}");
         assert_eq!(nodes[node].request("POST", &path).code, 200);
     }
     wait_until("the split", || {
-        nodes.iter().all(|node| node.status().is_some_and(|view| view.verdict == Verdict::Split))
+        nodes
+            .iter()
+            .all(|node| node.status().is_some_and(|view| view.cluster_state == ClusterState::Split))
     });
 }
 
 fn heal(nodes: &[Node; 3]) {
     for node in nodes {
-        assert_eq!(node.request("POST", "/api/v1/drills/heal").code, 200);
+        assert_eq!(node.request("POST", "/api/v1/fault-injection/heal").code, 200);
     }
 }
 
 #[test]
 fn a_conflict_is_listed_resolved_and_undone() {
-    let nodes = trio(&["--drills"]);
+    let nodes = trio(&["--fault-injection"]);
     assert_eq!(
         done(&nodes[0], &["conflicts"]),
         "no conflict was noted, and no key waits for somebody\n"
@@ -125,7 +127,7 @@ fn a_conflict_is_listed_resolved_and_undone() {
         view.conflicts.iter().any(|one| one.table == "news").then_some(view)
     });
     let left = |value: &Option<Vec<u8>>| value.as_deref() == Some(b"left");
-    let sibling = view.undecided[0].siblings.iter().find(|one| left(&one.value)).unwrap();
+    let sibling = view.unresolved[0].siblings.iter().find(|one| left(&one.value)).unwrap();
     let said = done(&nodes[1], &["resolve", "notes", "it's", "--take", &sibling.dot]);
     assert!(said.contains(&format!("holds the value of {} now", sibling.dot)), "{said}");
     wait_for_value(&nodes, "notes", "it's", "left");
@@ -146,8 +148,8 @@ fn a_conflict_is_listed_resolved_and_undone() {
 
 #[test]
 fn a_held_table_is_previewed_before_it_merges() {
-    let nodes = trio(&["--drills"]);
-    create(&nodes, &["plans", "--policy", "newest", "--merge", "hold"]);
+    let nodes = trio(&["--fault-injection"]);
+    create(&nodes, &["plans", "--policy", "newest", "--merge", "manual"]);
     set(&nodes[0], "plans", "old", "1");
     let none = done(&nodes[0], &["preview"]);
     assert!(none.starts_with("no table of n1 is kept apart from a node"), "{none}");
@@ -181,7 +183,7 @@ fn a_held_table_is_previewed_before_it_merges() {
 
 #[test]
 fn one_side_of_a_held_table_is_chosen() {
-    let nodes = trio(&["--drills"]);
+    let nodes = trio(&["--fault-injection"]);
     create(&nodes, &["plans", "--policy", "ignore"]);
     split(&nodes);
     set(&nodes[0], "plans", "both", "left");
@@ -207,7 +209,7 @@ fn tables_are_altered_while_the_cluster_runs() {
             words.join(" ") == "list ordered_set eventual newest hide auto noeviction - 1"
         })
     });
-    assert!(refused(&nodes[0], &["alter", "nothing", "--merge", "hold"]).contains("no table"));
+    assert!(refused(&nodes[0], &["alter", "nothing", "--merge", "manual"]).contains("no table"));
     assert!(refused(&nodes[0], &["create", "12"]).contains("must not be a number"));
     let error = refused(
         &nodes[0],
@@ -231,7 +233,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     three.process.signal(rustix::process::Signal::KILL);
     three.process.wait();
     let is_down = |view: Status| {
-        view.members.iter().any(|member| member.name == "n3" && member.state == MemberState::Down)
+        view.nodes.iter().any(|member| member.name == "n3" && member.state == NodeState::Down)
     };
     wait_until("the death", || [&one, &two].iter().all(|node| node.status().is_some_and(is_down)));
     let both = format!("{},{}", one.http(), two.http());
@@ -296,7 +298,7 @@ fn the_status_fails_with_fewer_nodes_than_expected() {
     nodes[2].process.signal(rustix::process::Signal::TERM);
     nodes[2].process.wait();
     let (code, out, _) = wait_for("the node has left", || {
-        Some(run(&nodes[0], &["status"])).filter(|(_, out, _)| out.starts_with("whole: 2 nodes"))
+        Some(run(&nodes[0], &["status"])).filter(|(_, out, _)| out.starts_with("healthy: 2 nodes"))
     });
     assert!(code == 1 && out.contains("only 2 of 3 expected nodes are up"), "{code}: {out}");
 }
@@ -333,7 +335,7 @@ fn an_unreachable_node_is_reported_with_advice() {
         &["approve", "t"],
         &["choose", "t"],
         &["create", "t"],
-        &["alter", "t", "--merge", "hold"],
+        &["alter", "t", "--merge", "manual"],
     ] {
         let (code, out, error) = run_at(&nowhere, arguments);
         assert_eq!((code, out.as_str()), (2, ""), "{arguments:?}: {error}");

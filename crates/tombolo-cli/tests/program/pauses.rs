@@ -9,7 +9,7 @@ use tombolo_cli::client::{Batch, Reply};
 use crate::common::{Node, PATIENCE, trio, wait_until, wait_until_equal, wait_until_whole};
 
 /// Flags with which no link ends during a test.
-const LINKS_LAST: [&str; 4] = ["--silence-timeout", "10m", "--suspicion-timeout", "10m"];
+const LINKS_LAST: [&str; 4] = ["--node-timeout", "10m", "--suspicion-timeout", "10m"];
 
 fn ok() -> Reply {
     Reply::Simple("OK".into())

@@ -77,7 +77,7 @@ fn a_node_saves_what_another_has_changed_and_names_the_settings_that_this_overru
     drop((one, two));
 
     fs::write(machines[1].path("acl"), "user eve on >pw").unwrap();
-    let flags = [&["--begin", "--consistency", "eventual"][..], &policy].concat();
+    let flags = [&["--bootstrap", "--consistency", "eventual"][..], &policy].concat();
     let alone = machines[1].start("n2", &flags);
     assert!(!admits_ada(&alone));
     alone.process.wait_for_output(r#"differ in ["eve"]"#);

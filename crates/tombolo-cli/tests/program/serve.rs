@@ -36,8 +36,8 @@ fn a_single_node_serves_clients_and_leaves_in_order() {
     assert_eq!((unknown.code, unknown.body.contains("/metrics")), (404, true));
     let wrong = node.request("POST", "/health");
     assert_eq!((wrong.code, wrong.body.contains("accepts only GET")), (405, true));
-    let drill = node.request("POST", "/api/v1/drills/heal");
-    assert_eq!((drill.code, drill.body.contains("--drills")), (403, true));
+    let drill = node.request("POST", "/api/v1/fault-injection/heal");
+    assert_eq!((drill.code, drill.body.contains("--fault-injection")), (403, true));
 
     node.process.signal(Signal::TERM);
     assert_eq!(node.process.wait().code(), Some(0));
@@ -121,8 +121,8 @@ fn an_invalid_value_is_refused_with_its_flag_and_the_valid_values() {
         ("--ack-timeout", "5", "500ms, 5s or 2m"),
         ("--max-drift", "0s", "500ms, 5s or 2m"),
         ("--sync-rate", "fast", "50MB, 20MiB/s"),
-        ("--ledger-bytes", "0", "64KiB"),
-        ("--drills=maybe", "", "true or false"),
+        ("--conflict-log-bytes", "0", "64KiB"),
+        ("--fault-injection=maybe", "", "true or false"),
         ("--log", "loud", "info, debug"),
     ] {
         let mut arguments = vec![flag.to_owned()];
@@ -153,7 +153,7 @@ fn an_unknown_key_in_the_file_is_named() {
 fn values_that_contradict_each_other_are_refused_like_invalid_ones() {
     let names = (0..9).map(|number| format!("c{number}")).collect::<Vec<_>>().join(",");
     for (flag, value, reason) in [
-        ("--silence-timeout", "600ms", "at least twice ping_interval"),
+        ("--node-timeout", "600ms", "at least twice ping_interval"),
         ("--sentinel", "0.0.0.0:7382", "would be sent to a loopback address"),
         ("--cluster-name", &names, "9 cluster names are given"),
     ] {

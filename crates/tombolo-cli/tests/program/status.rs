@@ -44,7 +44,7 @@ fn a_missing_node_fails_only_the_cluster_check_and_a_wait_ends_when_the_node_ret
     alive.wait_for_output("waiting: no node answers at");
     let _third = Node::start_on(third.ports, "n3", &["--join", &second.cluster()]);
     assert_eq!([healthy.wait().code(), alive.wait().code()], [Some(0); 2]);
-    assert!(healthy.output().contains("whole: 3 nodes"), "{}", healthy.output());
+    assert!(healthy.output().contains("healthy: 3 nodes"), "{}", healthy.output());
     let output = alive.output();
     assert!(output.contains("as n3 at") && output.contains(env!("CARGO_PKG_VERSION")), "{output}");
 }

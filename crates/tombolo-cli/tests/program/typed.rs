@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
-use tombolo::{Bag, Declaration, Definition, Kind, Table};
+use tombolo::{Bag, Definition, Kind, Table, TableConfig};
 use tombolo_cli::client::{Client, Reply};
 
 use crate::common::{Node, PATIENCE, Process, tombolo, wait_until};
@@ -57,9 +57,9 @@ fn the_commands_for_records_show_and_take_json() {
 #[test]
 fn ordered_tables_and_bags_show_and_take_json() {
     let (daemon, program, runtime) = beside();
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
+    let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     let seats =
-        program.open::<Table<(String, u32), String>>(Definition::declared("seats", ordered));
+        program.open::<Table<(String, u32), String>>(Definition::from_config("seats", ordered));
     let seats = runtime.block_on(seats).unwrap();
     runtime.block_on(seats.insert(&("hall".to_owned(), 10), "ada")).unwrap();
     wait_for_record(&daemon, "seats");

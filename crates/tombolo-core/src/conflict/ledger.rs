@@ -1,4 +1,4 @@
-//! The conflict ledger: a log of the events that merges discarded, and of undecided conflicts.
+//! The conflict ledger: a log of the events that merges discarded, and of unresolved conflicts.
 
 use crate::clock::Dot;
 use crate::entry::Entry;
@@ -18,16 +18,16 @@ pub enum Outcome {
     /// The policy's outcome, or the value of the winning island, replaced the siblings.
     Collapsed,
     /// The policy leaves the decision to a person, so all siblings are kept.
-    Undecided,
+    Unresolved,
     /// The winning island overrode a delete, and so restored the value.
     Overruled,
 }
 
 words!(Outcome, "outcome of a conflict",
     Outcome::Discarded => "discarded", Outcome::Collapsed => "collapsed",
-    Outcome::Undecided => "undecided", Outcome::Overruled => "overruled");
+    Outcome::Unresolved => "unresolved", Outcome::Overruled => "overruled");
 
-/// A ledger entry: one merge that discarded events, or left a conflict undecided.
+/// A ledger entry: one merge that discarded events, or left a conflict unresolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Conflict {
     /// Id of the entry, the same on every node that records this merge.
@@ -40,11 +40,11 @@ pub struct Conflict {
     pub policy: Arc<str>,
     /// Result of the merge.
     pub outcome: Outcome,
-    /// The event that won the merge. `None` for a delete, and while the conflict is undecided.
+    /// The event that won the merge. `None` for a delete, and while the conflict is unresolved.
     pub kept: Option<Entry>,
-    /// The events that the key no longer holds. While the conflict is undecided, all its siblings.
+    /// The events that the key no longer holds. While the conflict is unresolved, all its siblings.
     pub lost: Vec<Entry>,
-    /// The time at which an undecided conflict was decided.
+    /// The time at which an unresolved conflict was decided.
     pub settled: Option<Millis>,
 }
 
@@ -156,10 +156,10 @@ impl Ledger {
         }
     }
 
-    /// Notes that the undecided conflict of `key` was decided.
+    /// Notes that the unresolved conflict of `key` was decided.
     pub(crate) fn settle(&mut self, key: &[u8], now: Millis) {
         let open = |conflict: &&mut Conflict| {
-            conflict.outcome == Outcome::Undecided && conflict.settled.is_none()
+            conflict.outcome == Outcome::Unresolved && conflict.settled.is_none()
         };
         let same = self.entries.values_mut().rev().filter(open).find(|open| *open.key == *key);
         if let Some(conflict) = same {

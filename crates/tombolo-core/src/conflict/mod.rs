@@ -5,10 +5,10 @@ mod ledger;
 mod siblings;
 
 pub use ledger::{Conflict, Ledger, Outcome};
-pub use siblings::{Resolvable, Resolved, Undecided};
+pub use siblings::{Resolvable, Resolved, Unresolved};
 
 use crate::clock::Dot;
-use crate::declaration::Declaration;
+use crate::declaration::TableConfig;
 use crate::entry::Entry;
 use crate::message::OpRef;
 use crate::replica::{Discarded, Replica};
@@ -29,18 +29,18 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Creates an empty record of conflicts, whose ledger keeps at most `ledger_bytes`.
-    pub fn new(ledger_bytes: usize, declaration: &Declaration) -> Conflicts {
+    /// Creates an empty record of conflicts, whose ledger keeps at most `conflict_log_bytes`.
+    pub fn new(conflict_log_bytes: usize, declaration: &TableConfig) -> Conflicts {
         Conflicts {
             siblings: Siblings::default(),
-            ledger: Ledger::new(ledger_bytes),
+            ledger: Ledger::new(conflict_log_bytes),
             policy: declaration.policy.to_string().into(),
         }
     }
 
     /// Applies an altered declaration at `time`. A new policy clears all alarms, because it may
-    /// decide conflicts that the old policy left undecided.
-    pub fn adopt(&mut self, declaration: &Declaration, time: Millis) {
+    /// decide conflicts that the old policy left unresolved.
+    pub fn adopt(&mut self, declaration: &TableConfig, time: Millis) {
         let policy = declaration.policy.to_string();
         if *policy == *self.policy {
             return;
@@ -127,7 +127,7 @@ impl Conflicts {
         let Some(is_new) = self.siblings.raise(&resolvable.key, now, cause) else { return false };
         if is_new {
             let siblings = resolvable.siblings.clone();
-            self.note(&resolvable.key, Outcome::Undecided, None, siblings, replica.time());
+            self.note(&resolvable.key, Outcome::Unresolved, None, siblings, replica.time());
         }
         true
     }

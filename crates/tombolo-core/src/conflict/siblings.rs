@@ -1,4 +1,4 @@
-//! Index of the keys that hold siblings, with the alarms of undecided conflicts.
+//! Index of the keys that hold siblings, with the alarms of unresolved conflicts.
 
 use crate::clock::Dot;
 use crate::entry::Entry;
@@ -44,7 +44,7 @@ impl Resolvable {
 
 /// A key that waits for a decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Undecided {
+pub struct Unresolved {
     /// The key that holds the siblings.
     pub key: Box<[u8]>,
     /// The time since which the key has been waiting for a decision.
@@ -134,19 +134,19 @@ impl Siblings {
     }
 
     /// At most `most` keys that wait for a decision, starting at the key `from`.
-    pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
+    pub fn unresolved(&self, from: &[u8], most: usize) -> Vec<Unresolved> {
         let range = (Bound::Included(from), Bound::Unbounded);
         let found = self.keys.range::<[u8], _>(range).filter_map(|(key, alarm)| {
             let (since, cause) = alarm.clone()?;
-            Some(Undecided { key: key.clone(), since, cause })
+            Some(Unresolved { key: key.clone(), since, cause })
         });
         found.take(most).collect()
     }
 
     /// Returns the alarm of `key`, if the key waits for a decision.
-    pub fn undecided_key(&self, key: &[u8]) -> Option<Undecided> {
+    pub fn unresolved_key(&self, key: &[u8]) -> Option<Unresolved> {
         let (since, cause) = self.keys.get(key)?.clone()?;
-        Some(Undecided { key: key.into(), since, cause })
+        Some(Unresolved { key: key.into(), since, cause })
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,

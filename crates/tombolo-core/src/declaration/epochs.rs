@@ -1,6 +1,6 @@
 //! The alterations of a table, and its earlier declarations.
 
-use super::Declaration;
+use super::TableConfig;
 use crate::id::mix;
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -60,7 +60,7 @@ impl Epochs {
 
     /// The history after the declaration `old` is altered; `None` if the limit of alterations is
     /// reached.
-    pub fn after(&self, old: &Declaration) -> Option<Epochs> {
+    pub fn after(&self, old: &TableConfig) -> Option<Epochs> {
         let mut past = self.past.clone();
         past.push(Past {
             declaration: hash_of(old),
@@ -72,7 +72,7 @@ impl Epochs {
     }
 
     /// Returns true if the table had this declaration in an earlier epoch.
-    pub fn knew(&self, declaration: &Declaration) -> bool {
+    pub fn knew(&self, declaration: &TableConfig) -> bool {
         let hash = hash_of(declaration);
         self.past.iter().any(|past| past.declaration == hash)
     }
@@ -94,8 +94,8 @@ impl Epochs {
     /// Returns true if the declaration `mine` wins over `theirs`. A declaration in use beats one
     /// that was never used. Then the number of alterations decides. Then a time to live beats none,
     /// and a longer one a shorter. Last comes a hash. So all nodes pick the same one.
-    pub fn outlasts(&self, mine: &Declaration, other: &Epochs, theirs: &Declaration) -> bool {
-        let rank = |epochs: &Epochs, declaration: &Declaration| {
+    pub fn outlasts(&self, mine: &TableConfig, other: &Epochs, theirs: &TableConfig) -> bool {
+        let rank = |epochs: &Epochs, declaration: &TableConfig| {
             (epochs.settled, epochs.past.len(), declaration.ttl, hash_of(declaration))
         };
         rank(self, mine) > rank(other, theirs)
@@ -103,7 +103,7 @@ impl Epochs {
 }
 
 /// A hash of the text of a declaration, the same on every node.
-fn hash_of(declaration: &Declaration) -> u64 {
+fn hash_of(declaration: &TableConfig) -> u64 {
     let text = declaration.to_string();
     text.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)))
 }
@@ -113,8 +113,8 @@ mod tests {
     use super::*;
     use crate::declaration::Policy;
 
-    fn declared(policy: Policy) -> Declaration {
-        Declaration { policy, ..Declaration::default() }
+    fn declared(policy: Policy) -> TableConfig {
+        TableConfig { policy, ..TableConfig::default() }
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_time_to_live_beats_none_and_every_shorter_one() {
         let fresh = Epochs::default();
-        let lasting = |ttl| Declaration { ttl, ..Declaration::last_writer_wins() };
+        let lasting = |ttl| TableConfig { ttl, ..TableConfig::last_writer_wins() };
         let mut shorter = lasting(None);
         for seconds in 1..20 {
             let longer = lasting(Some(core::time::Duration::from_secs(seconds)));

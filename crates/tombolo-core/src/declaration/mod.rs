@@ -14,7 +14,7 @@ use core::time::Duration;
 /// The declaration of a table, the same on all nodes. If two nodes declare a table concurrently,
 /// the same declaration wins everywhere.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Declaration {
+pub struct TableConfig {
     /// The shape of the table.
     pub kind: Kind,
     /// The rule for concurrent writes of one key.
@@ -39,10 +39,10 @@ pub struct Declaration {
     pub encoding: Encoding,
 }
 
-impl Default for Declaration {
+impl Default for TableConfig {
     /// The default: a `set` with the policy `newest`, whose records stay when their owner is down.
-    fn default() -> Declaration {
-        Declaration {
+    fn default() -> TableConfig {
+        TableConfig {
             kind: Kind::default(),
             policy: Policy::default(),
             owner_down: OwnerDown::default(),
@@ -102,7 +102,7 @@ pub enum Merge {
     #[default]
     Auto,
     /// The islands join when an operator has approved it.
-    Hold,
+    Manual,
 }
 
 /// The order of a table's writes. Unless it is strict, every island of a split goes on writing,
@@ -165,7 +165,7 @@ impl Evict {
 /// Error for an invalid declaration. Nothing was declared.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum DeclarationError {
+pub enum TableConfigError {
     /// Under last-writer-wins, a newer record would remove another owner's record and then vanish
     /// with its own owner.
     #[error(
@@ -212,10 +212,11 @@ pub enum DeclarationError {
 
     /// The sites of a zonal table always have writes that the others lack.
     #[error(
-        "consistency=zonal does not go with merge=hold, policy=ignore or policy=yield_island: \
-         the sites would be held apart whenever they link; declare merge=auto and another policy"
+        "consistency=zonal does not go with merge=manual, policy=ignore or \
+         policy=larger_side_wins: the sites would be held apart whenever they link; \
+         declare merge=auto and another policy"
     )]
-    ZonalHolds,
+    ZonalManualMerge,
     /// A strict table has one order and no conflicts, and loses no record.
     #[error(
         "consistency=strict does not go with {0}: such a table has one order and no conflicts, \
@@ -231,23 +232,23 @@ pub enum DeclarationError {
 
     /// A peer declares more tables than a cluster can have.
     #[error("there is no room for more than {most} tables")]
-    NoRoom {
+    TooManyTables {
         /// Maximum number of tables.
         most: usize,
     },
 }
 
-impl Declaration {
+impl TableConfig {
     /// Returns the declaration of a new database: a table that
-    /// [takes collections](Declaration::takes_collections).
-    pub fn database(consistency: Consistency) -> Declaration {
-        Declaration { consistency, ..Declaration::default() }
+    /// [takes collections](TableConfig::takes_collections).
+    pub fn database(consistency: Consistency) -> TableConfig {
+        TableConfig { consistency, ..TableConfig::default() }
     }
 
     /// Returns the default declaration with the policy `last_writer_wins`, under which a delete
     /// leaves a tombstone and beats every earlier write.
-    pub fn last_writer_wins() -> Declaration {
-        Declaration { policy: Policy::LastWriterWins, ..Declaration::default() }
+    pub fn last_writer_wins() -> TableConfig {
+        TableConfig { policy: Policy::LastWriterWins, ..TableConfig::default() }
     }
 
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
@@ -291,62 +292,62 @@ impl Declaration {
             (self.kind == Kind::Bag, "kind=bag"),
             (!matches!(self.policy, Policy::LastWriterWins | Policy::Newest), "this policy"),
             (self.owner_down == OwnerDown::Hide, "owner_down=hide"),
-            (self.merge == Merge::Hold, "merge=hold"),
+            (self.merge == Merge::Manual, "merge=manual"),
             (self.evict != Evict::NoEviction, "evict"),
         ];
         settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
     }
 
     /// Checks that the declaration is valid.
-    pub fn check(&self) -> Result<(), DeclarationError> {
+    pub fn check(&self) -> Result<(), TableConfigError> {
         if let Some(setting) = self.unfit_for_log().filter(|_| self.is_strict()) {
-            return Err(DeclarationError::Strict(setting));
+            return Err(TableConfigError::Strict(setting));
         }
         if self.owner_down == OwnerDown::Hide {
             match self.policy {
-                Policy::LastWriterWins => return Err(DeclarationError::LastWriterWinsHides),
-                Policy::YieldIsland | Policy::Ignore => {
-                    return Err(DeclarationError::SideHides(self.policy.clone()));
+                Policy::LastWriterWins => return Err(TableConfigError::LastWriterWinsHides),
+                Policy::LargerSideWins | Policy::Ignore => {
+                    return Err(TableConfigError::SideHides(self.policy.clone()));
                 }
                 _ => {}
             }
         }
         // A name with a comma or a bracket would be read back as another policy.
         if self.policy.to_string().parse::<Policy>().as_ref() != Ok(&self.policy) {
-            return Err(DeclarationError::Words(self.policy.clone()));
+            return Err(TableConfigError::Words(self.policy.clone()));
         }
         match self.ttl {
-            Some(Duration::ZERO) => return Err(DeclarationError::NoTime),
+            Some(Duration::ZERO) => return Err(TableConfigError::NoTime),
             // This check also rejects a duration whose milliseconds overflow 64 bits.
             Some(ttl) if Duration::from_millis(ttl.as_millis() as u64) != ttl => {
-                return Err(DeclarationError::Ttl(ttl));
+                return Err(TableConfigError::Ttl(ttl));
             }
             _ => {}
         }
         if self.is_leased() && self.kind == Kind::Bag {
-            return Err(DeclarationError::BagOrdered(self.consistency));
+            return Err(TableConfigError::BagOrdered(self.consistency));
         }
         if self.is_zonal() && self.holds() {
-            return Err(DeclarationError::ZonalHolds);
+            return Err(TableConfigError::ZonalManualMerge);
         }
         if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
-            return Err(DeclarationError::BagResolves(self.policy.clone()));
+            return Err(TableConfigError::BagResolves(self.policy.clone()));
         }
         if self.max_memory == Some(0) {
-            return Err(DeclarationError::NoMemory);
+            return Err(TableConfigError::NoMemory);
         }
         if self.policy.per().is_some() && self.kind != Kind::Bag {
-            return Err(DeclarationError::PerWithoutBag(self.policy.clone()));
+            return Err(TableConfigError::PerWithoutBag(self.policy.clone()));
         }
         if self.evict != Evict::NoEviction && self.kind == Kind::Bag {
-            return Err(DeclarationError::BagEvicts(self.evict));
+            return Err(TableConfigError::BagEvicts(self.evict));
         }
         Ok(())
     }
 
     /// True if this declaration can be altered to `other`: kind, encoding and second key stay the
     /// same, and both are strict or neither.
-    pub fn can_become(&self, other: &Declaration) -> bool {
+    pub fn can_become(&self, other: &TableConfig) -> bool {
         self.kind == other.kind
             && self.is_strict() == other.is_strict()
             && self.encoding == other.encoding
@@ -360,11 +361,12 @@ impl Declaration {
 
     /// Returns true if two islands that both wrote are kept apart until an operator decides.
     pub fn holds(&self) -> bool {
-        self.merge == Merge::Hold || matches!(self.policy, Policy::Ignore | Policy::YieldIsland)
+        self.merge == Merge::Manual
+            || matches!(self.policy, Policy::Ignore | Policy::LargerSideWins)
     }
 }
 
-impl fmt::Display for Declaration {
+impl fmt::Display for TableConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "kind={} policy={} owner_down={}", self.kind, self.policy, self.owner_down)?;
         if self.merge != Merge::Auto {
@@ -394,7 +396,7 @@ words!(Kind, "kind",
 words!(Encoding, "choice for encoding", Encoding::Bytes => "bytes", Encoding::Typed => "typed");
 words!(OwnerDown, "choice for owner_down",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
-words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Hold => "hold");
+words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Manual => "manual" | "hold");
 words!(Consistency, "consistency",
     Consistency::Eventual => "eventual", Consistency::Ordered => "ordered",
     Consistency::Zonal => "zonal", Consistency::Strict => "strict");

@@ -35,7 +35,7 @@ pub enum Policy {
     /// Islands that both wrote the table stay apart until an operator chooses a side.
     Ignore,
     /// If islands that meet have a conflict, the smaller one takes the other's content.
-    YieldIsland,
+    LargerSideWins,
     /// A function in Lua decides, which the daemons run. The text is `NAME@DIGEST`: the name of the
     /// function, and the digest of its library.
     Lua(String),
@@ -84,7 +84,7 @@ impl Policy {
         Policy::LastModified { per: None },
         Policy::Resolve(String::new()),
         Policy::Ignore,
-        Policy::YieldIsland,
+        Policy::LargerSideWins,
         Policy::Lua(String::new()),
     ];
 
@@ -100,7 +100,7 @@ impl Policy {
             Policy::LastModified { .. } => (5, "last_modified", "the greatest version stays"),
             Policy::Resolve(_) => (6, "resolve", "the resolver decides"),
             Policy::Ignore => (7, "ignore", "somebody has to choose a side"),
-            Policy::YieldIsland => (8, "yield_island", "the smaller island takes over the other's"),
+            Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value stays"),
             Policy::Lua(_) => (9, "lua", "the function decides"),
         };
         PolicyFacts { word, number, outcome }
@@ -194,6 +194,8 @@ fn parse(text: &str) -> Option<Policy> {
         Some((word, rest)) => (word, Some(rest.strip_suffix(')')?)),
         None => (text, None),
     };
+    // The name of this policy up to 0.3.0 is still accepted.
+    let word = if word == "yield_island" { "larger_side_wins" } else { word };
     let policy = Policy::ALL.into_iter().find(|policy| policy.facts().word == word)?;
     let mut given = Arguments { first: None, per: None };
     for part in inside.into_iter().flat_map(|inside| inside.split(',')) {
@@ -249,7 +251,7 @@ mod tests {
             "last_modified(per=/id)",
             "resolve(carts)",
             "ignore",
-            "yield_island",
+            "larger_side_wins",
         ] {
             assert_eq!(text.parse::<Policy>().unwrap().to_string(), text);
         }
@@ -280,7 +282,7 @@ mod tests {
             "newest()",
         ] {
             let error = text.parse::<Policy>().unwrap_err().to_string();
-            assert!(error.contains(&format!("{text:?}")) && error.contains("yield_island"));
+            assert!(error.contains(&format!("{text:?}")) && error.contains("larger_side_wins"));
         }
     }
 }

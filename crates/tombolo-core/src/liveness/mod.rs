@@ -129,7 +129,7 @@ impl PeerState {
 
 /// The state of a member, as the status and the node events report it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MemberState {
+pub enum NodeState {
     /// This node reaches the member directly or through other nodes, or did so a moment ago.
     Up,
     /// No path of links leads from this node to the member.
@@ -138,16 +138,16 @@ pub enum MemberState {
     Left,
 }
 
-words!(MemberState, "state of a member",
-    MemberState::Up => "up", MemberState::Down => "down", MemberState::Left => "left");
+words!(NodeState, "state of a member",
+    NodeState::Up => "up", NodeState::Down => "down", NodeState::Left => "left");
 
-impl MemberState {
+impl NodeState {
     /// Returns true if a member in this state is down, and `evidence` does not suggest that its
     /// process still runs. The status then reports an outage, not a network partition.
     ///
     /// This is only a presumption for operators. Decisions use [`Liveness::has_ended`].
     pub fn is_presumed_ended(self, evidence: Evidence) -> bool {
-        self == MemberState::Down && !Evidence::OF_RUNNING_PROCESS.contains(&evidence)
+        self == NodeState::Down && !Evidence::OF_RUNNING_PROCESS.contains(&evidence)
     }
 }
 
@@ -169,7 +169,7 @@ pub enum Evidence {
     /// There is no evidence: the process is linked, or never was.
     None,
     /// The link timed out: the process may be alive on the other side of a network split.
-    Silence,
+    Timeout,
     /// The process closed its connections. The operating system does that when a process ends.
     Closed,
     /// Nobody listens at the member's address, or another node does.
@@ -179,19 +179,19 @@ pub enum Evidence {
 }
 
 words!(Evidence, "kind of evidence",
-    Evidence::None => "none", Evidence::Silence => "silence", Evidence::Closed => "closed",
+    Evidence::None => "none", Evidence::Timeout => "timeout", Evidence::Closed => "closed",
     Evidence::Refused => "refused", Evidence::Answered => "answered");
 
 impl Evidence {
     /// The kinds of evidence which suggest that a member that is down runs behind a partition.
-    pub const OF_RUNNING_PROCESS: [Evidence; 2] = [Evidence::Silence, Evidence::Answered];
+    pub const OF_RUNNING_PROCESS: [Evidence; 2] = [Evidence::Timeout, Evidence::Answered];
 }
 
 /// What the status shows about the liveness of one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberLiveness {
     /// The reported state.
-    pub state: MemberState,
+    pub state: NodeState,
     /// The time at which the member entered `state`.
     pub since: Millis,
     /// The latest evidence about the member's process since its link was lost.
@@ -202,8 +202,8 @@ pub struct MemberLiveness {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StateChange {
     pub(crate) node: NodeId,
-    pub(crate) before: Option<MemberState>,
-    pub(crate) after: Option<MemberState>,
+    pub(crate) before: Option<NodeState>,
+    pub(crate) after: Option<NodeState>,
 }
 
 /// The state machine of one other process.
@@ -215,7 +215,7 @@ struct Peer {
     is_member: bool,
     has_left: bool,
     /// The state that [`Liveness::update`] has last returned.
-    reported: Option<MemberState>,
+    reported: Option<NodeState>,
     /// The time at which `reported` last changed.
     since: Millis,
     evidence: Evidence,
@@ -277,7 +277,7 @@ impl Peer {
     /// timeout, and only the rest of the suspicion remains. The links of other nodes time out a
     /// little later, so the peer may have been `Indirect` in between.
     fn suspect(&mut self, timeouts: &LivenessTimeouts, now: Millis) {
-        let is_recent = |at| now.since(at) < millis(timeouts.silence_timeout);
+        let is_recent = |at| now.since(at) < millis(timeouts.node_timeout);
         let duration = if self.timed_out_at.is_some_and(is_recent) {
             timeouts.suspicion_after_silence()
         } else {
@@ -309,9 +309,9 @@ impl Peer {
     /// Returns the change of the reported state since the last call, if there is one.
     fn take_change(&mut self, now: Millis) -> Option<StateChange> {
         let after = self.is_member.then_some(match self.state.is_up() {
-            _ if self.has_left => MemberState::Left,
-            true => MemberState::Up,
-            false => MemberState::Down,
+            _ if self.has_left => NodeState::Left,
+            true => NodeState::Up,
+            false => NodeState::Down,
         });
         let before = core::mem::replace(&mut self.reported, after);
         (before != after).then(|| {
@@ -383,7 +383,7 @@ impl Liveness {
         peer.history.link_down(self.damping, peer.state == PeerState::Unresponsive, now);
         peer.was_dropped_here = !closed;
         peer.unlinked_at = Some(now);
-        peer.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
+        peer.evidence = if closed { Evidence::Closed } else { Evidence::Timeout };
         peer.suspect(&self.timeouts, now);
     }
 
@@ -669,16 +669,16 @@ impl Liveness {
             return MemberLiveness { state: *state, since: *since, evidence: *evidence };
         }
         let state = match member.left {
-            _ if process == self.me => MemberState::Up,
-            true => MemberState::Left,
-            false => MemberState::Down,
+            _ if process == self.me => NodeState::Up,
+            true => NodeState::Left,
+            false => NodeState::Down,
         };
         MemberLiveness { state, since: self.started, evidence: Evidence::None }
     }
 
     /// Returns the processes that are reported as up, including this one.
     pub fn up(&self) -> BTreeSet<Incarnation> {
-        let up = self.peers.iter().filter(|(_, peer)| peer.reported == Some(MemberState::Up));
+        let up = self.peers.iter().filter(|(_, peer)| peer.reported == Some(NodeState::Up));
         up.map(|(process, _)| *process).chain([self.me]).collect()
     }
 
@@ -732,7 +732,7 @@ impl Liveness {
 
     /// Returns true if a member is up without a link, so that its state may change soon.
     pub(crate) fn is_unsettled(&self) -> bool {
-        let is_up = |peer: &Peer| peer.reported == Some(MemberState::Up);
+        let is_up = |peer: &Peer| peer.reported == Some(NodeState::Up);
         self.peers.values().any(|peer| is_up(peer) && !peer.state.is_linked())
     }
 
@@ -751,7 +751,7 @@ impl Liveness {
     /// Returns the name of each member that is up, but that writers skip because it is flapping,
     /// with the number of times that its link broke. The names are sorted.
     pub fn flapping_members(&self) -> Vec<(String, u32)> {
-        let up = self.peers.values().filter(|peer| peer.reported == Some(MemberState::Up));
+        let up = self.peers.values().filter(|peer| peer.reported == Some(NodeState::Up));
         let skipped = up.filter(|peer| peer.history.is_skipped_by_writers());
         let mut members: Vec<_> =
             skipped.map(|peer| (peer.id.name.clone(), peer.history.breaks())).collect();
@@ -763,7 +763,7 @@ impl Liveness {
     /// `forget_after` milliseconds ago, and those that left before the latest [`MAX_LEFT_LISTED`].
     pub(crate) fn due_to_forget(&self, forget_after: u64, now: Millis) -> Vec<String> {
         let is_gone = |peer: &&Peer| {
-            matches!(peer.reported, Some(MemberState::Down | MemberState::Left))
+            matches!(peer.reported, Some(NodeState::Down | NodeState::Left))
                 && !peer.state.is_linked()
         };
         let mut gone: Vec<&Peer> = self.peers.values().filter(is_gone).collect();

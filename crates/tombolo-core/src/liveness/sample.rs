@@ -61,9 +61,9 @@ impl LinkSample {
     }
 
     pub(super) fn failure(&self, timeouts: &LivenessTimeouts) -> Option<LinkFailure> {
-        let silence_timeout = millis(timeouts.silence_timeout);
+        let node_timeout = millis(timeouts.node_timeout);
         // Silence alone is not enough: in a large idle cluster, peers get their heartbeats in turn.
-        if self.silent_for >= silence_timeout
+        if self.silent_for >= node_timeout
             && self.heartbeat_age >= millis(timeouts.heartbeat_timeout())
         {
             return Some(LinkFailure::Silent { millis: self.silent_for });
@@ -72,8 +72,7 @@ impl LinkSample {
             return None;
         }
         let data_timeout = millis(DATA_LANE_TIMEOUT);
-        if self.data_silent_for >= data_timeout + silence_timeout
-            && self.data_ping_age >= data_timeout
+        if self.data_silent_for >= data_timeout + node_timeout && self.data_ping_age >= data_timeout
         {
             return Some(LinkFailure::DataLaneSilent);
         }

@@ -1,5 +1,5 @@
 use super::*;
-use MemberState::{Down, Left, Up};
+use NodeState::{Down, Left, Up};
 use PeerState::{Connected, Ended, Indirect, Suspect, Unreachable, Unresponsive};
 use alloc::format;
 
@@ -89,7 +89,7 @@ impl Observer {
     }
 
     /// Returns the states that were reported since the last call.
-    fn reported(&mut self) -> Vec<Option<MemberState>> {
+    fn reported(&mut self) -> Vec<Option<NodeState>> {
         self.changes.drain(..).map(|change| change.after).collect()
     }
 }

@@ -31,7 +31,7 @@ pub struct LivenessTimeouts {
     /// The interval from which those of heartbeats and probes are derived (1 s).
     pub ping_interval: Duration,
     /// Time without any byte from the peer after which a link is closed (3 s).
-    pub silence_timeout: Duration,
+    pub node_timeout: Duration,
     /// Time for which a peer without any path is `Suspect` before it is reported as down (2.4 s).
     pub suspicion_timeout: Duration,
 }
@@ -40,7 +40,7 @@ impl Default for LivenessTimeouts {
     fn default() -> LivenessTimeouts {
         LivenessTimeouts {
             ping_interval: Duration::from_secs(1),
-            silence_timeout: Duration::from_secs(3),
+            node_timeout: Duration::from_secs(3),
             suspicion_timeout: Duration::from_millis(2_400),
         }
     }
@@ -49,9 +49,8 @@ impl Default for LivenessTimeouts {
 impl LivenessTimeouts {
     /// Returns true if each setting is in its range, and a single late answer breaks no link.
     pub fn is_valid(&self) -> bool {
-        let times = [self.ping_interval, self.silence_timeout, self.suspicion_timeout];
-        times.iter().all(|time| RANGE.contains(time))
-            && self.silence_timeout >= 2 * self.ping_interval
+        let times = [self.ping_interval, self.node_timeout, self.suspicion_timeout];
+        times.iter().all(|time| RANGE.contains(time)) && self.node_timeout >= 2 * self.ping_interval
     }
 
     /// Returns the interval between two heartbeats to a peer (1 s).
@@ -84,7 +83,7 @@ impl LivenessTimeouts {
     /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
     /// a peer that gets a heartbeat in every interval, it ends before the silence timeout does.
     pub(super) fn heartbeat_timeout(&self) -> Duration {
-        self.silence_timeout - self.heartbeat_interval() - self.idle_tick()
+        self.node_timeout - self.heartbeat_interval() - self.idle_tick()
     }
 
     /// Returns the time for which a peer is `Suspect` after its link has timed out (1.25 s).
@@ -94,7 +93,7 @@ impl LivenessTimeouts {
     /// suspicion then covers the rest of the silence timeout, if `suspicion_timeout` allows that.
     pub(super) fn suspicion_after_silence(&self) -> Duration {
         let since_last_answer = self.heartbeat_interval() + self.suspicion_timeout;
-        let rest_of_suspicion = since_last_answer.saturating_sub(self.silence_timeout);
+        let rest_of_suspicion = since_last_answer.saturating_sub(self.node_timeout);
         let rest_of_silence = self.heartbeat_interval() + self.idle_tick();
         rest_of_suspicion.max(rest_of_silence).min(self.suspicion_timeout)
     }
@@ -121,24 +120,24 @@ impl LivenessTimeouts {
 
     /// Returns the longest time for which a node catches up after a pause before it serves (15 s).
     pub fn longest_catch_up(&self) -> Duration {
-        5 * self.silence_timeout
+        5 * self.node_timeout
     }
 
     /// Returns the time without progress after which a leader cancels a long call (15 s).
     pub fn overdue_after(&self) -> Duration {
-        5 * self.silence_timeout
+        5 * self.node_timeout
     }
 
     /// Returns the time after which the operating system closes a connection on which nothing is
     /// acknowledged (5 s). A link that loses only large packets is never silent, and ends this way.
     pub fn tcp_timeout(&self) -> Duration {
-        self.silence_timeout + Duration::from_secs(2)
+        self.node_timeout + Duration::from_secs(2)
     }
 
     /// Returns the time for which a node keeps trying while its name is in use (8 s). The process
     /// that has the name may have died without closing its links.
     pub fn name_taken_timeout(&self) -> Duration {
-        self.silence_timeout + Duration::from_secs(5)
+        self.node_timeout + Duration::from_secs(5)
     }
 }
 
@@ -163,16 +162,16 @@ mod tests {
         let timeouts = LivenessTimeouts::default();
         let suspicion = timeouts.suspicion_after_silence();
         let earliest = timeouts.heartbeat_timeout() + suspicion;
-        let latest = timeouts.silence_timeout + suspicion + 2 * timeouts.idle_tick();
+        let latest = timeouts.node_timeout + suspicion + 2 * timeouts.idle_tick();
         assert!(earliest >= Duration::from_secs(3) && latest <= Duration::from_secs(5));
     }
 
     #[test]
     fn times_that_break_healthy_links_are_refused() {
         let fits = |ping, silence, suspicion| {
-            let [ping_interval, silence_timeout, suspicion_timeout] =
+            let [ping_interval, node_timeout, suspicion_timeout] =
                 [ping, silence, suspicion].map(Duration::from_millis);
-            LivenessTimeouts { ping_interval, silence_timeout, suspicion_timeout }.is_valid()
+            LivenessTimeouts { ping_interval, node_timeout, suspicion_timeout }.is_valid()
         };
         assert!(LivenessTimeouts::default().is_valid());
         assert!(fits(50, 100, 50) && fits(1_000, 3_600_000, 3_600_000));

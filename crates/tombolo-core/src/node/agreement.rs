@@ -3,7 +3,7 @@
 use super::context::Context;
 use super::event::Notice;
 use super::host::Tables;
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::id::Incarnation;
 
 /// The result of comparing two declarations of a table.
@@ -22,7 +22,7 @@ pub(super) fn agree(
     cx: &mut Context<impl Tables>,
     from: Incarnation,
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     epochs: &Epochs,
 ) -> Agreement {
     let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };

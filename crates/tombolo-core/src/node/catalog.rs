@@ -1,8 +1,8 @@
 //! The tables that are declared on this node, and the names that were dropped (rule 14).
 
 use super::host::{NewTable, Tables};
-use crate::declaration::{Declaration, Epochs, OwnerDown};
-use crate::error::{DeclarationMismatch, MOST_DROPPED};
+use crate::declaration::{Epochs, OwnerDown, TableConfig};
+use crate::error::{MOST_DROPPED, TableConfigMismatch};
 use crate::id::{Incarnation, TableId};
 use crate::liveness::Liveness;
 use crate::members::Members;
@@ -27,7 +27,7 @@ pub(super) struct Declared {
     pub(super) name: String,
     generation: u32,
 
-    pub(super) declaration: Declaration,
+    pub(super) declaration: TableConfig,
     pub(super) epochs: Epochs,
     pub(super) created: Millis,
     /// True if the table was declared after this node had joined.
@@ -41,7 +41,7 @@ pub(super) struct Declared {
 /// The incompatible declaration of a peer.
 #[derive(Clone, Debug)]
 pub(super) struct Mismatch {
-    pub(super) theirs: Declaration,
+    pub(super) theirs: TableConfig,
     /// True if the declaration is in use. Otherwise the peer is about to take over this node's.
     pub(super) lasts: bool,
 }
@@ -63,8 +63,8 @@ impl Declared {
     }
 
     /// Describes that the node `peer` declares this table as `theirs`.
-    pub(super) fn mismatch(&self, peer: &str, theirs: &Declaration) -> DeclarationMismatch {
-        DeclarationMismatch {
+    pub(super) fn mismatch(&self, peer: &str, theirs: &TableConfig) -> TableConfigMismatch {
+        TableConfigMismatch {
             table: self.name.clone(),
             peer: peer.into(),
             ours: self.declaration.clone(),
@@ -158,7 +158,7 @@ impl<T: Tables> Catalog<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: &Epochs,
         is_late: bool,
     ) -> TableId {
@@ -194,7 +194,7 @@ impl<T: Tables> Catalog<T> {
     }
 
     /// Gives a table a new declaration.
-    pub(super) fn alter(&mut self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
+    pub(super) fn alter(&mut self, id: TableId, declaration: &TableConfig, epochs: &Epochs) {
         let known = self.of(id);
         known.declaration.clone_from(declaration);
         known.epochs.clone_from(epochs);

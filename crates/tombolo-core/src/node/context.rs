@@ -8,10 +8,10 @@ use super::host::Tables;
 use super::join::Join;
 use super::links::{Link, Links};
 use super::settings::Settings;
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId, TableId};
-use crate::liveness::{FlapDamping, LinkSample, Liveness, MemberState};
+use crate::liveness::{FlapDamping, LinkSample, Liveness, NodeState};
 use crate::members::Members;
 use crate::message::Message;
 use crate::sync::Aim;
@@ -144,7 +144,7 @@ impl<T: Tables> Context<T> {
 
     /// Forgets a member on all nodes, unless it is up.
     pub(super) fn forget_member(&mut self, name: &str) -> Result<(), AdminError> {
-        self.members.forget(name, |member| self.liveness.report(member).state == MemberState::Up)
+        self.members.forget(name, |member| self.liveness.report(member).state == NodeState::Up)
     }
 
     /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
@@ -171,7 +171,7 @@ impl<T: Tables> Context<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: &Epochs,
     ) -> TableId {
         let id = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
@@ -185,7 +185,7 @@ impl<T: Tables> Context<T> {
     /// Gives a table a new declaration. Every peer is informed before the first write of the new
     /// epoch. That includes the peer that sent the declaration, which must learn that both nodes
     /// now agree.
-    pub(super) fn adopt(&mut self, table: TableId, declaration: &Declaration, epochs: &Epochs) {
+    pub(super) fn adopt(&mut self, table: TableId, declaration: &TableConfig, epochs: &Epochs) {
         self.wake(table);
         self.catalog.alter(table, declaration, epochs);
         self.tell_unawaited(table, self.liveness.skipped_by_writers());

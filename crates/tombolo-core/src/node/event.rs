@@ -3,8 +3,8 @@
 use super::view::Shortage;
 use crate::atomic::{Reply, Request, RequestId};
 use crate::clock::VersionVector;
-use crate::declaration::{Declaration, DeclarationError, Epochs};
-use crate::error::DeclarationMismatch;
+use crate::declaration::{Epochs, TableConfig, TableConfigError};
+use crate::error::TableConfigMismatch;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::{DownCause, LinkFailure, LinkSample};
 use crate::members::Member;
@@ -236,7 +236,7 @@ pub enum Effect {
         /// The table.
         table: TableId,
         /// The new declaration.
-        declaration: Declaration,
+        declaration: TableConfig,
         /// The earlier declarations of the table.
         epochs: Epochs,
     },
@@ -326,14 +326,14 @@ pub enum Notice {
         /// The peer.
         peer: String,
         /// The error in the declaration.
-        error: DeclarationError,
+        error: TableConfigError,
     },
     /// A peer declares a table differently, and neither declaration can be altered into the other.
     /// The two nodes do not exchange the table.
-    Mismatch(DeclarationMismatch),
+    Mismatch(TableConfigMismatch),
     /// A peer declared a table differently, without knowing of this node's declaration. The peer's
     /// declaration is valid from now on.
-    Overruled(DeclarationMismatch),
+    Overruled(TableConfigMismatch),
     /// A peer has reported far more members than a cluster can have. Its link must end.
     Flood {
         /// The peer that reported the members.
@@ -420,7 +420,7 @@ pub enum Notice {
         /// The table.
         table: TableId,
         /// The new declaration.
-        declaration: Declaration,
+        declaration: TableConfig,
     },
     /// This node's island and the peer's island both wrote the table. The table is held apart until
     /// an operator or the policy decides.

@@ -1,9 +1,10 @@
 //! Islands that are kept apart.
 //!
 //! A table may be declared so that two islands which both wrote it do not merge automatically: an
-//! operator wants to look first (`merge=hold`), neither side is to change (`ignore`), or one island
-//! is to take over the other's content (`yield_island`). Then a peer is *held*: neither its ops nor
-//! its syncs are taken in. A peer is also held while either node lacks the memory to merge.
+//! operator wants to look first (`merge=manual`), neither side is to change (`ignore`), or one
+//! island is to take over the other's content (`larger_side_wins`). Then a peer is *held*: neither
+//! its ops nor its syncs are taken in. A peer is also held while either node lacks the memory to
+//! merge.
 //!
 //! A link does not reveal if two replicas belong to two islands: the link may have been down
 //! briefly while a third node connected both. The writes do reveal it: if the writes that each had

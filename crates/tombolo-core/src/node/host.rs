@@ -1,6 +1,6 @@
 //! The tables as the driver holds them.
 
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::id::TableId;
 use crate::store::Store;
 use crate::sync::MemoryUse;
@@ -51,7 +51,7 @@ pub struct NewTable<'a> {
     /// Number of tables of this name that were dropped before this one.
     pub generation: u32,
     /// The declaration of the table.
-    pub declaration: &'a Declaration,
+    pub declaration: &'a TableConfig,
     /// The earlier declarations of the table.
     pub epochs: &'a Epochs,
 }

@@ -231,8 +231,8 @@ impl Join {
         }
         // A peer that has joined, or will soon, can fill this node. A second cluster would have to
         // merge.
-        let undecided = links.iter().filter(|(_, link)| link.join != Some(JoinState::Searching));
-        missing.extend(undecided.map(|(_, link)| Unready::Peer(link.peer.clone())));
+        let unresolved = links.iter().filter(|(_, link)| link.join != Some(JoinState::Searching));
+        missing.extend(unresolved.map(|(_, link)| Unready::Peer(link.peer.clone())));
         missing
     }
 }

@@ -1,13 +1,13 @@
 //! The names that strict tables have, and the peers' declarations that have given way to them.
 
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::id::Incarnation;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
 /// The latest declaration of each table, by its linked peer and its full name.
-type SetAside = BTreeMap<(Incarnation, String), (Declaration, Epochs)>;
+type SetAside = BTreeMap<(Incarnation, String), (TableConfig, Epochs)>;
 
 /// The node machine's knowledge of the log (rule 17).
 #[derive(Default, Debug)]
@@ -33,7 +33,7 @@ impl Logged {
         &mut self,
         peer: Incarnation,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: &Epochs,
     ) {
         self.set_aside.insert((peer, name.into()), (declaration.clone(), epochs.clone()));

@@ -10,7 +10,7 @@ use super::replication::Replication;
 use super::settings::Settings;
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
-use crate::liveness::{DownCause, Evidence, MemberState, StateChange};
+use crate::liveness::{DownCause, Evidence, NodeState, StateChange};
 use crate::members::Member;
 use crate::time::Millis;
 use alloc::string::String;
@@ -218,11 +218,11 @@ impl Membership {
         // A leader notes which members have ended.
         cx.wake_all();
         for StateChange { node, before, after } in changes {
-            if after == Some(MemberState::Up) {
+            if after == Some(NodeState::Up) {
                 cx.effects.notify(Notice::Up { node: node.clone() });
-            } else if before == Some(MemberState::Up) {
+            } else if before == Some(NodeState::Up) {
                 let cause = match after {
-                    Some(MemberState::Left) => DownCause::Left,
+                    Some(NodeState::Left) => DownCause::Left,
                     None if cx.members.successor(&node).is_some() => DownCause::Superseded,
                     // Other nodes may have forgotten the member while it was still up here.
                     _ => DownCause::Silent,
@@ -231,7 +231,7 @@ impl Membership {
             }
             if cx.members.named(&node.name).is_none() {
                 self.dials.forget(&node);
-                let has_left = before == Some(MemberState::Left);
+                let has_left = before == Some(NodeState::Left);
                 cx.effects.notify(Notice::Forgotten { node, has_left });
             }
         }

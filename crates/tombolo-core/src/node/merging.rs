@@ -98,7 +98,7 @@ enum MergeRole {
     /// role, so they never defer to each other.
     OpenedLater,
     /// This copy was open, and the peer has not yet said which writes it has.
-    Undecided,
+    Unresolved,
     /// This copy was open, and had no write that the peer lacked. It lacked these writes.
     Behind(VersionVector),
     /// This copy was open, and had writes that the peer lacked, or that another merging peer had
@@ -134,7 +134,7 @@ impl PeerMerges {
                 !self.has_joined_side && !may_pass
             }
             // A follower may see only a part of its side, so the leader decides for all.
-            Some(MergeRole::Undecided | MergeRole::Behind(_)) => {
+            Some(MergeRole::Unresolved | MergeRole::Behind(_)) => {
                 leadership.leads() && self.is_other_side(peer, leadership)
             }
             Some(MergeRole::Ahead | MergeRole::Independent) | None => false,
@@ -187,7 +187,7 @@ impl PeerMerges {
         // writes from an earlier peer, but that does not make this node's side merely behind.
         let role = match was_open {
             true if self.merging.values().any(|it| it.role == MergeRole::Ahead) => MergeRole::Ahead,
-            true => MergeRole::Undecided,
+            true => MergeRole::Unresolved,
             false => MergeRole::Closed,
         };
         let stage = MergeStage::Syncing;
@@ -317,9 +317,9 @@ impl MergingPeer {
             MergeRole::Closed if !node.is_open && node.leadership.is_ready(peer) => {
                 MergeRole::OpenedLater
             }
-            MergeRole::Undecided | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
-            MergeRole::Undecided if has_reported && is_ahead() => MergeRole::Ahead,
-            MergeRole::Undecided if has_reported => {
+            MergeRole::Unresolved | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
+            MergeRole::Unresolved if has_reported && is_ahead() => MergeRole::Ahead,
+            MergeRole::Unresolved if has_reported => {
                 MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
             }
             // A merge with another node has brought the missed writes, or those of a third side.

@@ -1,7 +1,7 @@
 //! The state of the node, for status reports.
 
 use crate::clock::VersionVector;
-use crate::declaration::Declaration;
+use crate::declaration::TableConfig;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::sync::Preview;
 use crate::time::Millis;
@@ -26,7 +26,7 @@ pub struct TableView {
     /// The name of the table.
     pub name: String,
     /// The declaration of the table here.
-    pub declaration: Declaration,
+    pub declaration: TableConfig,
     /// True if the table accepts writes.
     pub writable: bool,
     /// The linked peers with which the table is not synced yet. Empty if the table is complete.
@@ -35,7 +35,7 @@ pub struct TableView {
     /// yet, because one end of the link has not caught up.
     pub merging: Vec<Incarnation>,
     /// The linked peers that declare the table differently, with their declarations.
-    pub mismatches: Vec<(Incarnation, Declaration)>,
+    pub mismatches: Vec<(Incarnation, TableConfig)>,
     /// The linked peers that the table is held apart from.
     pub held: Vec<HeldView>,
     /// Number of alterations of the table.

@@ -31,7 +31,7 @@ pub use reclaiming::Reclaimer;
 pub use write::Written;
 
 use crate::clock::{Clock, Dot, Origins, VersionVector};
-use crate::declaration::{Declaration, Epochs, Kind, OwnerDown};
+use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::store::{NO_KEYS, Store};
@@ -82,7 +82,7 @@ pub struct Replica<S> {
 
 impl<S: Store> Replica<S> {
     /// Creates the empty replica of the process `me`.
-    pub fn new(me: Incarnation, store: S, declaration: &Declaration, epochs: Epochs) -> Replica<S> {
+    pub fn new(me: Incarnation, store: S, declaration: &TableConfig, epochs: Epochs) -> Replica<S> {
         Replica {
             me,
             store,
@@ -110,7 +110,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Applies an altered declaration: events written from now on belong to the new epoch.
-    pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
+    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
         self.has_collections = declaration.shows_collections();
         self.allows_leases = declaration.owner_down == OwnerDown::Hide;

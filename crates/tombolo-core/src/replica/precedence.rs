@@ -1,6 +1,6 @@
 //! The rules by which one event of a key removes another (rule 7).
 
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Epochs, TableConfig};
 use crate::entry::EntryRef;
 
 /// The order of events, with the epochs in which the last writer wins.
@@ -12,7 +12,7 @@ pub(super) struct Precedence {
 }
 
 impl Precedence {
-    pub(super) fn new(declaration: &Declaration, epochs: Epochs) -> Precedence {
+    pub(super) fn new(declaration: &TableConfig, epochs: Epochs) -> Precedence {
         Precedence { epochs, last_writer_wins: declaration.policy.is_last_writer_wins() }
     }
 

@@ -381,7 +381,7 @@ pub(super) fn remove<S: Store>(
 mod tests {
     use super::*;
     use crate::conflict::Conflicts;
-    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::declaration::{Consistency, Epochs, TableConfig};
     use crate::entry::Mark;
     use crate::feed::Feed;
     use crate::id::Incarnation;
@@ -391,7 +391,7 @@ mod tests {
 
     /// Returns true if a response with [`DOT`] is progress for a replica after `before`.
     fn is_progress(before: impl FnOnce(&mut Replica<BTreeStore>)) -> bool {
-        let declaration = Declaration::database(Consistency::Ordered);
+        let declaration = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
         let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
         before(&mut replica);

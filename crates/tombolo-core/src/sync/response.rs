@@ -442,7 +442,7 @@ mod tests {
     use super::*;
     use crate::clock::Dot;
     use crate::conflict::Conflicts;
-    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::declaration::{Consistency, Epochs, TableConfig};
     use crate::entry::Mark;
     use crate::feed::Feed;
     use crate::{BTreeStore, Stamp};
@@ -475,7 +475,7 @@ mod tests {
     /// Answers two empty askers from a table with one member, which `changes` before the capture,
     /// the walk and the end. Returns for each if the end names the member as reclaimed.
     fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
-        let declaration = Declaration::database(Consistency::Ordered);
+        let declaration = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
         let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
         replica.merge(b"k", &[], Some(member().as_ref()), false);

@@ -323,7 +323,7 @@ fn change_by<'a, S: Store>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::declaration::{Consistency, Epochs, TableConfig};
     use crate::entry::Mark;
     use crate::id::Incarnation;
     use crate::{BTreeStore, Stamp};
@@ -338,7 +338,7 @@ mod tests {
             expires: None,
             value: Some([7; 1_000].into()),
         });
-        let declaration = Declaration::database(Consistency::Ordered);
+        let declaration = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
         let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
         replica.merge(b"k", &[], Some(old.as_ref()), false);

@@ -2,7 +2,7 @@
 
 use super::Table;
 use crate::clock::Dot;
-use crate::conflict::{Ledger, Resolvable, Resolved, Undecided};
+use crate::conflict::{Ledger, Resolvable, Resolved, Unresolved};
 use crate::entry::Entry;
 use crate::replica::{Discarded, Written};
 use crate::store::Store;
@@ -44,13 +44,13 @@ impl<S: Store> Table<S> {
     }
 
     /// At most `most` keys that wait for a decision, starting at the key `from`.
-    pub fn undecided(&self, from: &[u8], most: usize) -> Vec<Undecided> {
-        self.content.conflicts().siblings().undecided(from, most)
+    pub fn unresolved(&self, from: &[u8], most: usize) -> Vec<Unresolved> {
+        self.content.conflicts().siblings().unresolved(from, most)
     }
 
     /// Returns the alarm of `key`, if the key waits for a decision.
-    pub fn undecided_key(&self, key: &[u8]) -> Option<Undecided> {
-        self.content.conflicts().siblings().undecided_key(key)
+    pub fn unresolved_key(&self, key: &[u8]) -> Option<Unresolved> {
+        self.content.conflicts().siblings().unresolved_key(key)
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,

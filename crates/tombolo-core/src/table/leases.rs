@@ -222,14 +222,14 @@ impl<S: Store> Table<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::declaration::{Consistency, Declaration, Epochs, OwnerDown};
+    use crate::declaration::{Consistency, Epochs, OwnerDown, TableConfig};
     use crate::{BTreeStore, Change, Limits, Sweep};
 
     /// No link breaks in this case, so nothing else would start the sync that restores the grant.
     #[test]
     fn a_running_term_of_a_freed_lease_makes_the_table_request_a_sync() {
         let [me, peer] = [1, 2].map(Incarnation);
-        let mut declaration = Declaration::database(Consistency::Eventual);
+        let mut declaration = TableConfig::database(Consistency::Eventual);
         declaration.owner_down = OwnerDown::Hide;
         let store = BTreeStore::default();
         let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());

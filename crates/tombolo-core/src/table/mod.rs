@@ -20,7 +20,7 @@ pub use snapshot::Replayed;
 use crate::budgets::Overruns;
 use crate::conflict::Conflicts;
 use crate::content::Content;
-use crate::declaration::{Consistency, Declaration, Epochs};
+use crate::declaration::{Consistency, Epochs, TableConfig};
 use crate::early::Early;
 use crate::entry::Change;
 use crate::feed::Feed;
@@ -48,7 +48,7 @@ pub struct Limits {
     /// Bytes of keys and values in one chunk of a sync.
     pub chunk_bytes: usize,
     /// Memory limit of the conflict ledger, in bytes.
-    pub ledger_bytes: usize,
+    pub conflict_log_bytes: usize,
     /// Limit of the bytes of changes that are kept for watchers. Nothing is kept before the table's
     /// first watcher.
     pub feed_bytes: usize,
@@ -73,7 +73,7 @@ impl Default for Limits {
             max_drift: 1_000,
             removed_ahead: 10_000,
             chunk_bytes: 32 * 1024,
-            ledger_bytes: 1 << 20,
+            conflict_log_bytes: 1 << 20,
             feed_bytes: 4 << 20,
             step: 256,
             waiting_bytes: 2 << 20,
@@ -112,12 +112,12 @@ impl<S: Store> Table<S> {
         me: Incarnation,
         store: S,
         limits: Limits,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: Epochs,
     ) -> Table<S> {
         let is_strict = declaration.is_strict();
         let replica = Replica::new(me, store, declaration, epochs);
-        let conflicts = Conflicts::new(limits.ledger_bytes, declaration);
+        let conflicts = Conflicts::new(limits.conflict_log_bytes, declaration);
         Table {
             content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),
             peers: Peers::default(),
@@ -141,7 +141,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Applies an altered declaration: events written from now on belong to the new epoch.
-    pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
+    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
         self.content.adopt(declaration, epochs);
         self.is_ordered = declaration.consistency != Consistency::Eventual;
         self.content.set_notes_foreign(self.is_ordered && self.duty.serves);

@@ -313,14 +313,14 @@ impl<S: Store> Table<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::declaration::{Declaration, Epochs};
+    use crate::declaration::{Epochs, TableConfig};
     use crate::entry::Change;
     use crate::id::Incarnation;
     use crate::store::BTreeStore;
     use crate::table::Limits;
 
     fn table(limits: Limits) -> Table<BTreeStore> {
-        let declaration = Declaration::last_writer_wins();
+        let declaration = TableConfig::last_writer_wins();
         Table::new(Incarnation(1), BTreeStore::default(), limits, &declaration, Epochs::default())
     }
 

@@ -186,7 +186,7 @@ proptest! {
             prop_assert!(left.table.alarm(resolvable, NOW, "differ"));
         }
         prop_assert_eq!(left.table.alarms(), found.len());
-        prop_assert_eq!(left.table.undecided(b"", 1_000).len(), found.len());
+        prop_assert_eq!(left.table.unresolved(b"", 1_000).len(), found.len());
         for _ in 0..2 * rounds {
             prop_assert_eq!(left.table.resolvable(NOW, most), []);
         }

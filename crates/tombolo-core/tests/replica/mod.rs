@@ -66,13 +66,13 @@ pub struct Replica {
 impl Replica {
     /// A table that all origins send their ops to, from the first one on.
     pub fn new(id: Incarnation, setup: &Setup) -> Replica {
-        Replica::with_ledger(id, setup, Limits::default().ledger_bytes)
+        Replica::with_ledger(id, setup, Limits::default().conflict_log_bytes)
     }
 
     /// The same, with so much room for conflicts.
-    pub fn with_ledger(id: Incarnation, setup: &Setup, ledger_bytes: usize) -> Replica {
+    pub fn with_ledger(id: Incarnation, setup: &Setup, conflict_log_bytes: usize) -> Replica {
         // One record a chunk, for as many steps as there can be.
-        let limits = Limits { chunk_bytes: 1, ledger_bytes, ..Limits::default() };
+        let limits = Limits { chunk_bytes: 1, conflict_log_bytes, ..Limits::default() };
         let store = BTreeStore::default();
         let declaration = setup.declaration(0);
         let mut table = Table::new(id, store, limits, &declaration, setup.epochs(0));

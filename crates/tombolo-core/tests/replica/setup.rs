@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::time::Duration;
-use tombolo_core::{Declaration, Epochs, Kind, OwnerDown, Policy};
+use tombolo_core::{Epochs, Kind, OwnerDown, Policy, TableConfig};
 
 /// One table's declarations.
 #[derive(Clone, PartialEq, Debug)]
@@ -38,17 +38,17 @@ impl Setup {
     }
 
     /// The declaration of an epoch.
-    pub fn declaration(&self, epoch: u8) -> Declaration {
+    pub fn declaration(&self, epoch: u8) -> TableConfig {
         let policy = match self.last_writer_wins[usize::from(epoch)] {
             true => Policy::LastWriterWins,
             false => Policy::Newest,
         };
-        Declaration {
+        TableConfig {
             kind: if self.bag { Kind::Bag } else { Kind::Set },
             policy,
             owner_down: if self.hides { OwnerDown::Hide } else { OwnerDown::Keep },
             ttl: Some(Duration::from_millis(1_000 + u64::from(epoch))),
-            ..Declaration::last_writer_wins()
+            ..TableConfig::last_writer_wins()
         }
     }
 

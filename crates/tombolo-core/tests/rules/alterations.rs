@@ -1,8 +1,8 @@
 //! Alterations of a table: the order of events across them, and the changes that watchers get.
 
 use tombolo_core::{
-    BTreeStore, Change, Declaration, Entry, EntryRef, Epochs, Incarnation, Limits, Millis, OpRef,
-    Policy, Table,
+    BTreeStore, Change, Entry, EntryRef, Epochs, Incarnation, Limits, Millis, OpRef, Policy, Table,
+    TableConfig,
 };
 
 const ME: Incarnation = Incarnation(1);
@@ -10,7 +10,7 @@ const PEER: Incarnation = Incarnation(2);
 const NOW: Millis = Millis(1_000_000);
 
 fn table(me: Incarnation) -> Table<BTreeStore> {
-    let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let store = BTreeStore::default();
     let limits = Limits::default();
     let mut table = Table::new(me, store, limits, &declaration, Epochs::default());
@@ -42,7 +42,7 @@ fn contested() -> (Table<BTreeStore>, u64) {
 }
 
 fn alter(table: &mut Table<BTreeStore>) {
-    let declaration = Declaration { policy: Policy::Ignore, ..Declaration::default() };
+    let declaration = TableConfig { policy: Policy::Ignore, ..TableConfig::default() };
     table.adopt(&declaration, Epochs::default());
 }
 
@@ -70,14 +70,14 @@ fn an_alteration_during_a_pause_tells_too_and_so_does_its_end() {
 }
 
 #[test]
-fn another_policy_is_asked_about_what_the_last_one_left_undecided() {
+fn another_policy_is_asked_about_what_the_last_one_left_unresolved() {
     let (mut table, _) = contested();
-    let declared = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
+    let declared = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     table.adopt(&declared, Epochs::default());
     let conflict = table.resolvable(NOW, 9).pop().expect("both values are stable");
     assert!(table.alarm(&conflict, NOW, "somebody has to decide"));
     assert!(table.resolvable(NOW, 9).is_empty());
-    table.adopt(&Declaration { max_memory: Some(1 << 20), ..declared }, Epochs::default());
+    table.adopt(&TableConfig { max_memory: Some(1 << 20), ..declared }, Epochs::default());
     assert_eq!(table.alarms(), 1, "the policy is the same");
     alter(&mut table);
     assert_eq!(table.alarms(), 0);
@@ -89,9 +89,9 @@ fn another_policy_is_asked_about_what_the_last_one_left_undecided() {
 fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     let before = put(&mut table(PEER), b"before");
     let mut table = table(ME);
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     table.adopt(
-        &Declaration::last_writer_wins(),
+        &TableConfig::last_writer_wins(),
         Epochs::default().after(&newest).expect("the first"),
     );
     table.write(Millis(1), b"key", Change::Put { value: b"after", expires: None, owner: None });
@@ -107,13 +107,13 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
 #[test]
 fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_that_time() {
     let mut table = table(ME);
-    table.adopt(&Declaration::last_writer_wins(), Epochs::default());
+    table.adopt(&TableConfig::last_writer_wins(), Epochs::default());
     let older = put(&mut self::table(PEER), b"older");
     table.write(NOW.plus(1), b"key", Change::Put { value: b"newer", expires: None, owner: None });
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     table.adopt(
         &newest,
-        Epochs::default().after(&Declaration::last_writer_wins()).expect("the first"),
+        Epochs::default().after(&TableConfig::last_writer_wins()).expect("the first"),
     );
     table.write(NOW.plus(2), b"key", Change::Delete);
     table.attach(PEER);

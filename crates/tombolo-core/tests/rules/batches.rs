@@ -1,8 +1,9 @@
 //! Batches between two tables: taken in whole, or by a table that is catching up.
 
 use tombolo_core::{
-    Aim, Answered, Arrival, BTreeStore, Change, Chunk, Declaration, Dot, Duty, Entry, EntryRef,
-    Epochs, Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
+    Aim, Answered, Arrival, BTreeStore, Change, Chunk, Dot, Duty, Entry, EntryRef, Epochs,
+    Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
+    TableConfig,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -13,7 +14,7 @@ const NOW: Millis = Millis(1_000_000);
 type Op = (Vec<u8>, Entry, Vec<Dot>);
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
-    let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     // One key a chunk, if nothing makes it more.
     let limits = Limits { chunk_bytes: 1, ..Limits::default() };
     let mut table = Table::new(me, BTreeStore::default(), limits, &declaration, Epochs::default());

@@ -1,8 +1,8 @@
 //! The alarm for deletes that exceed their budget.
 
 use tombolo_core::{
-    BTreeStore, Budget, Change, Declaration, Epochs, Incarnation, Limits, Millis, Policy, Sweep,
-    Table,
+    BTreeStore, Budget, Change, Epochs, Incarnation, Limits, Millis, Policy, Sweep, Table,
+    TableConfig,
 };
 
 const PEER: Incarnation = Incarnation(2);
@@ -22,7 +22,7 @@ fn overrun_at(table: &mut Table<BTreeStore>, now: Millis) -> u64 {
 
 #[test]
 fn a_burst_of_deletes_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
-    let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let store = BTreeStore::default();
     let mut table =
         Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());

@@ -2,8 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Change, Declaration, Dot, Effect, EntryRef, Epochs, Event, Mark, Member, Message, Millis, Node,
-    Notice, OpRef, Settings, Stamp, Tables,
+    Change, Dot, Effect, EntryRef, Epochs, Event, Mark, Member, Message, Millis, Node, Notice,
+    OpRef, Settings, Stamp, TableConfig, Tables,
 };
 
 #[test]
@@ -35,7 +35,7 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
     let settings = Settings::new(me(), "me:1".into());
     let forget_after = settings.forget_after;
     let mut node = Node::new(settings, Memory::default(), NOW);
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let epochs = Epochs::default();
     let (table, _) = node.restore(NOW, "t", declaration, epochs, &[said_goodbye]).unwrap();
     let expires = Some(NOW.plus(1));
@@ -77,10 +77,10 @@ fn saved_member(id: tombolo_core::NodeId) -> Member {
 fn records_go_with_their_owner_although_no_clock_is_known() {
     use tombolo_core::{NodeId, OwnerDown, Policy, Sweep};
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    let hiding = Declaration {
+    let hiding = TableConfig {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     let (table, _) = node.create(NOW, "t", hiding).unwrap();
     let change = Change::Put { value: b"v", expires: None, owner: Some(peer().incarnation()) };
@@ -99,7 +99,7 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
 #[test]
 fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let change = Change::Put { value: b"v", expires: Some(NOW), owner: None };
     node.tables().with(table, |table| table.write(NOW, b"k", change).is_some());
     let values_left = |node: &Node<Memory>| {
@@ -118,11 +118,11 @@ fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value()
 
 #[test]
 fn stamps_return_to_the_present_after_a_wrong_clock_unless_they_decide_about_deletes() {
-    use tombolo_core::{BTreeStore, Change, Declaration, Epochs, Limits, Policy, Table};
+    use tombolo_core::{BTreeStore, Change, Epochs, Limits, Policy, Table, TableConfig};
     let right = Millis(1_000_000);
     let wrong = right.plus(86_400_000);
     for (policy, expected) in [(Policy::Newest, right), (Policy::LastWriterWins, wrong)] {
-        let declaration = Declaration { policy, ..Declaration::default() };
+        let declaration = TableConfig { policy, ..TableConfig::default() };
         let me = tombolo_core::Incarnation(1);
         let store = BTreeStore::default();
         let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());

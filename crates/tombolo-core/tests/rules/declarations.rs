@@ -2,11 +2,11 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Declaration, DeclarationError, DeclareError, Dropped, Effect, Epochs, Event, JoinState, Kind,
-    Merge, Message, Node, Notice, Policy, Settings, TableId,
+    DeclareError, Dropped, Effect, Epochs, Event, JoinState, Kind, Merge, Message, Node, Notice,
+    Policy, Settings, TableConfig, TableConfigError, TableId,
 };
 
-fn hears(node: &mut Node<Memory>, declaration: &Declaration, epochs: &Epochs) -> Vec<Effect> {
+fn hears(node: &mut Node<Memory>, declaration: &TableConfig, epochs: &Epochs) -> Vec<Effect> {
     let name = "t".to_owned();
     let declaration = declaration.clone();
     let epochs = epochs.clone();
@@ -14,8 +14,8 @@ fn hears(node: &mut Node<Memory>, declaration: &Declaration, epochs: &Epochs) ->
     node.handle(NOW, Event::Received { from: peer().incarnation(), message })
 }
 
-fn sorted() -> Declaration {
-    Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() }
+fn sorted() -> TableConfig {
+    TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() }
 }
 
 /// The tables that the peer is told of.
@@ -59,7 +59,7 @@ fn a_node_creates_the_table_that_a_peer_declares() {
 fn the_alteration_of_a_peer_is_adopted() {
     let mut node = linked();
     hears(&mut node, &sorted(), &Epochs::default());
-    let altered = Declaration { policy: Policy::Newest, ..sorted() };
+    let altered = TableConfig { policy: Policy::Newest, ..sorted() };
     let epochs = Epochs::default().after(&sorted()).unwrap();
     let effects = hears(&mut node, &altered, &epochs);
     let adopted = effects.iter().filter(|effect| matches!(effect, Effect::Adopt { .. }));
@@ -69,7 +69,7 @@ fn the_alteration_of_a_peer_is_adopted() {
         notices(&effects)[..],
         [Notice::Altered { table, .. }] if *table == TableId::of("t")
     ));
-    let effects = node.alter(NOW, "t", Declaration { merge: Merge::Hold, ..altered }).unwrap();
+    let effects = node.alter(NOW, "t", TableConfig { merge: Merge::Manual, ..altered }).unwrap();
     assert_eq!(told(&effects), ["t"]);
 }
 
@@ -78,7 +78,7 @@ fn another_kind_is_a_mismatch() {
     let mut node = linked();
     let in_use = Epochs::from_past(Vec::new(), true).unwrap();
     hears(&mut node, &sorted(), &in_use);
-    let other = Declaration::last_writer_wins();
+    let other = TableConfig::last_writer_wins();
     let effects = hears(&mut node, &other, &in_use);
     let [Notice::Mismatch(mismatch)] = notices(&effects)[..] else { panic!("{effects:?}") };
     assert_eq!((&mismatch.ours, &mismatch.theirs), (&sorted(), &other));
@@ -94,7 +94,7 @@ fn another_kind_is_a_mismatch() {
 fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let mut node = linked();
     node.create(NOW, "t", sorted()).unwrap();
-    let other = Declaration::last_writer_wins();
+    let other = TableConfig::last_writer_wins();
     let in_use = Epochs::from_past(Vec::new(), true).unwrap();
     let effects = hears(&mut node, &other, &in_use);
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
@@ -107,9 +107,9 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
 #[test]
 fn an_invalid_declaration_is_refused() {
     let mut node = linked();
-    let invalid = Declaration { max_memory: Some(0), ..sorted() };
+    let invalid = TableConfig { max_memory: Some(0), ..sorted() };
     let effects = hears(&mut node, &invalid, &Epochs::default());
-    let error = DeclarationError::NoMemory;
+    let error = TableConfigError::NoMemory;
     assert_eq!(node.create(NOW, "t", invalid).unwrap_err(), DeclareError::Invalid(error.clone()));
     assert_eq!(
         notices(&effects),
@@ -121,9 +121,9 @@ fn an_invalid_declaration_is_refused() {
 #[test]
 fn a_new_peer_hears_of_dropped_tables_first() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.drop_table("t").unwrap();
-    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let effects =
         node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
@@ -142,7 +142,7 @@ fn a_peer_cannot_declare_tables_without_end() {
     let mut refused = 0;
     for number in 0..32_768 + 8 {
         let name = format!("t{number}");
-        let declaration = Declaration::last_writer_wins();
+        let declaration = TableConfig::last_writer_wins();
         let message = Message::Declare { name, declaration, epochs: Epochs::default() };
         let effects = node.handle(NOW, Event::Received { from: peer().incarnation(), message });
         let is_refusal = |notice: &&&Notice| matches!(notice, Notice::Refused { .. });
@@ -163,7 +163,7 @@ fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
         let used = Epochs::from_past(Vec::new(), true).unwrap();
         node.restore(NOW, "t", sorted(), used, &[]).unwrap();
         let epochs = Epochs::from_past(Vec::new(), in_use).unwrap();
-        hears(&mut node, &Declaration::last_writer_wins(), &epochs);
+        hears(&mut node, &TableConfig::last_writer_wins(), &epochs);
         node.table_views().iter().all(|view| view.writable)
     };
     assert!(opens(true) && !opens(false));

@@ -2,7 +2,7 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Change, Declaration, Effect, Epochs, Event, Message, Millis, Node, Notice, Sweep, TableId,
+    Change, Effect, Epochs, Event, Message, Millis, Node, Notice, Sweep, TableConfig, TableId,
     Tables,
 };
 
@@ -24,7 +24,7 @@ fn notices(node: &mut Node<Memory>, now: &mut Millis, seconds: u64) -> usize {
 fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
     let mut node = linked();
     let from = peer().incarnation();
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let epochs = Epochs::default();
     let message = Message::Declare { name: "t".into(), declaration, epochs };
     node.handle(NOW, Event::Received { from, message });
@@ -50,7 +50,7 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
 fn a_peer_that_is_still_freeing_cleared_members_is_no_lasting_difference() {
     let mut node = linked();
     let from = peer().incarnation();
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let message = Message::Declare { name: "t".into(), declaration, epochs: Epochs::default() };
     node.handle(NOW, Event::Received { from, message });
     let table = TableId::of("t");

@@ -1,8 +1,8 @@
 //! Tables that hold different records under equal dots: they are told apart, and mended.
 
 use tombolo_core::{
-    Aim, Answered, BTreeStore, Change, Declaration, Dot, Entry, EntryRef, Epochs, Finished,
-    Incarnation, Limits, Mark, Millis, OpRef, Stamp, Store, SyncBody, Table,
+    Aim, Answered, BTreeStore, Change, Dot, Entry, EntryRef, Epochs, Finished, Incarnation, Limits,
+    Mark, Millis, OpRef, Stamp, Store, SyncBody, Table, TableConfig,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -11,7 +11,7 @@ const NOW: Millis = Millis(1_000_000);
 const KEY: &[u8] = b"account";
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let store = BTreeStore::default();
     let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
     table.set_wall(NOW);

@@ -3,9 +3,9 @@
 use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, declaration, links, receives, session, tick, told};
 use tombolo_core::{
-    Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, JoinState,
-    LinkSample, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route,
-    Standing, SyncBody, TableId, Tables,
+    Asking, AtomicMessage, Begin, Done, Dot, Effect, Event, Following, JoinState, LinkSample,
+    Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing, SyncBody,
+    TableConfig, TableId, Tables,
 };
 
 fn named(name: &str) -> NodeId {
@@ -229,7 +229,7 @@ fn syncs(
 #[test]
 fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     let mut node = begun();
-    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let leads = |node: &Node<Memory>| node.tables().with(table(), |table| table.leads());
     let effects = links(&mut node, &peer());
     merges(&mut node, &peer(), effects);
@@ -246,7 +246,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
 fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
     for (other, is_skipped) in [(named("z"), true), (named("a"), false)] {
         let mut node = begun();
-        node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+        node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let address = format!("{}:1", other.name);
         let own = node.members().me().member.clone();
         let members = vec![Member { id: other.clone(), address, linked_to: Vec::new(), ..own }];
@@ -301,7 +301,7 @@ fn a_relayed_request_is_dropped_once_its_asker_has_a_newer_route() {
 #[test]
 fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking() {
     let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table);
     let mut now = NOW.0;
     let mut leads_after_a_second = || {
@@ -339,7 +339,7 @@ fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
 fn a_leader_does_not_execute_a_recalled_request_that_it_does_not_know() {
     let (_, request) = waiting_for(&named("a"));
     let mut node = begun();
-    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table());
     let early = |is_recall| {
         let request = Request { is_recall, ..request.clone() };
@@ -372,7 +372,7 @@ fn a_leader_that_has_said_goodbye_is_needed_until_it_has_answered() {
 fn writers_skip_a_merging_peer_whose_queue_has_overflowed_until_it_has_the_dropped_ops() {
     for has_merged in [false, true] {
         let mut node = begun();
-        node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+        node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let effects = links(&mut node, &peer());
         let id = peer().incarnation();
         node.tables().with(table(), |table| table.attach(id));

@@ -2,8 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Begin, BeginRule, Change, Declaration, Effect, Epochs, Event, JoinState, LinkSample, Member,
-    Message, Met, Millis, Node, NodeId, Notice, PeerState, Settings, SyncBody, TableId, Tables,
+    Begin, BeginRule, Change, Effect, Epochs, Event, JoinState, LinkSample, Member, Message, Met,
+    Millis, Node, NodeId, Notice, PeerState, Settings, SyncBody, TableConfig, TableId, Tables,
     Unready, VersionVector,
 };
 
@@ -38,7 +38,7 @@ pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
 pub(crate) fn declaration() -> Message {
     Message::Declare {
         name: "t".into(),
-        declaration: Declaration::last_writer_wins(),
+        declaration: TableConfig::last_writer_wins(),
         epochs: Epochs::default(),
     }
 }
@@ -96,7 +96,7 @@ fn of_a_forgotten_process_that_comes_back_a_peer_is_told_all_again() {
 #[test]
 fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
     let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let own = me().incarnation();
     let other = peer().incarnation();
     node.tables().with(table, |table| {
@@ -172,7 +172,7 @@ fn a_member_that_another_node_forgets_is_forgotten_here() {
 #[test]
 fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
     let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let change = Change::Put { value: b"v", expires: None, owner: None };
     assert!(node.tables().with(table, |table| table.write(NOW, b"k", change).is_some()));
     let has_unshared = |node: &Node<Memory>| {

@@ -5,8 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use tombolo_core::{
-    BTreeStore, BeginRule, Change, Declaration, DeclareError, Effect, Event, Incarnation, Limits,
-    Message, Millis, NewTable, Node, NodeId, Settings, Table, TableId, Tables,
+    BTreeStore, BeginRule, Change, DeclareError, Effect, Event, Incarnation, Limits, Message,
+    Millis, NewTable, Node, NodeId, Settings, Table, TableConfig, TableId, Tables,
 };
 
 /// Tables that count the steps that the node takes on them.
@@ -69,7 +69,7 @@ fn ticks_look_only_at_tables_that_something_happened_to() {
     let mut node = begun();
     for number in 0..1_000 {
         let declared =
-            node.create(Millis(0), &format!("t{number}"), Declaration::last_writer_wins());
+            node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
         declared.expect("there is room");
     }
     second(&mut node, 0);
@@ -86,12 +86,12 @@ fn the_number_of_tables_is_limited() {
     let mut node = begun();
     for number in 0..DeclareError::MOST {
         let declared =
-            node.create(Millis(0), &format!("t{number}"), Declaration::last_writer_wins());
+            node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
         declared.expect("there is room");
     }
-    let refused = node.create(Millis(0), "one more", Declaration::last_writer_wins());
+    let refused = node.create(Millis(0), "one more", TableConfig::last_writer_wins());
     assert_eq!(refused.map(drop), Err(DeclareError::TooMany("one more".into())));
-    assert!(node.create(Millis(0), "t0", Declaration::last_writer_wins()).is_ok(), "it is there");
+    assert!(node.create(Millis(0), "t0", TableConfig::last_writer_wins()).is_ok(), "it is there");
 }
 
 fn id(name: &str) -> NodeId {
@@ -117,7 +117,7 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
         Millis(1_000),
         Event::Linked { peer: peer.clone(), site: String::new(), members: Vec::new() },
     );
-    node.create(Millis(1_000), "t", Declaration::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
     assert!(!node.is_at_rest(), "the table is filled first");
     let declared = Message::Join(tombolo_core::JoinState::Searching);
     node.handle(Millis(1_000), Event::Received { from: peer.incarnation(), message: declared });
@@ -183,7 +183,7 @@ fn an_idle_node_probes_as_often_with_80_peers_as_with_12_and_all_get_their_turn(
 #[test]
 fn a_node_probes_all_of_its_many_peers_as_soon_as_a_table_is_awake() {
     let mut node = linked_to(80);
-    node.create(Millis(1_000), "t", Declaration::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
     assert_eq!(distinct(probed(&mut node, 1_000..1_050, |_, now| Some(now))), 80);
 }
 
@@ -209,7 +209,7 @@ fn a_tick_looks_at_some_of_many_tables_and_all_get_their_turn() {
     let steps_of_a_tick = |tables: usize| {
         let mut node = begun();
         for number in 0..tables {
-            node.create(Millis(0), &format!("t{number}"), Declaration::last_writer_wins()).unwrap();
+            node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins()).unwrap();
         }
         node.tables().steps.take();
         node.handle(Millis(100), Event::Tick { wall: Millis(100) });
@@ -263,7 +263,7 @@ fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
         Millis(0),
         Event::Linked { peer: id("n1"), site: String::new(), members: Vec::new() },
     );
-    node.create(Millis(0), "t", Declaration::last_writer_wins()).unwrap();
+    node.create(Millis(0), "t", TableConfig::last_writer_wins()).unwrap();
     assert_eq!(node.unready(Millis(1)), []);
 }
 

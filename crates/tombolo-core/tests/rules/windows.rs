@@ -3,7 +3,7 @@
 use crate::memory::{Memory, NOW, peer};
 use crate::peers::{begun, links, receives};
 use tombolo_core::{
-    Answer, Ask, Change, Declaration, Message, Node, Purpose, SyncBody, SyncWindow, Tables,
+    Answer, Ask, Change, Message, Node, Purpose, SyncBody, SyncWindow, TableConfig, Tables,
 };
 
 const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
@@ -11,7 +11,7 @@ const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
 /// Returns a node whose empty peer has requested a table with `count` values of 1,000 bytes.
 fn responder(count: u32) -> Node<Memory> {
     let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
+    let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     for key in 0..count {
         let put = Change::Put { value: &[7; 1_000], expires: None, owner: None };
         node.tables().with(table, |table| _ = table.write(NOW, &key.to_be_bytes(), put));

@@ -204,7 +204,7 @@ impl Director {
     async fn reported_states(&self, node: &'static Node) -> Outcome<BTreeMap<String, String>> {
         let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await?;
         let entry = |member| ["name", "state"].map(|it| text(field(member, it)).to_owned()).into();
-        Ok(field(&status, "members").elements().iter().map(entry).collect())
+        Ok(field(&status, "nodes").elements().iter().map(entry).collect())
     }
 }
 

@@ -23,7 +23,7 @@ const RETRIED_WITHIN: Duration = Duration::from_secs(75);
 const WHOLE_WITHIN: Duration = Duration::from_secs(100);
 
 /// Time after its start within which a node without `expect` stops waiting for silent peers. That
-/// is the 30 s of `begin-after`, and the time to fill the tables.
+/// is the 30 s of `bootstrap-timeout`, and the time to fill the tables.
 const BEGUN_WITHIN: Duration = Duration::from_secs(40);
 
 /// Time for which nothing changes before a cluster with faults is judged.
@@ -52,7 +52,7 @@ pub async fn listing(cluster: &'static Cluster, node: &'static Node) -> Outcome<
     let tables = client::ask(cluster, node, "TOMBOLO TABLES").await?;
     let entry = |table| {
         let [name, declaration, fingerprint] =
-            ["name", "declaration", "fingerprint"].map(|it| text(field(table, it)).to_owned());
+            ["name", "config", "fingerprint"].map(|it| text(field(table, it)).to_owned());
         (name, (declaration, fingerprint))
     };
     Ok(tables.elements().iter().map(entry).collect())
@@ -64,7 +64,7 @@ pub async fn voters(
     node: &'static Node,
 ) -> Outcome<Vec<(String, bool)>> {
     let status = client::ask(cluster, node, "TOMBOLO STATUS").await?;
-    let members = field(field(&status, "strict"), "members").elements().iter();
+    let members = field(field(&status, "strict"), "nodes").elements().iter();
     let is_set = |member: &Reply, name| number(field(member, name)) == 1;
     let voters = members.filter(|member| is_set(member, "votes"));
     Ok(voters.map(|it| (text(field(it, "name")).to_owned(), is_set(it, "up"))).collect())
@@ -151,7 +151,7 @@ impl Director {
             self.voters = voters.into_iter().map(|(name, _)| name).collect();
             let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await;
             let summary = text(field(&status.map_err(unanswered(node))?, "summary")).to_owned();
-            let is_whole = summary.starts_with(if is_alone { "alone" } else { "whole" });
+            let is_whole = summary.starts_with(if is_alone { "alone" } else { "healthy" });
             if !is_whole
                 || self.cluster.plan.has_sentinels
                     && client::master(self.cluster, node).await.is_none()

@@ -78,7 +78,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
 /// Returns for each member whether it is up, and since when it is so.
 async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> {
     let status = client.ask("TOMBOLO STATUS").await?;
-    let members = field(&status, "members").elements().iter();
+    let members = field(&status, "nodes").elements().iter();
     let state = |it| (text(field(it, "state")) == "up", number(field(it, "since")));
     Ok(members.map(|it| (text(field(it, "name")).to_owned(), state(it))).collect())
 }

@@ -103,7 +103,7 @@ impl Database {
         if self.has_namesake.get() && self.selector == self.name {
             let tables = client.ask("TOMBOLO TABLES").await.ok()?;
             let table = tables.elements().iter().find(|it| text(field(it, "name")) == self.name)?;
-            text(field(table, "declaration")).contains("strict").then_some(())?;
+            text(field(table, "config")).contains("strict").then_some(())?;
             client.select(&self.selector).await.ok()?;
         }
         Some(())

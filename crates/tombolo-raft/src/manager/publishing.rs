@@ -11,7 +11,7 @@ use crate::types::{LogId, Metrics};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_status::{StrictMember, StrictStatus};
+use tombolo_status::{StrictNode, StrictStatus};
 
 /// Time for which a node with a leader may fail to keep up before its status says so.
 const BEHIND: Duration = Duration::from_secs(2);
@@ -29,8 +29,7 @@ impl Manager {
     fn leader(&self, metrics: &Metrics) -> Option<Heard> {
         if self.leads(metrics) {
             let tenure = Some([metrics.current_term ^ metrics.id, self.linked.1]);
-            let listed =
-                |StrictMember { name, votes, up, lag, .. }| Listed { name, votes, up, lag };
+            let listed = |StrictNode { name, votes, up, lag, .. }| Listed { name, votes, up, lag };
             return Some(Heard {
                 leader: Leader { name: self.group.name.clone(), tenure },
                 members: self.members(metrics).into_iter().map(listed).collect(),
@@ -144,12 +143,12 @@ impl Manager {
             }),
         };
         StrictStatus {
-            founded: self.standing.charter.is_some(),
+            bootstrapped: self.standing.charter.is_some(),
             leader: heard.map(|heard| heard.leader.name.clone()),
             unavailable,
             survives: metrics.and_then(|metrics| self.survives(metrics, hangs)),
             warnings: status::vital_zone(&members).into_iter().collect(),
-            members,
+            nodes: members,
             applied: metrics.and_then(|it| it.last_applied).map_or(0, |id| id.index),
             log_bytes: running.map_or(0, |(replica, _)| replica.log.bytes()),
             recoveries: self.standing.charter.as_ref().map_or(0, |charter| charter.recoveries),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tombolo_platform::random;
-use tombolo_status::StrictMember;
+use tombolo_status::StrictNode;
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
@@ -118,12 +118,12 @@ impl Manager {
             && !self.around.links.keys().all(|it| peers.contains_key(it))
     }
 
-    pub(super) fn members(&self, metrics: &Metrics) -> Vec<StrictMember> {
+    pub(super) fn members(&self, metrics: &Metrics) -> Vec<StrictNode> {
         let voters: BTreeSet<Seat> = metrics.membership_config.voter_ids().collect();
         let member = |(seat, name): (&Seat, &String)| {
             let here = self.present.iter().find(|(_, node)| node.seat == *seat);
             let name = here.map_or(name, |(name, _)| name);
-            StrictMember {
+            StrictNode {
                 name: name.clone(),
                 zone: self.around.zones.get(name).cloned(),
                 votes: voters.contains(seat),

@@ -131,10 +131,10 @@ impl Serving<'_> {
         self.may_write = false;
         let done = transaction.attempt(|at| {
             let executed = run(self, at);
-            // An undecided key fails only its own step. A leader does not ask the table's function,
-            // and leaves the whole call to the client's node.
+            // An unresolved key fails only its own step. A leader does not ask the table's
+            // function, and leaves the whole call to the client's node.
             match at.asks().then(|| at.check_decided()) {
-                Some(Err(undecided)) if self.may_write => Err(undecided.into()),
+                Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
             }
         });

@@ -3,7 +3,7 @@
 //! Every node runs them for itself, so they must give the same result everywhere. They run in an
 //! environment without data, clocks and addresses (`pure.lua`), with fresh variables for each call.
 //! Their budget is counted: a slow node must not decide otherwise. A clock ends only what no count
-//! can see, and that leaves the key undecided.
+//! can see, and that leaves the key unresolved.
 
 use mlua::Value;
 use std::time::Duration;

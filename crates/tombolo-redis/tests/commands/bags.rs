@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::*;
-use tombolo_core::{Declaration, Kind, LeaseId, OwnerDown, Policy};
+use tombolo_core::{Kind, LeaseId, OwnerDown, Policy, TableConfig};
 use tombolo_data::{Allowance, Meter, Transaction, TransactionError};
 use tombolo_redis::protocol::{Failure, Reply};
 use tombolo_redis::{Header, Host, Notes, execute};
@@ -18,7 +18,7 @@ const TERM: Duration = Duration::from_secs(1_000_000);
 
 fn bag(policy: Policy) -> Database {
     let owner_down = OwnerDown::Hide;
-    Database::of(&Declaration { kind: Kind::Bag, owner_down, policy, ..Declaration::default() })
+    Database::of(&TableConfig { kind: Kind::Bag, owner_down, policy, ..TableConfig::default() })
 }
 
 fn grant(database: &mut Database) -> LeaseId {
@@ -199,7 +199,7 @@ fn a_scan_of_a_bag_continues_on_another_node() {
 fn randomkey_is_charged_for_the_hidden_records_that_it_passes() {
     const HIDDEN: u64 = 5_000;
     let owner_down = OwnerDown::Hide;
-    let mut database = Database::of(&Declaration { owner_down, ..Declaration::default() });
+    let mut database = Database::of(&TableConfig { owner_down, ..TableConfig::default() });
     let lease = grant(&mut database);
     database.transact(|at| {
         (0..HIDDEN).for_each(|key| _ = call(at, Some(lease), &format!("set k{key} v")));

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_core::{Consistency, Epochs, Incarnation, Limits, Millis, OpRef, Table, TableConfig};
 use tombolo_core::{Kind, OwnerDown, Sweep};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
@@ -82,11 +82,11 @@ pub struct Database {
 
 impl Database {
     pub fn new() -> Database {
-        Database::of(&Declaration::database(Consistency::Eventual))
+        Database::of(&TableConfig::database(Consistency::Eventual))
     }
 
     /// Returns an empty table with this declaration, whose only process is up.
-    pub fn of(declaration: &Declaration) -> Database {
+    pub fn of(declaration: &TableConfig) -> Database {
         let order = match declaration.kind {
             Kind::Bag => tombolo_store::Order::Bag,
             _ => tombolo_store::Order::Hashed,

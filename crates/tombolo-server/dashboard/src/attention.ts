@@ -12,8 +12,8 @@ export interface Remark {
 const REFUSAL_SHOWN = 60_000;
 
 /** Number of conflicts that wait for somebody's decision. */
-export const undecided = ({ tables }: Live) =>
-  [...tables.values()].reduce((sum, table) => sum + table.ledger.undecided, 0);
+export const unresolved = ({ tables }: Live) =>
+  [...tables.values()].reduce((sum, table) => sum + table.conflict_log.unresolved, 0);
 
 /** Everything that is not in order, beside the verdict on the cluster. */
 export function remarks(live: Live): Remark[] {
@@ -34,22 +34,26 @@ export function remarks(live: Live): Remark[] {
   }
   if (status.rehearsing) say("A drill keeps tables apart from nodes that come back.", "#/drills");
   const all = [...tables.values()];
-  const waiting = all.filter((table) => table.ledger.undecided > 0);
+  const waiting = all.filter((table) => table.conflict_log.unresolved > 0);
   if (waiting.length) {
     const names = some(
       waiting.map((table) => table.name),
       3,
     );
-    say(`Somebody has to decide ${plural(undecided(live), "conflict")}: ${names}.`, "#/conflicts");
+    say(`Somebody has to decide ${plural(unresolved(live), "conflict")}: ${names}.`, "#/conflicts");
   }
   for (const table of all.filter(shortage).slice(0, 3)) {
     say(`Table ${table.name} cannot merge: ${shortage(table)}`, "#/tables");
   }
-  for (const table of all.filter((table) => Object.keys(table.given_up).length).slice(0, 3)) {
-    const budgets = some(Object.keys(table.given_up));
+  for (const table of all
+    .filter((table) => Object.keys(table.budget_exceeded).length)
+    .slice(0, 3)) {
+    const budgets = some(Object.keys(table.budget_exceeded));
     say(`Table ${table.name} has given up ${budgets} that it kept for an absent node.`);
   }
-  const apart = all.filter((table) => !shortage(table) && table.held.some((held) => held.apart));
+  const apart = all.filter(
+    (table) => !shortage(table) && table.pending_merges.some((held) => held.blocked),
+  );
   if (apart.length) {
     say(
       `Tables wait to be joined: ${some(
@@ -59,8 +63,8 @@ export function remarks(live: Live): Remark[] {
       "#/tables",
     );
   }
-  for (const table of all.filter((table) => table.conflict).slice(0, 3)) {
-    say(`Table ${table.name}: ${table.conflict}.`);
+  for (const table of all.filter((table) => table.config_mismatch).slice(0, 3)) {
+    say(`Table ${table.name}: ${table.config_mismatch}.`);
   }
   for (const table of all.filter((table) => table.missing_function).slice(0, 3)) {
     say(`Table ${table.name}: ${table.missing_function}.`);
@@ -85,7 +89,7 @@ export function remarks(live: Live): Remark[] {
 
 /** Describes the lack of memory that keeps a table apart from a peer's, if there is one. */
 export function shortage(table: Table): string | undefined {
-  const short = table.held.find((held) => held.shortage)?.shortage;
+  const short = table.pending_merges.find((held) => held.missing_memory)?.missing_memory;
   if (!short) return undefined;
   return `${short.node} lacks at least ${size(short.bytes)}. Raise its max-memory, or delete records.`;
 }

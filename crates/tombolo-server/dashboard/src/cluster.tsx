@@ -53,7 +53,7 @@ export function Cluster({ live }: { live: Live }) {
         <h2>Nodes</h2>
         <Members live={live} />
       </section>
-      {live.status.strict?.founded && (
+      {live.status.strict?.bootstrapped && (
         <section>
           <h2>Strict tables</h2>
           <StrictFacts {...live.status.strict} />
@@ -108,7 +108,7 @@ function memory(used: number | null, limit: number | null) {
 
 /** The age of this node's copy of a member's writes. */
 function age(member: Member, status: Status) {
-  const known = status.freshness.members.find((one) => one.node === member.name);
+  const known = status.freshness.nodes.find((one) => one.node === member.name);
   if (!known) return "–";
   if (known.age_ms === null) return "not known";
   return known.reachable && known.age_ms < CURRENT ? "current" : `up to ${span(known.age_ms)} old`;
@@ -123,7 +123,7 @@ function state(member: Member, isLinked: boolean, now: number) {
   if (member.state === "left") return <Tag tone="calm">left</Tag>;
   const words = {
     none: "never linked",
-    silence: "silent",
+    timeout: "silent",
     closed: "down",
     refused: "down",
     answered: "answers, but no link",
@@ -137,7 +137,7 @@ function state(member: Member, isLinked: boolean, now: number) {
       {isGone && (
         <Action
           needs="operate"
-          run={() => post("members/forget", { name })}
+          run={() => post("nodes/forget", { name })}
           label={`Forget ${name}`}
           confirm={`Forget ${name} on all nodes? Do so only if it does not come back.`}
         >
@@ -167,9 +167,9 @@ function siteHeading({ name, lag, isLate }: Group) {
 }
 
 function Members({ live: { status } }: { live: Live }) {
-  const up = status.members.filter((member) => member.state === "up");
-  const groups = bySite(status.members, status);
-  const members = groups.length ? groups.flatMap((group) => group.members) : status.members;
+  const up = status.nodes.filter((member) => member.state === "up");
+  const groups = bySite(status.nodes, status);
+  const members = groups.length ? groups.flatMap((group) => group.members) : status.nodes;
   const rows = members.map((member) => {
     const begun = groups.find((group) => group.members[0] === member);
     const link = status.links.find((link) => link.peer === member.name);
@@ -237,7 +237,7 @@ function StrictFacts({ survives, warnings, clock_offset_ms: offset }: Strict) {
   );
 }
 
-function StrictMembers({ members, leader }: Strict) {
+function StrictMembers({ nodes: members, leader }: Strict) {
   const hasZones = members.some((member) => member.zone);
   // A node that lost its disk is listed twice for a while, so its name is no key.
   const rows = members.map(({ name, zone, votes, up, lag }, at) => ({

@@ -2,7 +2,7 @@ import { useCallback, useContext, useEffect, useState } from "preact/hooks";
 import { get, post } from "./api";
 import type { Live } from "./feed";
 import { hex, plural, span } from "./format";
-import type { Conflict, Conflicts as Listing, KeyEvent, Undecided } from "./model";
+import type { Conflict, Conflicts as Listing, KeyEvent, Unresolved } from "./model";
 import { Action, Rights, Tag } from "./parts";
 
 const LISTED = "100";
@@ -20,7 +20,9 @@ export function Conflicts({ live }: { live: Live }) {
     }
   }, []);
   // The list is asked for again only when one of the ledgers has changed.
-  const ledgers = [...live.tables.values()].map(({ ledger }) => Object.values(ledger).join());
+  const ledgers = [...live.tables.values()].map(({ conflict_log: ledger }) =>
+    Object.values(ledger).join(),
+  );
   useEffect(() => void load(), [ledgers.join(" ")]);
   if (error)
     return (
@@ -29,23 +31,23 @@ export function Conflicts({ live }: { live: Live }) {
       </p>
     );
   if (!listing) return <p class="empty">Loading…</p>;
-  const { undecided } = listing;
-  const decided = listing.conflicts.filter((one) => one.outcome !== "undecided");
+  const { unresolved } = listing;
+  const decided = listing.conflicts.filter((one) => one.outcome !== "unresolved");
   // The ledger also lists what waits for a decision.
-  const settled = listing.conflicts.filter((one) => one.outcome === "undecided" && one.settled);
+  const settled = listing.conflicts.filter((one) => one.outcome === "unresolved" && one.settled);
   const now = live.status.now;
   return (
     <>
       <section>
         <h2>To decide</h2>
-        {undecided.length === 0 && <p class="empty">No key waits for a decision.</p>}
-        {undecided.length > 0 && !live.user.rights.includes("write") && (
+        {unresolved.length === 0 && <p class="empty">No key waits for a decision.</p>}
+        {unresolved.length > 0 && !live.user.rights.includes("write") && (
           <p class="empty">The user {live.user.name} may look at these, and not decide them.</p>
         )}
-        {undecided.map((open) => (
+        {unresolved.map((open) => (
           <Open key={`${open.table} ${open.key_base64}`} open={open} now={now} done={load} />
         ))}
-        <More count={listing.undecided_left_out} />
+        <More count={listing.unresolved_left_out} />
       </section>
       {settled.length > 0 && (
         <section>
@@ -77,7 +79,7 @@ interface Done {
   done: () => Promise<void>;
 }
 
-function Open({ open, now, done }: Done & { open: Undecided }) {
+function Open({ open, now, done }: Done & { open: Unresolved }) {
   const [value, setValue] = useState<string | null>(null);
   const mayWrite = useContext(Rights).includes("write");
   const resolve = async (choice: object) => {

@@ -4,8 +4,8 @@ import { Action, Grid, Tag } from "./parts";
 
 /** The page for practising: it cuts this node off from others, and heals the cut. */
 export function Drills({ live: { status } }: { live: Live }) {
-  const others = new Set(status.members.filter((one) => !one.is_self).map((one) => one.name));
-  const cut = (peer: string) => post("drills/cut", { peer });
+  const others = new Set(status.nodes.filter((one) => !one.is_self).map((one) => one.name));
+  const cut = (peer: string) => post("fault-injection/cut", { peer });
   const cutAll = async () => {
     for (const peer of others) await cut(peer);
   };
@@ -16,7 +16,7 @@ export function Drills({ live: { status } }: { live: Live }) {
       status.cuts.includes(name) ? (
         <Tag tone="bad">cut off</Tag>
       ) : (
-        <Action needs="drill" danger run={() => cut(name)} label={`Cut off ${name}`}>
+        <Action needs="inject_faults" danger run={() => cut(name)} label={`Cut off ${name}`}>
           Cut off
         </Action>
       ),
@@ -31,13 +31,16 @@ export function Drills({ live: { status } }: { live: Live }) {
       </p>
       <Grid label="Links" heads={[{ name: "Node" }, { name: "Link" }]} rows={rows} />
       <div class="bar">
-        <Action needs="drill" danger run={cutAll}>
+        <Action needs="inject_faults" danger run={cutAll}>
           Cut off all
         </Action>
-        <Action needs="drill" run={() => post("drills/heal")}>
+        <Action needs="inject_faults" run={() => post("fault-injection/heal")}>
           Heal
         </Action>
-        <Action needs="drill" run={() => post("drills/rehearse", { on: !status.rehearsing })}>
+        <Action
+          needs="inject_faults"
+          run={() => post("fault-injection/rehearse", { on: !status.rehearsing })}
+        >
           {status.rehearsing ? "Join the tables" : "Keep tables apart after the heal"}
         </Action>
       </div>

@@ -2,7 +2,7 @@ import type { LiveEvent, Sample, Status, Table, User } from "./model";
 
 /** The node's view of the cluster, as far as its events have told. */
 export interface Live {
-  drills: boolean;
+  fault_injection: boolean;
   /** The user that the node takes the browser for. */
   user: User;
   status: Status;
@@ -59,7 +59,7 @@ function advance(before: Live | null, event: LiveEvent): Live {
   const samples = [...(before?.samples ?? []), ...event.samples];
   const since = event.status.now - KEPT;
   return {
-    drills: event.drills,
+    fault_injection: event.fault_injection,
     user: event.user,
     status: event.status,
     tables,

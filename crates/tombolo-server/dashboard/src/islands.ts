@@ -13,7 +13,7 @@ export interface Island {
 /** Divides the members by what this node hears of them. */
 export function islands(status: Status): Island[] {
   const newest = new Map<string, Member>();
-  for (const member of status.members) {
+  for (const member of status.nodes) {
     // A restarted node is listed twice until its former process is forgotten.
     const known = newest.get(member.name);
     if (!known || known.started < member.started) newest.set(member.name, member);
@@ -25,7 +25,7 @@ export function islands(status: Status): Island[] {
     if (near.has(member)) return "here";
     // The protocol of the members needs seconds to call a node down whose links are gone.
     if (member.state === "up") return "beyond";
-    return ["silence", "answered"].includes(member.evidence) ? "beyond" : "ended";
+    return ["timeout", "answered"].includes(member.evidence) ? "beyond" : "ended";
   };
   const all = (["here", "beyond", "ended"] as const).map((which) =>
     island(

@@ -1,7 +1,7 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import "uplot/dist/uPlot.min.css";
-import { undecided } from "./attention";
+import { unresolved } from "./attention";
 import { Cluster } from "./cluster";
 import { Conflicts } from "./conflicts";
 import { Data } from "./data";
@@ -14,13 +14,13 @@ import "./style.css";
 import { Tables } from "./tables";
 
 const TONES = {
-  whole: "good",
+  healthy: "good",
   alone: "good",
   joining: "busy",
   converging: "busy",
-  apart: "busy",
+  merge_blocked: "busy",
   stuck: "bad",
-  down: "bad",
+  degraded: "bad",
   split: "bad",
 };
 
@@ -40,7 +40,7 @@ function App() {
   const [live, setLive] = useState<Live | null>(null);
   const [page, query] = useRoute();
   useEffect(() => follow(setLive), []);
-  const verdict = live?.connected ? live.status.verdict : "no answer";
+  const verdict = live?.connected ? live.status.cluster_state : "no answer";
   useEffect(() => {
     if (live) document.title = `${verdict} · ${live.status.name} · Tombolo`;
   }, [verdict, live?.status.name]);
@@ -56,8 +56,8 @@ function App() {
     ["tables", "Tables"],
   ];
   if (rights.includes("read")) pages.push(["conflicts", "Conflicts"], ["data", "Data"]);
-  if (live.drills && rights.includes("drill")) pages.push(["drills", "Drills"]);
-  const open = undecided(live);
+  if (live.fault_injection && rights.includes("inject_faults")) pages.push(["drills", "Drills"]);
+  const open = unresolved(live);
   return (
     <Rights.Provider value={rights}>
       <header>
@@ -108,15 +108,15 @@ function Verdict({ live }: { live: Live }) {
   }
   return (
     <h1
-      class={`verdict ${status.strict?.unavailable || status.strict?.alarms.length ? "bad" : TONES[status.verdict]}`}
+      class={`verdict ${status.strict?.unavailable || status.strict?.alarms.length ? "bad" : TONES[status.cluster_state]}`}
     >
-      <strong role="status">{status.verdict}</strong> {reason(status)}
+      <strong role="status">{status.cluster_state}</strong> {reason(status)}
     </h1>
   );
 }
 
 /** The verdict's line, which mostly begins with the verdict itself. */
-const reason = ({ verdict, verdict_line }: Status) =>
+const reason = ({ cluster_state: verdict, summary: verdict_line }: Status) =>
   verdict_line.startsWith(verdict)
     ? verdict_line.slice(verdict.length).replace(/^[:, ]+/, "")
     : verdict_line;

@@ -6,7 +6,7 @@ export interface Member {
   state: "up" | "down" | "left";
   since: number;
   started: number;
-  evidence: "none" | "silence" | "closed" | "refused" | "answered";
+  evidence: "none" | "timeout" | "closed" | "refused" | "answered";
   linked_to: string[];
   is_self: boolean;
   release: string | null;
@@ -17,7 +17,7 @@ export interface Link {
   since: number;
   lag_ops: number;
   lag_bytes: number;
-  last_heard: number;
+  last_seen: number;
   round_trip_micros: number;
   memory_used: number | null;
   memory_limit: number | null;
@@ -25,10 +25,10 @@ export interface Link {
 
 /** The Raft group of the strict tables. */
 export interface Strict {
-  founded: boolean;
+  bootstrapped: boolean;
   leader: string | null;
   unavailable: string | null;
-  members: { name: string; zone: string | null; votes: boolean; up: boolean; lag: number | null }[];
+  nodes: { name: string; zone: string | null; votes: boolean; up: boolean; lag: number | null }[];
   survives: number | null;
   warnings: string[];
   clock_offset_ms: number;
@@ -42,12 +42,20 @@ export interface Status {
   address: string;
   started: number;
   now: number;
-  verdict: "joining" | "alone" | "whole" | "converging" | "apart" | "stuck" | "down" | "split";
-  verdict_line: string;
+  cluster_state:
+    | "joining"
+    | "alone"
+    | "healthy"
+    | "converging"
+    | "merge_blocked"
+    | "stuck"
+    | "degraded"
+    | "split";
+  summary: string;
   not_serving: string | null;
   missing: string[];
-  members: Member[];
-  sites: { name: string; members: string[]; lag_ms: number }[];
+  nodes: Member[];
+  sites: { name: string; nodes: string[]; lag_ms: number }[];
   links: Link[];
   discovery: { error: string | null };
   refusals: { at: number; peer: string; reason: string }[];
@@ -58,7 +66,7 @@ export interface Status {
   clocks: { node: string; ahead_ms: number; wrong: boolean }[];
   paths: { peer: string; problem: string }[];
   faults: { what: string; table: string | null; cause: string; count: number }[];
-  freshness: { members: { node: string; reachable: boolean; age_ms: number | null }[] };
+  freshness: { nodes: { node: string; reachable: boolean; age_ms: number | null }[] };
   snapshots: { dir: string; error: string | null; saved_until: number | null } | null;
   memory: { used: number; limit: number | null };
   risks: { name: string; danger: string; remedy: string }[];
@@ -91,23 +99,23 @@ export interface Table {
   complete: boolean;
   catching_up: boolean;
   missing: string[];
-  conflict: string | null;
+  config_mismatch: string | null;
   missing_function: string | null;
-  ledger: { noted: number; kept: number; dropped: number; undecided: number };
+  conflict_log: { noted: number; kept: number; dropped: number; unresolved: number };
   progress: {
     expected: number;
     received: number;
     remaining_ms: number | null;
     from: string[];
   } | null;
-  held: {
+  pending_merges: {
     peer: string;
     since: number;
-    apart: boolean;
+    blocked: boolean;
     preview: Preview | null;
-    shortage: { node: string; bytes: number } | null;
+    missing_memory: { node: string; bytes: number } | null;
   }[];
-  given_up: Record<string, number>;
+  budget_exceeded: Record<string, number>;
   paused: { since: number } | null;
   changes: number;
   behind: Standing[];
@@ -137,7 +145,7 @@ export interface SlowCommand {
 }
 
 /** Kind of requests that a user may make. */
-export type Right = "read" | "set" | "delete" | "slowlog" | "write" | "operate" | "drill";
+export type Right = "read" | "set" | "delete" | "slowlog" | "write" | "operate" | "inject_faults";
 
 export interface User {
   name: string;
@@ -145,7 +153,7 @@ export interface User {
 }
 
 export interface LiveEvent {
-  drills: boolean;
+  fault_injection: boolean;
   user: User;
   status: Status;
   tables: Table[];
@@ -169,13 +177,13 @@ export interface Conflict {
   key_base64: string;
   key_text: string;
   policy: string;
-  outcome: "discarded" | "collapsed" | "undecided" | "overruled";
+  outcome: "discarded" | "collapsed" | "unresolved" | "overruled";
   kept: KeyEvent | null;
   lost: KeyEvent[];
   settled: number | null;
 }
 
-export interface Undecided {
+export interface Unresolved {
   table: string;
   key_base64: string;
   key_text: string;
@@ -186,9 +194,9 @@ export interface Undecided {
 
 export interface Conflicts {
   conflicts: Conflict[];
-  undecided: Undecided[];
+  unresolved: Unresolved[];
   conflicts_left_out: number;
-  undecided_left_out: number;
+  unresolved_left_out: number;
 }
 
 export interface StoredRecord {

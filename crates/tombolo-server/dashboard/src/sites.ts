@@ -18,9 +18,9 @@ export function bySite(members: Member[], status: Status): Group[] {
   if (status.sites.length === 0) return [];
   const groups = status.sites.map((site) => ({
     name: site.name || "no zone",
-    lag: site.members.includes(status.name) ? "this site" : behind(site.lag_ms),
+    lag: site.nodes.includes(status.name) ? "this site" : behind(site.lag_ms),
     isLate: site.lag_ms > LATE,
-    members: members.filter((member) => site.members.includes(member.name)),
+    members: members.filter((member) => site.nodes.includes(member.name)),
   }));
   const rest = members.filter((member) => !groups.some((group) => group.members.includes(member)));
   groups.push({ name: "site not known", lag: "", isLate: false, members: rest });

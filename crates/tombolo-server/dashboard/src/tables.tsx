@@ -48,10 +48,10 @@ export function Tables({ live }: { live: Live }) {
       size(table.bytes),
       rate(table) > 0 ? compact(rate(table)) : "–",
       <State table={table} />,
-      table.ledger.undecided > 0 ? (
-        <a href="#/conflicts">{plural(table.ledger.undecided, "key")} to decide</a>
+      table.conflict_log.unresolved > 0 ? (
+        <a href="#/conflicts">{plural(table.conflict_log.unresolved, "key")} to decide</a>
       ) : (
-        count(table.ledger.noted)
+        count(table.conflict_log.noted)
       ),
       declared(table),
     ],
@@ -80,7 +80,9 @@ export function Tables({ live }: { live: Live }) {
 }
 
 const needsSomebody = (table: Table) =>
-  table.ledger.undecided > 0 || table.conflict !== null || table.held.some((held) => held.apart);
+  table.conflict_log.unresolved > 0 ||
+  table.config_mismatch !== null ||
+  table.pending_merges.some((held) => held.blocked);
 
 function declared(table: Table) {
   // A strict table has no conflicts that its policy could decide.
@@ -101,7 +103,7 @@ function State({ table }: { table: Table }) {
       </div>
     );
   }
-  if (table.held.some((held) => held.apart)) return <Held table={table} />;
+  if (table.pending_merges.some((held) => held.blocked)) return <Held table={table} />;
   if (table.catching_up) {
     return (
       <>
@@ -110,7 +112,7 @@ function State({ table }: { table: Table }) {
     );
   }
   if (table.progress) return <Progress table={table} />;
-  if (table.conflict) return <Tag tone="bad">declared differently</Tag>;
+  if (table.config_mismatch) return <Tag tone="bad">declared differently</Tag>;
   if (table.paused) return <Tag tone="busy">paused</Tag>;
   if (!table.complete) return <Tag tone="busy">not yet synced with {some(table.missing, 3)}</Tag>;
   const differs = table.behind.filter((one) => one.differs).map((one) => one.node);
@@ -136,7 +138,7 @@ function Progress({ table }: { table: Table }) {
 
 /** A table that waits for somebody to join it with that of another island. */
 function Held({ table }: { table: Table }) {
-  const apart = table.held.filter((held) => held.apart);
+  const apart = table.pending_merges.filter((held) => held.blocked);
   const preview = apart.find((held) => held.preview)?.preview;
   const would =
     preview &&

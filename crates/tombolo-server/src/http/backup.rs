@@ -96,7 +96,8 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
     let is_of_all_tables = table.is_none();
-    let options = RestoreOptions { only: table, spared, dry_run, exact, adopt_owned: adopt };
+    let options =
+        RestoreOptions { only: table, protected: spared, dry_run, exact, adopt_owned: adopt };
     let mut restore = state.node.restore(options);
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
@@ -197,7 +198,7 @@ fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
             declared.iter().any(|it| it.name() == owner && it.number() == Some(number));
         let is_needed = restore.report_of(&usual_name(number)).is_some_and(has_keys);
         if !is_needed && (is_declared || restore.report_of(&owner).is_none()) {
-            restore.spare_key(NUMBERS, number.to_string().as_bytes());
+            restore.protect_key(NUMBERS, number.to_string().as_bytes());
         }
     }
 }

@@ -26,7 +26,7 @@ pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
         let values = conflict.kept.iter().chain(&conflict.lost).flat_map(|it| it.value.as_deref());
         share.reserve(values.chain([&conflict.key[..]]))?;
     }
-    for open in &view.undecided {
+    for open in &view.unresolved {
         let values = open.siblings.iter().flat_map(|it| it.value.as_deref());
         share.reserve(values.chain([&open.key[..]]))?;
     }

@@ -45,13 +45,13 @@ fn allowed(caller: &Caller) -> Result<(), ApiError> {
     if caller.state.settings.drills {
         return Ok(());
     }
-    let error = "drills are off on this node. Start it with --drills to allow them";
+    let error = "drills are off on this node. Start it with --fault-injection to allow them";
     Err(ApiError::new(StatusCode::FORBIDDEN, error))
 }
 
 fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
     let status = caller.node().status();
-    let others = status.members.iter().filter(|member| !member.is_self);
+    let others = status.nodes.iter().filter(|member| !member.is_self);
     let mut known: Vec<&str> = others.map(|member| member.name.as_str()).collect();
     known.sort_unstable();
     // A restarted node is listed twice while its previous incarnation is still a member.
@@ -61,8 +61,9 @@ fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
     }
     let names = if known.is_empty() { "nobody".to_owned() } else { known.join(", ") };
     if peer.is_empty() {
-        let error =
-            format!("name the peer to cut off: /api/v1/drills/cut?peer=NAME. Known: {names}");
+        let error = format!(
+            "name the peer to cut off: /api/v1/fault-injection/cut?peer=NAME. Known: {names}"
+        );
         return Err(bad(error));
     }
     if peer == status.name {

@@ -106,10 +106,10 @@ impl Told {
         }
         // The loop removed every table that still exists from `before`, so the rest were dropped.
         let gone = before.into_keys().collect();
-        let may_drill = self.user.rights.iter().any(|right| right == "drill");
+        let may_drill = self.user.rights.iter().any(|right| right == "inject_faults");
         let drills = state.settings.drills && may_drill;
         let user = self.user.clone();
-        let view = LiveView { drills, user, status, tables, gone, samples };
+        let view = LiveView { fault_injection: drills, user, status, tables, gone, samples };
         // Compact JSON has no line breaks, which would end the event's `data` field.
         let json = serde_json::to_string(&view).unwrap_or_default();
         format!("{retry}data: {json}\n\n").into_bytes()
@@ -121,8 +121,8 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
     // These lists grow with the number of nodes, and would make every event large.
     status.seen = Vec::new();
     status.other_nodes = Vec::new();
-    let standings = node.raw_table(&status.name).map(|table| table.converged().members);
-    let is_equal = |one: &tombolo::status::Standing| {
+    let standings = node.raw_table(&status.name).map(|table| table.converged().nodes);
+    let is_equal = |one: &tombolo::status::NodeConvergence| {
         one.known && one.lacks == 0 && one.ahead == 0 && !one.differs
     };
     let behind = standings.into_iter().flatten().filter(|one| !is_equal(one)).collect();

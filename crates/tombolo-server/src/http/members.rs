@@ -28,5 +28,5 @@ pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
 
 pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> Answer {
     let level = caller.node().admin().finish_upgrade().map_err(OperationError::from)?;
-    Ok(response::field("level", level))
+    Ok(response::field("protocol_version", level))
 }

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use tombolo::Status;
 use tombolo::status::{
-    CertificateStatus, ClockStatus, Freshness, Latencies, LinkStatus, MemberState, MemoryStatus,
-    SiteStatus, StrictStatus, TableStatus, Verdict,
+    CertificateStatus, ClockStatus, ClusterState, Freshness, Latencies, LinkStatus, MemoryStatus,
+    NodeState, SiteStatus, StrictStatus, TableStatus,
 };
 
 use crate::resp::Activity;
@@ -75,12 +75,12 @@ fn node(text: &mut Text, status: &Status) {
     text.single("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
     let serves = u8::from(status.not_serving.is_none());
     text.single("tombolo_serving", "1 if /ready?majority answers 200, else 0.", serves);
-    text.family("tombolo_verdict", "1 for the node's verdict on the cluster, else 0.");
-    use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Stuck, Whole};
+    text.family("tombolo_cluster_state", "1 for the node's verdict on the cluster, else 0.");
+    use ClusterState::{Alone, Converging, Degraded, Healthy, Joining, MergeBlocked, Split, Stuck};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
-    for verdict in [Joining, Alone, Whole, Converging, Apart, Stuck, Down, Split] {
-        let value = u8::from(status.verdict == verdict);
-        text.sample("tombolo_verdict", &[("verdict", &verdict)], value);
+    for verdict in [Joining, Alone, Healthy, Converging, MergeBlocked, Stuck, Degraded, Split] {
+        let value = u8::from(status.cluster_state == verdict);
+        text.sample("tombolo_cluster_state", &[("state", &verdict)], value);
     }
     let help = "Secrets that the node accepts; more than one while a change of it rolls out.";
     text.single("tombolo_secrets", help, status.secrets);
@@ -106,7 +106,7 @@ fn node(text: &mut Text, status: &Status) {
     let help = "Records that this node deleted because its memory was nearly full.";
     text.single("tombolo_evictions_total", help, evicted);
     let cuts = status.cuts.len();
-    text.single("tombolo_drill_cuts", "Peers that drills cut this node off from.", cuts);
+    text.single("tombolo_injected_cuts", "Peers that drills cut this node off from.", cuts);
 }
 
 fn snapshots(text: &mut Text, status: &Status) {
@@ -182,50 +182,50 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
     for certificate in certificates {
         let whom = &certificate.shown_to;
         let seconds = millis(certificate.expires) / 1_000;
-        match certificate.authority {
-            true => text.sample(name, &[("shown_to", whom), ("authority", &true)], seconds),
+        match certificate.is_ca {
+            true => text.sample(name, &[("shown_to", whom), ("ca", &true)], seconds),
             false => text.sample(name, &[("shown_to", whom)], seconds),
         }
     }
 }
 
 fn members(text: &mut Text, status: &Status) {
-    let members = &status.members;
-    text.family("tombolo_members", "Members by state, this node included.");
-    for state in [MemberState::Up, MemberState::Down, MemberState::Left] {
+    let members = &status.nodes;
+    text.family("tombolo_nodes", "Members by state, this node included.");
+    for state in [NodeState::Up, NodeState::Down, NodeState::Left] {
         let count = members.iter().filter(|member| member.state == state).count();
-        text.sample("tombolo_members", &[("state", &state)], count);
+        text.sample("tombolo_nodes", &[("state", &state)], count);
     }
     // Several incarnations can share a name; the label `started` keeps their series apart.
-    text.family("tombolo_member_up", "1 if the member is up, else 0.");
+    text.family("tombolo_node_up", "1 if the member is up, else 0.");
     for member in members {
         let labels: Labels<'_> = &[
-            ("member", &member.name),
+            ("node", &member.name),
             ("started", &millis(member.started)),
             ("address", &member.address),
         ];
-        text.sample("tombolo_member_up", labels, u8::from(member.state == MemberState::Up));
+        text.sample("tombolo_node_up", labels, u8::from(member.state == NodeState::Up));
     }
-    text.family("tombolo_member_state_timestamp_seconds", "Unix time at which the state began.");
+    text.family("tombolo_node_state_timestamp_seconds", "Unix time at which the state began.");
     for member in members {
-        let labels: Labels<'_> = &[("member", &member.name), ("started", &millis(member.started))];
-        text.sample("tombolo_member_state_timestamp_seconds", labels, seconds(member.since));
+        let labels: Labels<'_> = &[("node", &member.name), ("started", &millis(member.started))];
+        text.sample("tombolo_node_state_timestamp_seconds", labels, seconds(member.since));
     }
 }
 
 fn releases(text: &mut Text, status: &Status) {
     text.single(
-        "tombolo_protocol_level",
+        "tombolo_protocol_version",
         "Protocol version that the cluster writes.",
-        status.level,
+        status.protocol_version,
     );
     let help = "Newest protocol version that this node's release speaks.";
     text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
-    let name = "tombolo_member_release_info";
+    let name = "tombolo_node_release_info";
     text.family(name, "Always 1; the labels name the release of a member that is up.");
-    for member in status.members.iter().filter(|member| member.state == MemberState::Up) {
+    for member in status.nodes.iter().filter(|member| member.state == NodeState::Up) {
         if let Some(release) = &member.release {
-            text.sample(name, &[("member", &member.name), ("release", release)], 1);
+            text.sample(name, &[("node", &member.name), ("release", release)], 1);
         }
     }
 }
@@ -245,8 +245,8 @@ fn links(text: &mut Text, links: &[LinkStatus]) {
     family("tombolo_link_encrypted", "1 if the link is encrypted, else 0.", |l| {
         u8::from(l.encrypted).into()
     });
-    family("tombolo_link_heard_timestamp_seconds", "Unix time of the last input.", |l| {
-        seconds(l.last_heard)
+    family("tombolo_link_last_seen_timestamp_seconds", "Unix time of the last input.", |l| {
+        seconds(l.last_seen)
     });
     family("tombolo_link_round_trip_seconds", "Round-trip time to the peer.", |l| {
         l.round_trip.as_secs_f64()
@@ -283,12 +283,14 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     let help = "1 while readers may see parts of transactions, else 0.";
     family("tombolo_table_catching_up", help, |t| u64::from(t.catching_up));
     let help = "1 if another node declares the table differently, else 0.";
-    family("tombolo_table_conflict", help, |t| u64::from(t.conflict.is_some()));
+    family("tombolo_table_config_mismatch", help, |t| u64::from(t.config_mismatch.is_some()));
     family("tombolo_table_unacknowledged", "Writes that some peer lacks.", |t| t.unacknowledged);
     family("tombolo_table_writes_total", "Writes made at this node.", |t| t.writes);
-    family("tombolo_table_epoch", "Times the table was altered.", |t| t.epoch.into());
+    family("tombolo_table_config_version", "Times the table was altered.", |t| {
+        t.config_version.into()
+    });
     family("tombolo_table_zonal", "1 if the table is zonal, else 0.", |t| {
-        u64::from(t.declaration.is_zonal())
+        u64::from(t.config.is_zonal())
     });
     let help = "Records hidden because their owner is down.";
     family("tombolo_table_hidden_records", help, |t| t.hidden);
@@ -304,23 +306,28 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
     family("tombolo_table_siblings", "Keys with siblings.", |t| t.siblings as u64);
     let help = "Conflicts that wait for an operator's decision.";
-    family("tombolo_table_undecided", help, |t| t.ledger.undecided as u64);
+    family("tombolo_table_unresolved", help, |t| t.conflict_log.unresolved as u64);
     let help = "1 if the conflict function of the table is missing, else 0.";
     family("tombolo_table_function_missing", help, |t| u64::from(t.missing_function.is_some()));
     let help = "Conflicts recorded in the ledger since the start.";
-    family("tombolo_table_conflicts_total", help, |t| t.ledger.noted);
+    family("tombolo_table_conflicts_total", help, |t| t.conflict_log.noted);
     let help = "Conflicts dropped from the ledger to make room.";
-    family("tombolo_table_ledger_dropped_total", help, |t| t.ledger.dropped);
+    family("tombolo_table_conflict_log_dropped_total", help, |t| t.conflict_log.dropped);
     let help = "Linked peers with which the table waits to be merged.";
-    family("tombolo_table_held_apart", help, |t| {
-        t.held.iter().filter(|held| held.apart && held.shortage.is_none()).count() as u64
+    family("tombolo_table_merge_blocked", help, |t| {
+        t.pending_merges.iter().filter(|held| held.blocked && held.missing_memory.is_none()).count()
+            as u64
     });
     let help = "Bytes of memory that this node or a peer lacks to merge the table.";
     family("tombolo_table_missing_bytes", help, |t| {
-        t.held.iter().filter_map(|held| Some(held.shortage.as_ref()?.bytes)).max().unwrap_or(0)
+        t.pending_merges
+            .iter()
+            .filter_map(|held| Some(held.missing_memory.as_ref()?.bytes))
+            .max()
+            .unwrap_or(0)
     });
     let help = "Items that were given up although an absent node could need them.";
-    family("tombolo_table_given_up_total", help, |t| t.given_up.values().sum());
+    family("tombolo_table_budget_exceeded_total", help, |t| t.budget_exceeded.values().sum());
 }
 
 /// Writes one metric for every table.
@@ -349,7 +356,7 @@ fn lags(text: &mut Text, freshness: &Freshness) {
     let name = "tombolo_lag_seconds";
     let help = "Age of the data that this node has from a linked node, at most.";
     text.family(name, help);
-    for member in freshness.members.iter().filter(|member| member.reachable) {
+    for member in freshness.nodes.iter().filter(|member| member.reachable) {
         // The lag is unknown during a sync, so the member gets no sample then.
         if let Some(age) = member.age {
             text.sample(name, &[("node", &member.node)], age.as_secs_f64());
@@ -385,7 +392,7 @@ fn strict(text: &mut Text, group: &StrictStatus) {
     let name = "tombolo_strict_lag_entries";
     text.family(name, "Entries of the leader's log that a member lacks.");
     // A node that lost its disk is listed twice for a while, but is up only once.
-    for member in group.members.iter().filter(|member| member.up) {
+    for member in group.nodes.iter().filter(|member| member.up) {
         if let Some(lag) = member.lag {
             text.sample(name, &[("node", &member.name)], lag);
         }

@@ -199,7 +199,7 @@ impl Caller {
             ("slowlog", may("slowlog|get")),
             ("write", may("set") && may("del") && may("tombolo|resolve")),
             ("operate", may("tombolo|alter")),
-            ("drill", self.user.is_unrestricted()),
+            ("inject_faults", self.user.is_unrestricted()),
         ];
         classes.iter().filter(|(_, may)| *may).map(|(class, _)| (*class).to_owned()).collect()
     }

@@ -41,8 +41,8 @@ fn routes() -> Vec<Route> {
         post("/api/v1/tables/drop", like("tombolo|drop"), tables::drop),
         post("/api/v1/tables/approve", like("tombolo|approve"), tables::approve),
         post("/api/v1/tables/choose", like("tombolo|choose"), tables::choose),
-        post("/api/v1/members/forget", like("tombolo|forget"), members::forget),
-        post("/api/v1/members/remove", like("tombolo|remove"), members::remove),
+        post("/api/v1/nodes/forget", like("tombolo|forget"), members::forget),
+        post("/api/v1/nodes/remove", like("tombolo|remove"), members::remove),
         post("/api/v1/upgrade/finish", Everything, members::finish_upgrade),
         post("/api/v1/strict/recover", Everything, members::recover),
         get("/api/v1/conflicts", like("tombolo|conflicts"), conflicts::list),
@@ -55,9 +55,9 @@ fn routes() -> Vec<Route> {
         get("/api/v1/backup", Everything, backup::backup),
         post("/api/v1/restore", Everything, backup::restore),
         get("/api/v1/restores", Everything, backup::restores),
-        post("/api/v1/drills/cut", Everything, drills::cut),
-        post("/api/v1/drills/heal", Everything, drills::heal),
-        post("/api/v1/drills/rehearse", Everything, drills::rehearse),
+        post("/api/v1/fault-injection/cut", Everything, drills::cut),
+        post("/api/v1/fault-injection/heal", Everything, drills::heal),
+        post("/api/v1/fault-injection/rehearse", Everything, drills::rehearse),
     ]
 }
 
@@ -91,9 +91,22 @@ pub(super) fn router(state: Arc<ApiState>) -> Router {
         let wrong_method = move || async move {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} accepts only {method}"))
         };
-        router = router.route(path, handler.fallback(wrong_method).layer(checked(needs)));
+        let handler: MethodRouter<Arc<ApiState>> =
+            handler.fallback(wrong_method).layer(checked(needs));
+        if let Some(old) = old_path(path) {
+            router = router.route(&old, handler.clone());
+        }
+        router = router.route(path, handler);
     }
     router.with_state(state)
+}
+
+/// Returns the path that a route had up to 0.3.0, if it differs. The old path still works, but is
+/// not listed.
+fn old_path(path: &str) -> Option<String> {
+    let renamed = [("/nodes/", "/members/"), ("/fault-injection/", "/drills/")];
+    let (new, old) = renamed.into_iter().find(|(new, _)| path.contains(new))?;
+    Some(path.replace(new, old))
 }
 
 async fn unknown_path(uri: Uri) -> ApiError {

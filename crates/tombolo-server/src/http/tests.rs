@@ -1,14 +1,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tombolo::status::{
-    BackendStatus, CertificateStatus, ClockOffset, ClockStatus, DiscoveredStatus, DiscoveryPhase,
-    DiscoveryStatus, DownReason, Evidence, FaultStatus, Freshness, HeldStatus, Latencies,
-    LedgerStatus, LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus,
-    NodeDown, PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
-    Risk, SiteStatus, SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot,
-    TableStatus, Verdict,
+    BackendStatus, CertificateStatus, ClockOffset, ClockStatus, ClusterState, ConflictLogStatus,
+    DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, DownReason, Evidence, FaultStatus,
+    Freshness, Latencies, LinkStatus, LongTask, MemoryStatus, NodeDown, NodeFreshness, NodeState,
+    NodeStatus, PathStatus, PauseStatus, PeerTables, PendingMerge, PreviewStatus, ProgressStatus,
+    Reach, Refusal, Risk, SiteStatus, SnapshotStatus, StrictNode, StrictStatus, SyncStatus,
+    TableSnapshot, TableStatus,
 };
-use tombolo::{Declaration, Kind, Status};
+use tombolo::{Kind, Status, TableConfig};
 
 use super::metrics;
 use super::view::Json;
@@ -42,10 +42,10 @@ fn status() -> Status {
         ready: true,
         started: at(1_000),
         address: "127.0.0.1:7381".into(),
-        verdict: Verdict::Whole,
-        verdict_line: "whole: n1 and n2 hear each other".into(),
+        cluster_state: ClusterState::Healthy,
+        summary: "healthy: n1 and n2 hear each other".into(),
         missing: vec![],
-        members: vec![member("n1", true), member("n2", false)],
+        nodes: vec![member("n1", true), member("n2", false)],
         sites: vec![site("eu", "n1", 0), site("us", "n2", 250)],
         links: vec![link()],
         tables: vec![table("default")],
@@ -91,7 +91,7 @@ fn status() -> Status {
         certificates: vec![build!(CertificateStatus {
             shown_to: "nodes".into(),
             file: "/c.pem".into(),
-            authority: false,
+            is_ca: false,
             expires: at(11_000),
         })],
     })
@@ -99,7 +99,7 @@ fn status() -> Status {
 
 fn site(name: &str, member: &str, lag_ms: u64) -> SiteStatus {
     let lag = Duration::from_millis(lag_ms);
-    SiteStatus { name: name.into(), members: vec![member.into()], lag }
+    SiteStatus { name: name.into(), nodes: vec![member.into()], lag }
 }
 
 fn link() -> LinkStatus {
@@ -111,7 +111,7 @@ fn link() -> LinkStatus {
         encrypted: true,
         lag_ops: 3,
         lag_bytes: 96,
-        last_heard: at(9_500),
+        last_seen: at(9_500),
         round_trip: Duration::from_micros(250),
         bytes_in: 10,
         bytes_out: 20,
@@ -121,12 +121,12 @@ fn link() -> LinkStatus {
     })
 }
 
-fn member(name: &str, is_self: bool) -> MemberStatus {
-    build!(MemberStatus {
+fn member(name: &str, is_self: bool) -> NodeStatus {
+    build!(NodeStatus {
         name: name.into(),
         address: format!("{name}:7381"),
         started: at(1_000),
-        state: MemberState::Up,
+        state: NodeState::Up,
         evidence: tombolo::status::Evidence::None,
         since: at(2_000),
         linked_to: vec![],
@@ -137,7 +137,7 @@ fn member(name: &str, is_self: bool) -> MemberStatus {
 fn table(name: &str) -> TableStatus {
     build!(TableStatus {
         name: name.into(),
-        declaration: Declaration::last_writer_wins(),
+        config: TableConfig::last_writer_wins(),
         records: 7,
         bytes: 700,
         tombstones: 1,
@@ -150,11 +150,11 @@ fn table(name: &str) -> TableStatus {
         missing: vec![],
         unacknowledged: 0,
         writes: 8,
-        conflict: None,
-        epoch: 2,
+        config_mismatch: None,
+        config_version: 2,
         hidden: 3,
         siblings: 4,
-        ledger: build!(LedgerStatus { noted: 9, dropped: 1, undecided: 2 }),
+        conflict_log: build!(ConflictLogStatus { noted: 9, dropped: 1, unresolved: 2 }),
         progress: None,
         syncs: vec![build!(SyncStatus {
             peer: "n2".into(),
@@ -163,14 +163,14 @@ fn table(name: &str) -> TableStatus {
             removed: 2,
             conflicts: 3,
         })],
-        held: vec![held(true), held(false)],
+        pending_merges: vec![held(true), held(false)],
         other_nodes: vec!["n2".into()],
         conflicts_with: vec![],
         paused: None,
     })
 }
 
-fn held(apart: bool) -> HeldStatus {
+fn held(apart: bool) -> PendingMerge {
     let keys = [vec![b"a".to_vec()], vec![vec![0xff]], vec![]];
     let preview = build!(PreviewStatus {
         looked: at(7),
@@ -180,7 +180,12 @@ fn held(apart: bool) -> HeldStatus {
         conflicts: 0,
         keys
     });
-    build!(HeldStatus { peer: "n2".into(), since: at(7), apart, preview: apart.then_some(preview) })
+    build!(PendingMerge {
+        peer: "n2".into(),
+        since: at(7),
+        blocked: apart,
+        preview: apart.then_some(preview)
+    })
 }
 
 fn progress() -> ProgressStatus {
@@ -215,7 +220,7 @@ fn fill_discovery(status: &mut Status) {
 
 /// A status in which every field has a value.
 fn strict() -> StrictStatus {
-    let member = |votes, up, lag| StrictMember {
+    let member = |votes, up, lag| StrictNode {
         name: "n2".into(),
         zone: Some("eu".into()),
         votes,
@@ -223,13 +228,13 @@ fn strict() -> StrictStatus {
         lag: Some(lag),
     };
     StrictStatus {
-        founded: true,
+        bootstrapped: true,
         leader: Some("n1".into()),
         unavailable: None,
         survives: Some(1),
         warnings: vec!["w".into()],
         clock_offset_ms: -5,
-        members: vec![member(true, false, 9), member(false, true, 2)],
+        nodes: vec![member(true, false, 9), member(false, true, 2)],
         applied: 9,
         log_bytes: 300,
         recoveries: 0,
@@ -241,13 +246,13 @@ fn full_status() -> Status {
     let mut status = status();
     status.tables[0].progress = Some(progress());
     status.tables[0].paused = Some(build!(PauseStatus { since: at(5), guards: 2 }));
-    status.tables[0].declaration = Declaration {
+    status.tables[0].config = TableConfig {
         policy: "last_version(/v,per=/id)".parse().unwrap(),
         kind: Kind::Bag,
         ttl: Some(Duration::from_millis(5)),
         consistency: tombolo::Consistency::Ordered,
         max_memory: Some(300),
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     status.paths = vec![build!(PathStatus { peer: "a".into(), problem: "b".into() })];
     status.downs = vec![
@@ -260,7 +265,7 @@ fn full_status() -> Status {
         build!(NodeDown {
             node: "a".into(),
             at: at(1),
-            reason: DownReason::Silent { link: "x".into() },
+            reason: DownReason::Unreachable { link: "x".into() },
             up_for: Duration::from_millis(7),
         }),
     ];
@@ -280,13 +285,13 @@ fn full_status() -> Status {
         unknown: vec![],
         conflicts: vec![],
     })];
-    status.freshness.members = vec![
-        build!(MemberFreshness {
+    status.freshness.nodes = vec![
+        build!(NodeFreshness {
             node: "n2".into(),
             reachable: true,
             age: Some(Duration::from_millis(40)),
         }),
-        build!(MemberFreshness { node: "n3".into(), reachable: false, age: None }),
+        build!(NodeFreshness { node: "n3".into(), reachable: false, age: None }),
     ];
     status.snapshots = Some(build!(SnapshotStatus {
         dir: "/a".into(),
@@ -298,8 +303,8 @@ fn full_status() -> Status {
     status.strict = Some(strict());
     status.risks = vec![Risk { name: "n".into(), danger: "d".into(), remedy: "r".into() }];
     fill_discovery(&mut status);
-    for member in &mut status.members {
-        member.evidence = Evidence::Silence;
+    for member in &mut status.nodes {
+        member.evidence = Evidence::Timeout;
     }
     status
 }
@@ -381,9 +386,9 @@ fn metrics_carry_what_the_status_says() {
         "tombolo_strict_voters_up 0",
         "tombolo_strict_leader{node=\"n1\"} 1",
         "tombolo_strict_lag_entries{node=\"n2\"} 2",
-        "tombolo_verdict{verdict=\"whole\"} 1",
-        "tombolo_verdict{verdict=\"split\"} 0",
-        "tombolo_members{state=\"up\"} 2",
+        "tombolo_cluster_state{state=\"healthy\"} 1",
+        "tombolo_cluster_state{state=\"split\"} 0",
+        "tombolo_nodes{state=\"up\"} 2",
         "tombolo_link_lag_ops{peer=\"n2\"} 3",
         "tombolo_link_round_trip_seconds{peer=\"n2\"} 0.00025",
         "tombolo_site_lag_seconds{site=\"us\"} 0.25",
@@ -392,14 +397,14 @@ fn metrics_carry_what_the_status_says() {
         "tombolo_table_bytes{table=\"default\"} 700",
         "tombolo_memory_limit_bytes 34",
         "tombolo_evictions_total 5",
-        "tombolo_verdict{verdict=\"apart\"} 0",
-        "tombolo_table_epoch{table=\"default\"} 2",
+        "tombolo_cluster_state{state=\"merge_blocked\"} 0",
+        "tombolo_table_config_version{table=\"default\"} 2",
         "tombolo_table_hidden_records{table=\"default\"} 3",
         "tombolo_table_siblings{table=\"default\"} 4",
-        "tombolo_table_undecided{table=\"default\"} 2",
+        "tombolo_table_unresolved{table=\"default\"} 2",
         "tombolo_table_conflicts_total{table=\"default\"} 9",
-        "tombolo_table_ledger_dropped_total{table=\"default\"} 1",
-        "tombolo_table_held_apart{table=\"default\"} 1",
+        "tombolo_table_conflict_log_dropped_total{table=\"default\"} 1",
+        "tombolo_table_merge_blocked{table=\"default\"} 1",
         "tombolo_sync_expected{table=\"default\"} 100000",
         "tombolo_sync_received{table=\"default\"} 41200",
         "tombolo_clock_ahead_seconds{node=\"n3\"} -0.3",

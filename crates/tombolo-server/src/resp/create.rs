@@ -21,7 +21,7 @@
 use std::time::Duration;
 
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
-use tombolo::{Ack, Consistency, Declaration, Node};
+use tombolo::{Ack, Consistency, Node, TableConfig};
 
 use super::own_tables::save;
 use super::policies;
@@ -56,7 +56,7 @@ pub(crate) async fn create(
 }
 
 /// Returns the declaration of `spec`, in which a Lua function has the digest of its library.
-pub(super) async fn prepared(node: &Node, spec: &TableSpec) -> Result<Declaration, OperationError> {
+pub(super) async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, OperationError> {
     let mut declaration = spec.declaration().clone();
     policies::prepare_create(node, spec.name(), &mut declaration.policy).await?;
     Ok(declaration)
@@ -67,7 +67,7 @@ pub(crate) async fn create_exactly(
     node: &Node,
     settings: &Settings,
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     number: Option<u8>,
 ) -> Result<(), OperationError> {
     let request = Request { node, settings, name, declaration };
@@ -108,7 +108,7 @@ struct Request<'a> {
     node: &'a Node,
     settings: &'a Settings,
     name: &'a str,
-    declaration: &'a Declaration,
+    declaration: &'a TableConfig,
 }
 
 impl Request<'_> {

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tombolo::{Declaration, Node};
+use tombolo::{Node, TableConfig};
 
 use super::create::{create_exactly, prepared};
 use super::pending_tables::{JOINING, PendingTables};
@@ -114,8 +114,8 @@ async fn bind_function(node: &Node, name: &str) {
         let mut bound = unbound.clone();
         if table.is_writable() && policies::prepare(node, name, &mut bound).await.is_ok() {
             // Another node may have been first.
-            let change = |old: Declaration| match old.policy == unbound {
-                true => Declaration { policy: bound.clone(), ..old },
+            let change = |old: TableConfig| match old.policy == unbound {
+                true => TableConfig { policy: bound.clone(), ..old },
                 false => old,
             };
             if let Err(error) = node.admin().alter_with(name, change).await {

@@ -8,7 +8,7 @@ use crate::rights::Rights;
 /// The channel of `up NAME` and `down NAME`.
 const NODES: &str = "__tombolo__:node";
 
-/// The beginning of the channel with the undecided keys of a table, whose name follows.
+/// The beginning of the channel with the unresolved keys of a table, whose name follows.
 const CONFLICTS: &str = "__tombolo__:conflict:";
 
 /// Publishes an event to the subscribers on this node, if it has a channel. Each node tells what it

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{Declaration, Evict, Kind, Receipt};
+use tombolo::{Evict, Kind, Receipt, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::protocol::Failure;
 
@@ -70,7 +70,7 @@ impl Shared {
         if old.kind == Kind::Bag || table.is_strict() || old.evict == evict {
             return Ok(());
         }
-        Ok(self.node.admin().alter(table.name(), Declaration { evict, ..old }).await?)
+        Ok(self.node.admin().alter(table.name(), TableConfig { evict, ..old }).await?)
     }
 
     /// Sets the policy with which this node was started, unless a node was started with it before.

@@ -230,11 +230,11 @@ fn write_keys(
 
 /// Writes a note for each thing that the exported keys of a table do not express.
 fn write_losses(file: &mut rdb::Writer<impl Write>, table: &TableExport) -> io::Result<()> {
-    let ExportLosses { undecided, owned_by_nodes, member_expiries } = table.losses();
+    let ExportLosses { unresolved, owned_by_nodes, member_expiries } = table.losses();
     let name = table.name();
-    if undecided > 0 {
+    if unresolved > 0 {
         let note = format!(
-            "table {name}: all but the newest value of {undecided} undecided keys; \
+            "table {name}: all but the newest value of {unresolved} unresolved keys; \
              `tombolo conflicts` shows how to resolve them"
         );
         write_note(file, LEFT_OUT, &note)?;

@@ -11,7 +11,7 @@ use crate::operate::OperationError;
 pub(crate) fn of_write(error: WriteError) -> Failure {
     match error {
         // A dropped table may have been created again, which the next command checks.
-        WriteError::NotReady | WriteError::Withdrawn => Failure::Loading,
+        WriteError::NotReady | WriteError::TableDropped => Failure::Loading,
         WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
         kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),
         WriteError::Invalid(error) => error.into(),

@@ -8,7 +8,7 @@ use tokio::{
     runtime::{Builder, Runtime},
 };
 use tokio_util::sync::CancellationToken;
-use tombolo::{Consistency, Declaration, Node, raw::RawTable};
+use tombolo::{Consistency, Node, TableConfig, raw::RawTable};
 
 use super::{Settings, run};
 use crate::databases::DEFAULT_TABLE;
@@ -22,7 +22,7 @@ impl Treasure {
     const VALUE: &[u8] = &[b'x'; 64 << 10];
 
     pub(crate) async fn hide(node: &Node) -> Treasure {
-        let declaration = Declaration::database(Consistency::Eventual);
+        let declaration = TableConfig::database(Consistency::Eventual);
         let table = node.raw_table_with(DEFAULT_TABLE, declaration).await.unwrap();
         table.insert(Treasure::KEY, Treasure::VALUE, None).unwrap();
         Treasure(table)

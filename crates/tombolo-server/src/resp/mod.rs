@@ -341,7 +341,7 @@ async fn open_default(
                 Err(
                     CreateError::Strict(why)
                     | CreateError::NoMajority(why)
-                    | CreateError::ShutOut(why),
+                    | CreateError::CannotJoin(why),
                 ) => why,
                 Err(error @ CreateError::Uncertain(_)) => error.to_string(),
                 Ok(table) if !table.is_strict() && settings.strict_databases.contains(&0) => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, Declaration};
+use tombolo::{Consistency, TableConfig};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
@@ -92,7 +92,7 @@ impl Shared {
             }
         };
         if is_logged && self.node.raw_table(&name).is_none() {
-            let declaration = Declaration::database(consistency);
+            let declaration = TableConfig::database(consistency);
             let created = strict::create(&self.node, &name, &declaration, Some(number)).await;
             // Another node may have been first, with any table.
             name = self.table_name(number);

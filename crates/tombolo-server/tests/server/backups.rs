@@ -9,7 +9,7 @@ use std::time::Duration;
 use tombolo::backup::{RestoreOptions, RestoredTable};
 use tombolo::raw::FUNCTION_TEXTS;
 use tombolo::status::TableStatus;
-use tombolo::{Declaration, Policy};
+use tombolo::{Policy, TableConfig};
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
 
@@ -39,7 +39,7 @@ fn text_count(server: &Server) -> usize {
 }
 
 fn delete_text(server: &Server) {
-    let policy = status(server).declaration.policy;
+    let policy = status(server).config.policy;
     let texts = server.node.raw_table(FUNCTION_TEXTS).unwrap();
     texts.remove(policy.lua_digest().unwrap().as_bytes()).unwrap();
 }
@@ -92,13 +92,12 @@ fn a_restore_gives_its_text_to_a_table_that_was_declared_before_any_library_was_
     let file = backup(&source, Some("t"));
     let fleet = Fleet::new("n1 n2");
     // A configuration file creates the table in this way.
-    let unbound =
-        Declaration { policy: Policy::Lua("union".into()), ..status(&source).declaration };
+    let unbound = TableConfig { policy: Policy::Lua("union".into()), ..status(&source).config };
     block_on(fleet["n1"].node.raw_table_with("t", unbound.clone())).unwrap();
-    for (dry_run, declaration) in [(true, unbound), (false, status(&source).declaration)] {
+    for (dry_run, declaration) in [(true, unbound), (false, status(&source).config)] {
         let report = restore(&fleet["n1"], &file, options(dry_run, false));
         assert_eq!((report.kept_policy, report.missing_function), (None, None));
-        assert_eq!(status(&fleet["n1"]).declaration, declaration);
+        assert_eq!(status(&fleet["n1"]).config, declaration);
     }
     let mut client = write_conflict(&fleet);
     until("the values are merged", || client.call("get k") == "ab");
@@ -130,13 +129,13 @@ fn a_backup_restores_after_the_function_was_edited() {
     let file = backup(&server, Some("t"));
     load(&mut admin, UNION);
     admin.ask("tombolo alter t policy lua(union)", "+OK|");
-    let edited = status(&server).declaration;
+    let edited = status(&server).config;
     client.ask("del k", ":1|");
 
     let report = restore(&server, &file, RestoreOptions::default());
     assert!(report.kept_policy.unwrap().contains(&edited.policy.to_string()));
     assert_eq!(client.call("get k"), "saved");
-    assert_eq!(status(&server).declaration, edited);
+    assert_eq!(status(&server).config, edited);
 }
 
 #[apply(simulated)]
@@ -175,18 +174,18 @@ fn a_table_without_its_lua_text_raises_an_alarm_until_it_is_loaded() {
         until("the alarm, without any conflict", || alarms().iter().all(Option::is_some));
         assert!(alarms()[1].as_ref().unwrap().contains("TOMBOLO ALTER t POLICY lua(union)"));
         let shown = fleet["n2"].node.status();
-        assert!(shown.ready && shown.verdict_line.contains("table t lacks its conflict function"));
+        assert!(shown.ready && shown.summary.contains("table t lacks its conflict function"));
         let (_, metrics) = request(fleet["n2"].http, "GET", "/metrics", "", "");
         assert!(metrics.contains("tombolo_table_function_missing{table=\"t\"} 1"));
 
         let mut client = write_conflict(&fleet);
-        let undecided = || status(&fleet["n1"]).ledger.undecided;
+        let unresolved = || status(&fleet["n1"]).conflict_log.unresolved;
         if !has_dead_node {
             fleet.heal();
-            until("the key is undecided", || undecided() == 1);
+            until("the key is unresolved", || unresolved() == 1);
         }
         admin.ask("tombolo alter t policy lua(union)", "+OK|");
-        until("the alarms end", || alarms() == [None, None] && undecided() == 0);
+        until("the alarms end", || alarms() == [None, None] && unresolved() == 0);
         until("the values are merged", || client.call("get k") == "ab");
         if !has_dead_node {
             until("the result is written", || status(&fleet["n1"]).siblings == 0);

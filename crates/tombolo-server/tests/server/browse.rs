@@ -68,7 +68,10 @@ fn the_live_status_begins_with_everything_and_goes_on_with_changes() {
     table(&servers[0], "calm", "set");
     let mut events = Events::open(servers[0].http, "/api/v1/status/live");
     let first = events.event();
-    assert_eq!((&first["drills"], &first["status"]["verdict"]), (&json!(true), &json!("whole")));
+    assert_eq!(
+        (&first["fault_injection"], &first["status"]["cluster_state"]),
+        (&json!(true), &json!("healthy"))
+    );
     let names = |event: &Value| -> Vec<String> {
         let tables = event["tables"].as_array().unwrap().iter();
         tables.map(|table| table["name"].as_str().unwrap().to_owned()).collect()

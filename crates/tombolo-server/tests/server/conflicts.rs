@@ -50,15 +50,15 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
     heal(&servers);
     whole(&servers);
     until("both have the alarm", || {
-        servers.iter().all(|server| metric(server, "undecided") == "1")
+        servers.iter().all(|server| metric(server, "unresolved") == "1")
     });
     assert_eq!(metric(&servers[0], "siblings"), "1");
     assert_eq!(metric(&servers[0], "conflicts_total"), "1");
     let listed = clients[0].call("tombolo conflicts table t");
-    let open = &listed["undecided"][0];
+    let open = &listed["unresolved"][0];
     assert_eq!((&open["key"], &open["table"]), (&json!("k"), &json!("t")));
     assert!(open["cause"].as_str().unwrap().contains("merge_only"), "{open}");
-    assert_eq!(listed["conflicts"][0]["outcome"], "undecided");
+    assert_eq!(listed["conflicts"][0]["outcome"], "unresolved");
     assert_eq!(listed["conflicts_left_out"], 0);
     let siblings = clients[1].call("tombolo siblings k");
     assert_eq!(siblings.as_array().unwrap().len(), 2, "{siblings}");
@@ -82,9 +82,9 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
 
     client.ask(&format!("tombolo resolve t k take {dot}"), "+OK|");
     both_read(&mut clients, "k", &json!("one"));
-    until("the alarm is over", || servers.iter().all(|server| metric(server, "undecided") == "0"));
+    until("the alarm is over", || servers.iter().all(|server| metric(server, "unresolved") == "0"));
     let listed = clients[0].call("tombolo conflicts");
-    assert_eq!(listed["undecided"], json!([]));
+    assert_eq!(listed["unresolved"], json!([]));
     assert!(listed["conflicts"][0]["settled"].is_i64(), "{listed}");
     clients[0].ask("tombolo resolve t k value three", "+OK|");
     both_read(&mut clients, "k", &json!("three"));
@@ -126,7 +126,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
 
 #[apply(simulated)]
 fn a_held_table_previews_its_merge_and_merges_on_approval() {
-    let (servers, mut clients) = declared("policy newest merge hold");
+    let (servers, mut clients) = declared("policy newest merge manual");
     clients[0].ask("set before 0", "+OK|");
     clients[0].refused("tombolo approve t", &["is not kept apart"]);
     clients[0].refused("tombolo approve nothing", &["no table \"nothing\""]);
@@ -137,16 +137,16 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
     clients[1].ask("set two 2", "+OK|");
     clients[1].ask("del before", ":1|");
     heal(&servers);
-    until("n1 has looked", || !table(&mut clients[0])["held"][0]["preview"].is_null());
-    let held = table(&mut clients[0])["held"][0].clone();
-    assert_eq!((&held["peer"], &held["apart"]), (&json!("n2"), &json!(true)));
+    until("n1 has looked", || !table(&mut clients[0])["pending_merges"][0]["preview"].is_null());
+    let held = table(&mut clients[0])["pending_merges"][0].clone();
+    assert_eq!((&held["peer"], &held["blocked"]), (&json!("n2"), &json!(true)));
     let preview = json!({
         "looked": held["preview"]["looked"],
         "adds": 1, "updates": 0, "deletes": 1, "conflicts": 1,
         "added": ["two"], "deleted": ["before"], "conflicting": ["both"],
     });
     assert_eq!(held["preview"], preview);
-    assert_eq!(metric(&servers[0], "held_apart"), "1");
+    assert_eq!(metric(&servers[0], "merge_blocked"), "1");
     let summary = clients[0].call("tombolo status")["summary"].clone();
     assert!(summary.as_str().unwrap().contains("kept apart"), "{summary}");
     // Meanwhile each island serves its clients.
@@ -158,7 +158,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
     both_read(&mut clients, "one", &json!("1"));
     both_read(&mut clients, "before", &Value::Null);
     whole(&servers);
-    assert_eq!(metric(&servers[0], "held_apart"), "0");
+    assert_eq!(metric(&servers[0], "merge_blocked"), "0");
 }
 
 #[apply(simulated)]
@@ -168,12 +168,16 @@ fn one_side_of_a_held_table_is_chosen() {
     clients[0].ask("set one 1", "+OK|");
     clients[1].ask("set two 2", "+OK|");
     heal(&servers);
-    until("both sides know", || servers.iter().all(|server| metric(server, "held_apart") == "1"));
+    until("both sides know", || {
+        servers.iter().all(|server| metric(server, "merge_blocked") == "1")
+    });
     clients[1].ask("get one", "_|");
     clients[0].ask("tombolo choose t", "+OK|");
     both_read(&mut clients, "one", &json!("1"));
     both_read(&mut clients, "two", &Value::Null);
-    until("nobody is held", || clients.iter_mut().all(|client| table(client)["held"] == json!([])));
+    until("nobody is held", || {
+        clients.iter_mut().all(|client| table(client)["pending_merges"] == json!([]))
+    });
     clients[0].refused("tombolo choose t", &["is not kept apart"]);
 }
 
@@ -197,7 +201,7 @@ fn bags_of_two_islands_are_united() {
 fn an_alteration_reaches_the_other_node() {
     let (servers, mut clients) = declared("");
     clients[0].ask("tombolo alter t policy merge_only", "+OK|");
-    until("n2 knows it", || table(&mut clients[1])["epoch"] == 1);
+    until("n2 knows it", || table(&mut clients[1])["config_version"] == 1);
     cut(&servers);
     clients[0].ask("set k one", "+OK|");
     clients[1].ask("set k two", "+OK|");
@@ -228,7 +232,7 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
             .iter_mut()
             .all(|client| client.call("tombolo converged t")["t"]["converged"] == true)
     });
-    let members = clients[0].call("tombolo converged")["t"]["members"].clone();
+    let members = clients[0].call("tombolo converged")["t"]["nodes"].clone();
     assert_eq!(members[0]["node"], "n2");
     clients[0].refused("tombolo converged nothing", &["no table \"nothing\"", "default"]);
     assert_eq!(clients[0].call("tombolo progress"), json!([]));
@@ -236,9 +240,7 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
     clients[0].ask("set k x", "+OK|");
     clients[0].refused("tombolo waitfor 2 50", &["NOACK applied here", "within 50 ms"]);
     clients[0].refused("tombolo waitfor stable 50", &["NOACK"]);
-    until("n2 is behind", || {
-        clients[0].call("tombolo converged t")["t"]["members"][0]["lacks"] == 1
-    });
+    until("n2 is behind", || clients[0].call("tombolo converged t")["t"]["nodes"][0]["lacks"] == 1);
     assert_eq!(clients[0].call("get k"), "x");
 }
 

@@ -42,9 +42,9 @@ fn every_node_shows_the_result_of_the_function_that_the_table_has_named() {
             until("the results", || client.call("mget k gone") == json!(["xyz", null]));
             client.call("hello 3");
             until("the alarm", || {
-                let undecided = &client.call("tombolo conflicts table t")["undecided"];
-                let cause = undecided[0]["cause"].as_str().unwrap_or_default();
-                undecided[1].is_null() && cause.contains("bad letter")
+                let unresolved = &client.call("tombolo conflicts table t")["unresolved"];
+                let cause = unresolved[0]["cause"].as_str().unwrap_or_default();
+                unresolved[1].is_null() && cause.contains("bad letter")
             });
             assert_eq!(client.call("tombolo siblings bad").as_array().unwrap().len(), 2);
             until("the outcome is written", || client.call("tombolo siblings k")[1].is_null());
@@ -179,19 +179,19 @@ fn a_worker_lists_only_the_conflicts_of_its_keys() {
         client.ask(&format!("mset {} cart:1 {value} cart:2 {value}", foreign.join(" ")), "+OK|");
     }
     heal(&servers);
-    until("all keys are undecided", || {
-        clients[0].call("tombolo conflicts")["undecided_left_out"] == 102
+    until("all keys are unresolved", || {
+        clients[0].call("tombolo conflicts")["unresolved_left_out"] == 102
     });
 
     let mut worker = servers[0].connect_as("worker", "pw");
     worker.call("hello 3");
     let listing = worker.call("tombolo conflicts table t");
-    assert_eq!(keys_in(&listing, "undecided"), ["cart:1", "cart:2"]);
+    assert_eq!(keys_in(&listing, "unresolved"), ["cart:1", "cart:2"]);
     assert!(keys_in(&listing, "conflicts").iter().all(|key| key.starts_with("cart:")));
-    assert_eq!([&listing["undecided_left_out"], &listing["conflicts_left_out"]], [0, 0]);
+    assert_eq!([&listing["unresolved_left_out"], &listing["conflicts_left_out"]], [0, 0]);
     let listing = worker.call("tombolo conflicts limit 1 table t");
-    assert_eq!(keys_in(&listing, "undecided"), ["cart:1"]);
-    assert_eq!(listing["undecided_left_out"], 1);
+    assert_eq!(keys_in(&listing, "unresolved"), ["cart:1"]);
+    assert_eq!(listing["unresolved_left_out"], 1);
     worker.refused("tombolo conflicts", &["NOPERM"]);
     worker.refused("tombolo conflicts table t table default", &["NOPERM"]);
 
@@ -199,8 +199,8 @@ fn a_worker_lists_only_the_conflicts_of_its_keys() {
     let (code, body) = web::request(servers[0].http, "GET", "/api/v1/conflicts?table=t", login, "");
     assert_eq!(code, 200, "{body}");
     let listing: Value = serde_json::from_str(&body).unwrap();
-    assert_eq!(keys_in(&listing, "undecided"), ["cart:1", "cart:2"]);
-    assert_eq!(listing["ledgers"]["t"]["undecided"], 2);
+    assert_eq!(keys_in(&listing, "unresolved"), ["cart:1", "cart:2"]);
+    assert_eq!(listing["conflict_logs"]["t"]["unresolved"], 2);
 }
 
 #[apply(simulated)]

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use serde_json::{Value, json};
-use tombolo::{Consistency, Declaration, Evict, Kind, OwnerDown, Policy};
+use tombolo::{Consistency, Evict, Kind, OwnerDown, Policy, TableConfig};
 use tombolo_server::TableSpec;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
@@ -14,25 +14,25 @@ use crate::support::{Client, Server, until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-fn spec(name: &str, declaration: Declaration, number: u8) -> TableSpec {
+fn spec(name: &str, declaration: TableConfig, number: u8) -> TableSpec {
     TableSpec::new(name, declaration, Some(number)).unwrap()
 }
 
 fn rooms() -> TableSpec {
     let bag =
-        Declaration { kind: Kind::Bag, owner_down: OwnerDown::Hide, ..Declaration::default() };
+        TableConfig { kind: Kind::Bag, owner_down: OwnerDown::Hide, ..TableConfig::default() };
     spec("rooms", bag, 4)
 }
 
 fn locks() -> TableSpec {
-    spec("locks", Declaration::database(Consistency::Strict), 7)
+    spec("locks", TableConfig::database(Consistency::Strict), 7)
 }
 
 fn declaring(tables: impl Into<Vec<TableSpec>>) -> Settings {
     Settings { tables: tables.into(), ..Settings::default() }
 }
 
-fn declaration(fleet: &Fleet, node: &str, table: &str) -> Declaration {
+fn declaration(fleet: &Fleet, node: &str, table: &str) -> TableConfig {
     fleet[node].node.raw_table(table).unwrap().declaration()
 }
 
@@ -85,7 +85,7 @@ fn the_cluster_wins_over_the_configuration() {
     fleet.database("n1", 5).ask("set k v", "+OK|");
     fleet["n1"].connect().ask("tombolo create rooms ttl 900000", "+OK|");
     let before = declaration(&fleet, "n1", "rooms");
-    fleet.settings = declaring([rooms(), spec("late", Declaration::default(), 5)]);
+    fleet.settings = declaring([rooms(), spec("late", TableConfig::default(), 5)]);
     fleet.start("n3");
     assert_eq!([4, 5].map(|number| table_of(&fleet, "n3", number)), ["rooms", "db5"]);
     assert_eq!(fleet.database("n3", 5).call("get k"), "v");
@@ -99,8 +99,8 @@ fn nodes_with_different_configurations_agree_and_become_ready() {
     fleet.stop("n1");
     fleet.wipe("n1");
     fleet.expect = Some(3);
-    let merge_only = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
-    let specs = [rooms(), spec("rooms", merge_only, 4), spec("other", Declaration::default(), 4)];
+    let merge_only = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
+    let specs = [rooms(), spec("rooms", merge_only, 4), spec("other", TableConfig::default(), 4)];
     for (name, spec) in NODES.into_iter().zip(specs) {
         fleet.settings = declaring([spec]);
         fleet.start(name);
@@ -153,7 +153,7 @@ fn a_dropped_table_is_created_again_at_the_next_start() {
 #[apply(simulated)]
 fn a_declared_table_keeps_its_eviction_policy() {
     let cache =
-        spec("cache", Declaration { evict: Evict::VolatileTtl, ..Declaration::default() }, 2);
+        spec("cache", TableConfig { evict: Evict::VolatileTtl, ..TableConfig::default() }, 2);
     let settings = Settings { maxmemory_policy: Some(Evict::AllKeysLru), ..declaring([cache]) };
     let mut fleet = Fleet::with("n1", settings);
     fleet.database("n1", 2);
@@ -168,7 +168,7 @@ fn a_declared_table_keeps_its_eviction_policy() {
 
 #[apply(simulated)]
 fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
-    let lua = Declaration { policy: Policy::Lua("union".to_owned()), ..Declaration::default() };
+    let lua = TableConfig { policy: Policy::Lua("union".to_owned()), ..TableConfig::default() };
     let fleet = Fleet::with("n1 n2", declaring([spec("carts", lua, 4)]));
     let mut clients = ["n1", "n2"].map(|name| fleet.database(name, 4));
     fleet.isolate("n1");
@@ -208,7 +208,7 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
     let file = backup(&fleet["n1"], None);
     fleet.stop("n1");
     fleet.wipe("n1");
-    fleet.settings = declaring([rooms(), spec("other", Declaration::default(), 6)]);
+    fleet.settings = declaring([rooms(), spec("other", TableConfig::default(), 6)]);
     fleet.start("n1");
     insist(&mut fleet["n1"].connect(), "tombolo create codes ttl 900000 index 5");
     let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));

@@ -483,14 +483,14 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     assert_eq!(content.database(4), ["a=1", "b=2", "expires=3"]);
     assert_eq!(content.database(5), ["red=ada,bob,eve,zoe"]);
     assert_eq!([content.expiry(4, "a"), content.expiry(5, "red")], [None, None]);
-    let [undecided] = &content.left_out[..] else { panic!("{:?}", content.left_out) };
-    assert!(undecided.starts_with("table t: all but the newest value of 1 undecided keys"));
+    let [unresolved] = &content.left_out[..] else { panic!("{:?}", content.left_out) };
+    assert!(unresolved.starts_with("table t: all but the newest value of 1 unresolved keys"));
     let [owned, members] = &content.warnings[..] else { panic!("{:?}", content.warnings) };
     assert!(owned.starts_with("table online: 2 records end with their node"), "{owned}");
     assert!(members.starts_with("table teams: 3 members of sets"), "{members}");
 
     // A daemon has no Rust resolver, so it exports the newest value and says so.
-    let resolve = |it| tombolo::Declaration { policy: tombolo::Policy::Resolve("r".into()), ..it };
+    let resolve = |it| tombolo::TableConfig { policy: tombolo::Policy::Resolve("r".into()), ..it };
     tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
     assert_eq!(export(&mut servers[0].connect()).left_out, content.left_out);
 }
@@ -538,7 +538,7 @@ fn a_backup_and_an_export_have_the_result_of_the_function() {
 
     let content = export(&mut fleet["n1"].connect());
     assert_eq!(content.database(4), ["bad=!", "k=ab"]);
-    assert!(content.left_out.concat().contains("1 undecided keys"), "{:?}", content.left_out);
+    assert!(content.left_out.concat().contains("1 unresolved keys"), "{:?}", content.left_out);
     let (other, mut client) = server();
     restore(&other, &backup(&fleet["n1"], Some("t")), Default::default());
     client.ask("select t", "+OK|");

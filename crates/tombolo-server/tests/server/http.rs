@@ -52,17 +52,17 @@ fn health_readiness_and_the_status() {
         ("owner_down", json!("keep")),
         ("merge", json!("auto")),
         ("ttl_ms", Value::Null),
-        ("epoch", json!(0)),
+        ("config_version", json!(0)),
         ("hidden", json!(0)),
         ("siblings", json!(0)),
         ("progress", Value::Null),
         ("syncs", json!([])),
-        ("held", json!([])),
+        ("pending_merges", json!([])),
     ] {
         assert_eq!(table[field], expected, "{field}");
     }
-    assert_eq!(table["ledger"]["noted"], 0);
-    assert!(table["ledger"]["limit"].as_u64().unwrap() > 0);
+    assert_eq!(table["conflict_log"]["noted"], 0);
+    assert!(table["conflict_log"]["limit"].as_u64().unwrap() > 0);
     assert_eq!(get(server.http, "/api/v1/tables").1["tables"][0]["name"], "default");
     refused(get(server.http, "/nothing"), 404, &["/nothing", "conflicts/resolve"]);
     refused(get(server.http, "/api/v1/tables/create"), 405, &["accepts only POST"]);
@@ -76,7 +76,7 @@ fn tables_are_created_and_altered() {
     let alter = |body| post(server.http, "/api/v1/tables/alter", body);
     let wanted = json!({
         "name": "t", "kind": "ordered_set", "policy": "last_version(/v)", "owner_down": "hide",
-        "merge": "hold", "ttl_ms": 60_000,
+        "merge": "manual", "ttl_ms": 60_000,
     });
     let (code, table) = create(wanted.clone());
     assert_eq!(code, 200, "{table}");
@@ -102,7 +102,7 @@ fn tables_are_created_and_altered() {
     assert!(server.node.raw_table("x").is_none());
 
     let (code, table) = post(server.http, "/api/v1/tables/alter?name=t&merge=auto", Value::Null);
-    assert_eq!((code, &table["merge"], &table["epoch"]), (200, &json!("auto"), &json!(1)));
+    assert_eq!((code, &table["merge"], &table["config_version"]), (200, &json!("auto"), &json!(1)));
     let (_, table) = alter(json!({ "name": "t", "policy": "newest", "ttl_ms": null }));
     assert_eq!((&table["policy"], &table["ttl_ms"]), (&json!("newest"), &json!(60_000)));
     assert_eq!(alter(json!({ "name": "t", "ttl_ms": 0 })).1["ttl_ms"], Value::Null);
@@ -142,18 +142,18 @@ fn listed(servers: &[Server], field: &str) -> Value {
 }
 
 #[apply(simulated)]
-fn an_undecided_conflict_is_listed_and_resolved() {
+fn an_unresolved_conflict_is_listed_and_resolved() {
     let servers = conflict("merge_only");
-    let found = listed(&servers, "undecided");
-    let open = &found["undecided"][0];
+    let found = listed(&servers, "unresolved");
+    let open = &found["unresolved"][0];
     assert_eq!((&open["table"], &open["key_base64"]), (&json!("t"), &json!("a/8=")));
     assert_eq!(open["key"], "k\u{fffd}");
     assert!(open["cause"].as_str().unwrap().contains("merge_only"));
     let sibling = &open["siblings"][0];
     assert_eq!(sibling["value_base64"], "b25l/w==");
     assert_eq!(sibling["value"], "one\u{fffd}");
-    assert_eq!(found["conflicts"][0]["outcome"], "undecided");
-    assert_eq!(found["ledgers"]["t"]["undecided"], 1);
+    assert_eq!(found["conflicts"][0]["outcome"], "unresolved");
+    assert_eq!(found["conflict_logs"]["t"]["unresolved"], 1);
     assert_eq!(found["conflicts_left_out"], 0);
 
     let resolve = |body| post(servers[1].http, "/api/v1/conflicts/resolve", body);
@@ -174,7 +174,7 @@ fn an_undecided_conflict_is_listed_and_resolved() {
     refused(resolve(json!({ "table": "t", "key": 5 })), 400, &["expected a string"]);
     let absent = json!({ "table": "t", "key": "absent", "delete": true });
     refused(resolve(absent), 409, &["holds nothing"]);
-    assert_eq!(listed(&servers, "undecided")["undecided"][0]["siblings"], open["siblings"]);
+    assert_eq!(listed(&servers, "unresolved")["unresolved"][0]["siblings"], open["siblings"]);
 
     let dot = sibling["dot"].clone();
     let (code, written) = resolve(json!({ "table": "t", "key_base64": key, "take": dot }));
@@ -189,7 +189,7 @@ fn an_undecided_conflict_is_listed_and_resolved() {
     both_hold(&servers, b"k\xff", None);
     until("the alarm is over", || {
         let found = get(servers[0].http, "/api/v1/conflicts").1;
-        found["undecided"] == json!([]) && found["conflicts"][0]["settled"].is_u64()
+        found["unresolved"] == json!([]) && found["conflicts"][0]["settled"].is_u64()
     });
 }
 
@@ -228,12 +228,12 @@ fn a_list_has_the_newest_conflicts_and_counts_the_rest() {
     }
     heal(&servers);
     let path = "/api/v1/conflicts?limit=5";
-    until("all wait", || get(servers[0].http, path).1["ledgers"]["t"]["undecided"] == 20);
+    until("all wait", || get(servers[0].http, path).1["conflict_logs"]["t"]["unresolved"] == 20);
     let found = get(servers[0].http, path).1;
     assert_eq!(found["conflicts"].as_array().unwrap().len(), 5);
-    assert_eq!(found["undecided"].as_array().unwrap().len(), 5);
+    assert_eq!(found["unresolved"].as_array().unwrap().len(), 5);
     assert_eq!(found["conflicts_left_out"], 15);
-    assert_eq!(found["undecided_left_out"], 15);
+    assert_eq!(found["unresolved_left_out"], 15);
     let all = get(servers[0].http, "/api/v1/conflicts").1;
     let times: Vec<u64> =
         all["conflicts"].as_array().unwrap().iter().map(|it| it["at"].as_u64().unwrap()).collect();
@@ -243,10 +243,11 @@ fn a_list_has_the_newest_conflicts_and_counts_the_rest() {
 #[apply(simulated)]
 fn joins_are_previewed_approved_and_chosen() {
     let servers = pair();
-    declare(&servers, &json!({ "name": "t", "policy": "newest", "merge": "hold" }));
+    declare(&servers, &json!({ "name": "t", "policy": "newest", "merge": "manual" }));
     let held = |server: &Server| {
         let tables = get(server.http, "/api/v1/tables").1["tables"].clone();
-        tables.as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap()["held"].clone()
+        tables.as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap()["pending_merges"]
+            .clone()
     };
     let approve =
         |name: &str| post(servers[0].http, "/api/v1/tables/approve", json!({ "name": name }));
@@ -263,7 +264,7 @@ fn joins_are_previewed_approved_and_chosen() {
     heal(&servers);
     until("n1 has looked", || !held(&servers[0])[0]["preview"].is_null());
     let shown = held(&servers[0])[0].clone();
-    assert_eq!((&shown["peer"], &shown["apart"]), (&json!("n2"), &json!(true)));
+    assert_eq!((&shown["peer"], &shown["blocked"]), (&json!("n2"), &json!(true)));
     assert_eq!(shown["preview"]["adds"], 1);
     assert_eq!(shown["preview"]["added"][0]["key_base64"], "/w==");
     assert_eq!(get(servers[0].http, "/ready").0, 200);
@@ -273,13 +274,16 @@ fn joins_are_previewed_approved_and_chosen() {
     whole(&servers);
     let (_, status) = get(servers[0].http, "/api/v1/status");
     let synced = status["tables"].as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap();
-    assert_eq!((&synced["syncs"][0]["peer"], &synced["held"]), (&json!("n2"), &json!([])));
+    assert_eq!(
+        (&synced["syncs"][0]["peer"], &synced["pending_merges"]),
+        (&json!("n2"), &json!([]))
+    );
 
     cut(&servers);
     put(&servers[0], "t", b"one", b"again");
     put(&servers[1], "t", b"exclusive", b"3");
     heal(&servers);
-    until("both sides know", || servers.iter().all(|it| held(it)[0]["apart"] == true));
+    until("both sides know", || servers.iter().all(|it| held(it)[0]["blocked"] == true));
     assert_eq!(choose(0, "t").0, 200);
     both_hold(&servers, b"exclusive", None);
     both_hold(&servers, b"one", Some(b"again"));
@@ -294,7 +298,7 @@ fn equal_tables_converge_and_have_one_digest() {
     }
     let path = "/api/v1/converged?table=t";
     until("both are equal", || get(servers[0].http, path).1["tables"]["t"]["converged"] == true);
-    let members = get(servers[0].http, "/api/v1/converged").1["tables"]["t"]["members"].clone();
+    let members = get(servers[0].http, "/api/v1/converged").1["tables"]["t"]["nodes"].clone();
     let equal = json!([
         { "node": "n2", "known": true, "lacks": 0, "ahead": 0, "differs": false }
     ]);
@@ -324,7 +328,7 @@ fn equal_tables_converge_and_have_one_digest() {
     put(&servers[0], "t", b"alone", b"v");
     until("n2 is behind", || {
         let standing = &get(servers[0].http, "/api/v1/converged?table=t").1["tables"]["t"];
-        standing["converged"] == false && standing["members"][0]["lacks"] == 1
+        standing["converged"] == false && standing["nodes"][0]["lacks"] == 1
     });
     refused(get(servers[0].http, "/api/v1/converged?table=x"), 404, &["no table \"x\""]);
     refused(get(servers[0].http, "/api/v1/digest"), 400, &["missing field `table`"]);
@@ -337,11 +341,12 @@ fn equal_tables_converge_and_have_one_digest() {
 fn drills_cut_heal_and_rehearse() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t" }));
-    let drill = |path: &str| post(servers[0].http, &format!("/api/v1/drills/{path}"), Value::Null);
+    let drill =
+        |path: &str| post(servers[0].http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
     assert_eq!(drill("rehearse?on=true").1, json!({ "cuts": [], "rehearsing": true }));
     assert_eq!(get(servers[0].http, "/api/v1/status").1["rehearsing"], true);
     // A cut lasts until both sides have healed it.
-    let other = post(servers[1].http, "/api/v1/drills/rehearse", json!({ "on": true }));
+    let other = post(servers[1].http, "/api/v1/fault-injection/rehearse", json!({ "on": true }));
     assert_eq!(other.1["rehearsing"], true);
     assert_eq!(drill("cut?peer=n2").1["cuts"], json!(["n2"]));
     servers[1].node.admin().cut("n1").unwrap();
@@ -353,12 +358,12 @@ fn drills_cut_heal_and_rehearse() {
     until("n1 shows what would come", || {
         let tables = get(servers[0].http, "/api/v1/tables").1["tables"].clone();
         let table = tables.as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap();
-        table["held"][0]["preview"]["adds"] == 1
+        table["pending_merges"][0]["preview"]["adds"] == 1
     });
     assert_eq!(value(&servers[0], "t", b"two"), None);
     assert_eq!(drill("rehearse?on=false").1, json!({ "cuts": [], "rehearsing": false }));
     assert_eq!(value(&servers[0], "t", b"two"), None);
-    post(servers[1].http, "/api/v1/drills/rehearse", json!({ "on": false }));
+    post(servers[1].http, "/api/v1/fault-injection/rehearse", json!({ "on": false }));
     both_hold(&servers, b"two", Some(b"2"));
     both_hold(&servers, b"one", Some(b"1"));
     refused(drill("rehearse"), 400, &["missing field `on`"]);
@@ -371,8 +376,8 @@ fn drills_cut_heal_and_rehearse() {
 fn only_drills_need_the_drills_flag() {
     let server = Server::named("n1", &[], Settings::default(), false);
     for path in ["cut?peer=n2", "heal", "rehearse?on=true"] {
-        let answer = post(server.http, &format!("/api/v1/drills/{path}"), Value::Null);
-        refused(answer, 403, &["--drills"]);
+        let answer = post(server.http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
+        refused(answer, 403, &["--fault-injection"]);
     }
     assert!(!server.node.status().rehearsing);
     declare(&[server], &json!({ "name": "t" }));

@@ -105,18 +105,18 @@ fn commands_for_another_kind_say_what_to_do() {
 fn tables_are_created_and_altered() {
     let (_server, mut client) = server();
     let create = "tombolo create t kind ordered_set policy last_version(/V) owner_down hide \
-                  merge hold ttl 60000";
+                  merge manual ttl 60000";
     client.ask(create, "+OK|");
     client.ask(create, "+OK|");
     let declared = |client: &mut Client| {
         let tables = client.call("tombolo tables");
         let tables = tables.as_array().unwrap().clone();
         let table = tables.into_iter().find(|table| table["name"] == "t").unwrap();
-        table["declaration"].as_str().unwrap().to_owned()
+        table["config"].as_str().unwrap().to_owned()
     };
     client.ask("hello 3", "");
     client.reply();
-    let first = "kind=ordered_set policy=last_version(/V) owner_down=hide merge=hold ttl=60000ms";
+    let first = "kind=ordered_set policy=last_version(/V) owner_down=hide merge=manual ttl=60000ms";
     assert_eq!(declared(&mut client), first);
     client.refused("tombolo create t kind bag", &["declared", "ordered_set"]);
     client.ask("tombolo alter t POLICY newest MERGE auto", "+OK|");

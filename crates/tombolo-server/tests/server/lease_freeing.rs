@@ -69,7 +69,7 @@ fn forget(server: &Server, names: &str) {
 /// Restarts n3 from its snapshot, while the other nodes go on refusing its links.
 fn restart_cut_off(fleet: &mut Fleet) {
     fleet.stop("n3");
-    fleet.begin_after = Some(Duration::from_secs(2));
+    fleet.bootstrap_timeout = Some(Duration::from_secs(2));
     fleet.start("n3");
 }
 
@@ -242,7 +242,7 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     client.ask(&format!("tombolo lease renew {id}"), ":200000|");
     fleet.stop("n1 n2");
     sleep(Duration::from_secs(FREED_AFTER));
-    fleet.begin_after = Some(Duration::from_secs(2));
+    fleet.bootstrap_timeout = Some(Duration::from_secs(2));
     fleet.start("n3");
     fleet.database("n3", 4).refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
     // A new process does not know what the absent members have, so the two records wait for them.
@@ -277,7 +277,7 @@ fn a_node_restarted_after_freeing_gets_the_lease_back() {
 
 #[apply(simulated)]
 fn an_idle_node_causes_no_hold() {
-    let fleet = cluster("merge hold");
+    let fleet = cluster("merge manual");
     let mut client = fleet.database("n1", 4);
     let id = grant_and(&mut client, "set a 1");
     renew(&mut client, &id, 3);
@@ -289,7 +289,7 @@ fn an_idle_node_causes_no_hold() {
 
 #[apply(simulated)]
 fn choosing_a_side_keeps_the_leases_that_the_other_side_renewed() {
-    let fleet = cluster("merge hold");
+    let fleet = cluster("merge manual");
     let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
     let id = grant_and(&mut near, "set a 1");
     renew(&mut near, &id, 3);

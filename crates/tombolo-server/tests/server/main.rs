@@ -49,7 +49,7 @@ mod strict;
 mod support;
 mod turns;
 mod types;
-mod undecided;
+mod unresolved;
 mod version;
 mod voters;
 mod waiting;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tombolo::raw::Call;
-use tombolo::{Ack, Declaration, Node};
+use tombolo::{Ack, Node, TableConfig};
 
 use crate::support::{Server, pair, until};
 
@@ -26,7 +26,7 @@ fn a_program_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_pro
         b"seated".to_vec()
     });
     let seats =
-        runtime.block_on(program.raw_table_with("seats", Declaration::last_writer_wins())).unwrap();
+        runtime.block_on(program.raw_table_with("seats", TableConfig::last_writer_wins())).unwrap();
     until("all are linked", || servers.iter().all(|server| server.node.status().links.len() == 2));
 
     for mut client in servers.each_ref().map(Server::connect) {

@@ -104,8 +104,8 @@ fn all_reply(fleet: &Fleet, line: &str, expected: Value) {
 #[track_caller]
 fn alter(fleet: &Fleet, options: &str) {
     fleet["n1"].connect().ask(&format!("tombolo alter t {options}"), "+OK|");
-    let epoch = status_of(&fleet["n1"], "t").epoch;
-    all_have(fleet, "the alteration has arrived", |table| table.epoch == epoch);
+    let epoch = status_of(&fleet["n1"], "t").config_version;
+    all_have(fleet, "the alteration has arrived", |table| table.config_version == epoch);
 }
 
 /// Lowers a memory limit, so that every write that needs memory is refused.
@@ -317,7 +317,7 @@ fn deleting_a_user_changes_no_table() {
         sleep(Duration::from_secs(10));
         // The fingerprint covers keys, values and expiries.
         all_have(&fleet, "the table is unchanged", |table| {
-            table.fingerprint == before.fingerprint && table.declaration == before.declaration
+            table.fingerprint == before.fingerprint && table.config == before.config
         });
         all_reply(&fleet, "exists old", json!(1));
         concurrently(&fleet, values.map(|value| format!("{write} new '{value}'")));
@@ -428,12 +428,14 @@ fn conflicts_are_decided_beside_a_dead_node_and_written_once_it_is_forgotten() {
         }
         // The dead node may have replaced one of the values, so nothing is final yet.
         sleep(Duration::from_secs(20));
-        all_have(&fleet, "k waits", |table| table.siblings == 1 && table.ledger.undecided == 0);
+        all_have(&fleet, "k waits", |table| {
+            table.siblings == 1 && table.conflict_log.unresolved == 0
+        });
 
         forget(&fleet["n1"], "n3");
         let left = usize::from(case == MERGE_ONLY);
         all_have(&fleet, "k is decided or announced", |table| {
-            table.siblings == left && table.ledger.undecided == left
+            table.siblings == left && table.conflict_log.unresolved == left
         });
         all_reply(&fleet, "get k", json!(shown));
     }
@@ -463,14 +465,14 @@ fn a_full_node_decides_and_resolves_conflicts() {
 }
 
 #[apply(simulated)]
-fn a_new_function_decides_the_keys_that_the_old_one_left_undecided() {
+fn a_new_function_decides_the_keys_that_the_old_one_left_unresolved() {
     for is_partitioned in [false, true] {
         let fleet = Fleet::new(ALL_NODES);
         let mut admin = fleet["n3"].connect();
         load(&mut admin, "error('a bug')");
         admin.ask("tombolo create t policy lua(union)", "+OK|");
         make_conflicts(&fleet, LUA.1);
-        all_have(&fleet, "both keys have an alarm", |table| table.ledger.undecided == 2);
+        all_have(&fleet, "both keys have an alarm", |table| table.conflict_log.unresolved == 2);
         if is_partitioned {
             // After the heal, the configuration can reach a node before the function's text.
             fleet.isolate("n3");
@@ -479,7 +481,7 @@ fn a_new_function_decides_the_keys_that_the_old_one_left_undecided() {
         admin.ask("tombolo alter t policy lua(union)", "+OK|");
         fleet.heal();
         all_have(&fleet, "both keys are decided", |table| {
-            table.siblings == 0 && table.ledger.undecided == 0
+            table.siblings == 0 && table.conflict_log.unresolved == 0
         });
         all_reply(&fleet, "mget k j", json!([LUA.2, LUA.2]));
     }
@@ -492,10 +494,10 @@ fn siblings_from_a_snapshot_are_decided_when_the_program_opens_the_table() {
     restart(&mut fleet, ALL_NODES, Duration::ZERO);
     make_conflicts(&fleet, RUST.1);
     restart(&mut fleet, ALL_NODES, Duration::ZERO);
-    all_have(&fleet, "both keys have an alarm", |table| table.ledger.undecided == 2);
+    all_have(&fleet, "both keys have an alarm", |table| table.conflict_log.unresolved == 2);
     open_with_resolver(&fleet["n2"], "t");
     all_have(&fleet, "both keys are decided", |table| {
-        table.siblings == 0 && table.ledger.undecided == 0
+        table.siblings == 0 && table.conflict_log.unresolved == 0
     });
     all_reply(&fleet, "mget k j", json!([RUST.2, RUST.2]));
 }
@@ -509,13 +511,15 @@ fn all_values_stay_when_the_only_node_with_the_resolver_is_forgotten() {
     make_conflicts(&fleet, RUST.1);
     forget(&fleet["n1"], "n3");
     all_have(&fleet, "the keys and the table have alarms", |table| {
-        table.siblings == 2 && table.ledger.undecided == 2 && table.missing_function.is_some()
+        table.siblings == 2
+            && table.conflict_log.unresolved == 2
+            && table.missing_function.is_some()
     });
     fleet.start("n4");
     open_with_resolver(&fleet["n4"], "t");
     all_reply(&fleet, "mget k j", json!([RUST.2, RUST.2]));
     all_have(&fleet, "the alarms have ended", |table| {
-        table.ledger.undecided == 0 && table.missing_function.is_none()
+        table.conflict_log.unresolved == 0 && table.missing_function.is_none()
     });
 }
 

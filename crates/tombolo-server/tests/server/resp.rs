@@ -453,7 +453,7 @@ fn numbered_databases_are_ordered_unless_declared_otherwise() {
     let mut ordered = |name: &str| {
         let tables = client.call("tombolo tables").to_string();
         tables.contains(&format!(
-            r#""{name}","declaration","kind=set policy=newest owner_down=keep consistency=ordered""#
+            r#""{name}","config","kind=set policy=newest owner_down=keep consistency=ordered""#
         ))
     };
     assert_eq!(["default", "db7", "db8"].map(&mut ordered), [true, false, true]);

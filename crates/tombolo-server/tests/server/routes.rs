@@ -16,9 +16,9 @@ fn requests(server: &Server, table: &str) -> Vec<String> {
     let request = |route: &str| {
         let query = match route.split_once("/api/v1/")?.1 {
             "status" | "status/live" | "slowlog" | "tables" | "upgrade/finish" => "",
-            "strict/recover" | "drills/cut" | "drills/heal" | "restores" => "",
-            "drills/rehearse" => "on=false",
-            "members/forget" | "members/remove" => "name=nobody",
+            "strict/recover" | "fault-injection/cut" | "fault-injection/heal" | "restores" => "",
+            "fault-injection/rehearse" => "on=false",
+            "nodes/forget" | "nodes/remove" => "name=nobody",
             "record" | "record/members" | "records/delete" => "table=T&key=k",
             "records/set" | "conflicts/resolve" => "table=T&key=k&value=v",
             "records" | "watch" | "conflicts" | "converged" | "digest" => "table=T",
@@ -88,7 +88,7 @@ fn no_route_shows_a_member_of_a_collection_that_the_user_may_not_read() {
     let [mut admin, mut other] = servers.each_ref().map(Server::connect);
     let server = &servers[0];
     admin.ask("hset k SECRET:eu SECRET", ":1|");
-    admin.ask("tombolo alter default merge hold", "+OK|");
+    admin.ask("tombolo alter default merge manual", "+OK|");
     admin.ask("set synced 1", "+OK|");
     cut(&servers);
     admin.ask("set apart 1", "+OK|");

@@ -15,7 +15,7 @@ fn a_program_and_a_client_read_the_strings_of_each_other() {
         "policy merge_only",
         "policy last_writer_wins consistency ordered",
         "kind ordered_set ttl 900000 evict allkeys-lru max_memory 1000000",
-        "owner_down hide merge hold",
+        "owner_down hide merge manual",
     ];
     for (number, options) in options.into_iter().enumerate() {
         let name = format!("t{number}");

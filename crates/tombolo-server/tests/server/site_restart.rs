@@ -40,7 +40,7 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     fleet.wipe("n2");
 
     fleet.expect = Some(4);
-    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n2@eu");
     sleep(2 * BOOTSTRAP_TIMEOUT);
     assert!(reasons(&fleet["n2"]).starts_with("1 of 4 expected"), "an empty node keeps waiting");
@@ -68,7 +68,7 @@ fn a_site_behind_a_silent_proxy_is_ready_and_refuses_only_its_strict_tables() {
     let far = ["n2", "n3"].map(|name| fleet[name].node.status().address.parse().unwrap());
     fleet.stop("n1 n2 n3");
     let _proxies = far.map(|address| tombolo_platform::current().listen(address).unwrap());
-    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n1@eu");
     let mut client = fleet.database("n1", 1);
     assert_eq!(web::get(fleet["n1"].http, "/ready").0, 200);
@@ -93,7 +93,7 @@ fn a_restarted_site_is_no_majority_of_its_cluster() {
         fleet[name].node.admin().cut("n3").unwrap();
     }
     fleet.expect = Some(3);
-    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n3@c");
     assert_eq!(fleet.database("n3", 1).call("get k"), "v");
     assert_eq!(fleet["n1"].node.lacks_majority(), None);
@@ -110,7 +110,7 @@ fn closed_ports_give_a_restarted_site_no_majority_of_its_cluster() {
     fleet.until_whole();
     fleet.stop("n1 n2 n3");
     fleet.expect = Some(3);
-    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n1@a");
     insist(&mut fleet.database("n1", 1), "set k v");
     assert!(fleet["n1"].node.lacks_majority().is_some());
@@ -139,7 +139,7 @@ fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
     let address = far.node.status().address;
     let near = |secret| {
         let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
-        start(builder.secret(secret).join([address.clone()]).begin_after(BOOTSTRAP_TIMEOUT))
+        start(builder.secret(secret).join([address.clone()]).bootstrap_timeout(BOOTSTRAP_TIMEOUT))
     };
     let servers = [near("right"), far];
     whole(&servers);

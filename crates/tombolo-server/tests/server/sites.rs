@@ -118,7 +118,7 @@ fn watch_sees_the_writes_of_other_sites_to_its_keys_only() {
 #[apply(simulated)]
 fn a_table_that_would_hold_its_merges_cannot_be_zonal() {
     let (_server, mut client) = crate::support::server();
-    client.refused("tombolo create t consistency zonal merge hold", &["merge=auto"]);
+    client.refused("tombolo create t consistency zonal merge manual", &["merge=auto"]);
     client.refused("tombolo create t consistency zonal kind bag", &["consistency=eventual"]);
 }
 

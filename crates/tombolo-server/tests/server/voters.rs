@@ -40,7 +40,7 @@ fn a_cluster_grows_from_one_node_to_seven_and_is_removed_down_to_another() {
         until("the voters follow", || fleet.group("n7").voters().count() == voters);
         assert_eq!(next_id(&fleet, "n7"), removed + 1);
     }
-    assert_eq!(fleet["n7"].node.status().members.len(), 1);
+    assert_eq!(fleet["n7"].node.status().nodes.len(), 1);
 }
 
 #[apply(simulated)]
@@ -48,7 +48,7 @@ fn the_old_nodes_may_stop_at_once_when_as_many_new_ones_have_joined() {
     let mut fleet = counting("n1 n2 n3");
     fleet.start("n4 n5 n6");
     fleet.until_whole();
-    until("all are members", || fleet.group("n4").members.len() == 6);
+    until("all are members", || fleet.group("n4").nodes.len() == 6);
     fleet.stop("n1 n2 n3");
     assert_eq!(next_id(&fleet, "n5"), 2);
 }
@@ -136,10 +136,10 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
 #[apply(simulated)]
 fn a_node_that_is_removed_long_after_its_stop_leaves_when_it_returns() {
     let mut fleet = counting("n1 n2 n3 n4");
-    until("all are members", || fleet.group("n1").members.len() == 4);
+    until("all are members", || fleet.group("n1").nodes.len() == 4);
     fleet.stop("n3");
     sleep(Duration::from_secs(65));
-    assert_eq!(fleet.group("n1").members.len(), 3);
+    assert_eq!(fleet.group("n1").nodes.len(), 3);
     for name in ["n2", "n4"] {
         fleet.stop(name);
         fleet.start(name);

@@ -2,7 +2,7 @@
 
 use crate::store::SimStore;
 use crate::tables::SimWriter;
-use tombolo_core::{Declaration, Epochs, Evict, OpRef, Table, TableId};
+use tombolo_core::{Epochs, Evict, OpRef, Table, TableConfig, TableId};
 use tombolo_data::{Keyspace, Neighbours, Outbox, Records, Refusal, Rules, Victim, Writer};
 
 /// The database, as the other table sees it.
@@ -25,7 +25,7 @@ impl Outbox for NoPeers {
 
 /// Writes to a new table under the same shortage. Returns the keys of `database` that must go.
 pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
-    let declaration = Declaration::last_writer_wins();
+    let declaration = TableConfig::last_writer_wins();
     let (store, reader) = SimStore::open(true);
     let limits = database.table.limits().to_owned();
     let mut table = Table::new(database.table.me(), store, limits, &declaration, Epochs::default());

@@ -1,5 +1,5 @@
-//! Rule 8, `merge=hold`, `ignore` and `yield_island`: while a table is held apart from a peer,
-//! neither the peer's ops nor its syncs change it.
+//! Rule 8, `merge=manual`, `ignore` and `larger_side_wins`: while a table is held apart from a
+//! peer, neither the peer's ops nor its syncs change it.
 //!
 //! A peer is exempt if its island has lost the merge and already receives this side's ops: its
 //! later writes are no longer made in isolation.
@@ -7,13 +7,13 @@
 use super::{Checked, Violation};
 use crate::violation::Invariant;
 use crate::world::World;
-use tombolo_core::{Declaration, TableId, VersionVector};
+use tombolo_core::{TableConfig, TableId, VersionVector};
 
 /// A table that a process holds apart from a peer, with its contents.
 #[derive(PartialEq)]
 pub(crate) struct Apart {
     table: TableId,
-    declared: Option<Declaration>,
+    declared: Option<TableConfig>,
     seen: VersionVector,
     fingerprint: u64,
 }

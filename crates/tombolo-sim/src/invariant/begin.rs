@@ -48,7 +48,7 @@ pub fn check_site_restart(world: &World, process: usize) -> Checked {
         return violation("without a site, or without the snapshot of a zonal table");
     }
     // The id has the start time in microseconds.
-    if world.steady().0 < me.id.started / 1_000 + world.config.begin_after {
+    if world.steady().0 < me.id.started / 1_000 + world.config.bootstrap_timeout {
         return violation("before the bootstrap timeout");
     }
     if !me.joined_peers.is_empty() {

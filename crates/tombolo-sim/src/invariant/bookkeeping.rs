@@ -56,7 +56,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         return Some(format!("{what}: {counted:?}, but {walked:?}"));
     }
     // Only keys with siblings have alarms, and the list of alarms must match the counter.
-    if table.alarms() > siblings || table.alarms() != table.undecided(&[], usize::MAX).len() {
+    if table.alarms() > siblings || table.alarms() != table.unresolved(&[], usize::MAX).len() {
         return Some(format!("{} alarms, but {siblings} keys with siblings", table.alarms()));
     }
     let total = sums.values().fold(0u64, |sum, one| sum.wrapping_add(*one));

@@ -9,11 +9,11 @@ use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{Declaration, Dot, TableId, VersionVector};
+use tombolo_core::{Dot, TableConfig, TableId, VersionVector};
 
 #[derive(PartialEq, Debug)]
 struct Content {
-    declared: Option<Declaration>,
+    declared: Option<TableConfig>,
     seen: VersionVector,
     values: BTreeMap<Dot, Arc<[u8]>>,
     fingerprint: u64,

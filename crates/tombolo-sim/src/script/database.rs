@@ -5,7 +5,7 @@ use crate::clients::{Form, Work};
 use crate::model::{Command, Reply};
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::Declaration;
+use tombolo_core::TableConfig;
 use tombolo_data::Pressure;
 
 /// The commands of this module.
@@ -29,8 +29,8 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if ["database", "streams"].contains(&words[0]) {
         world.config.database = true;
         world.config.streams = words[0] == "streams";
-        let Declaration { consistency, evict, .. } = declaration(&words[1..]);
-        world.config.tables[0] = Declaration { evict, ..Declaration::database(consistency) };
+        let TableConfig { consistency, evict, .. } = declaration(&words[1..]);
+        world.config.tables[0] = TableConfig { evict, ..TableConfig::database(consistency) };
         return Ok(());
     }
     if words[0] == "calm" {

@@ -62,7 +62,7 @@
 //! | `siblings N KEY VALUE…` | tests the visible values of a key on N, in byte order |
 //! | `tombstones N COUNT` | tests the number of tombstones on N |
 //! | `records N COUNT` | tests the number of records with a value on N |
-//! | `alarms N COUNT`, `ledger N COUNT` | tests the number of undecided keys, or ledger entries |
+//! | `alarms N COUNT`, `ledger N COUNT` | tests the number of unresolved keys, or ledger entries |
 //! | `gave-up N BUDGET` | tests the first budget that N has exceeded; `-` means none |
 //! | `hidden N COUNT` | tests the number of hidden records on N |
 //! | `outcomes KEY COUNT` | tests the number of outcomes that were ever written to a key |
@@ -93,7 +93,7 @@ use crate::rng::Rng;
 use crate::tables::WantedWrite;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{Declaration, Event, TableId};
+use tombolo_core::{Event, TableConfig, TableId};
 use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.
@@ -259,7 +259,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
 fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let done = match words[0] {
         "alter" if world.config.database => {
-            world.alter(process, "t0", Declaration::database(declaration(&words[2..]).consistency))
+            world.alter(process, "t0", TableConfig::database(declaration(&words[2..]).consistency))
         }
         "alter" => world.alter(process, "t0", declaration(&words[2..])),
         "drop" => world.drop_table(process, 0),
@@ -356,8 +356,8 @@ fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
 }
 
 /// Parses a declaration from words like `policy=newest`. The rest has its default.
-fn declaration(words: &[&str]) -> Declaration {
-    let mut declaration = Declaration::last_writer_wins();
+fn declaration(words: &[&str]) -> TableConfig {
+    let mut declaration = TableConfig::last_writer_wins();
     for word in words {
         let (name, value) = word.split_once('=').expect("NAME=VALUE");
         let read = match name {

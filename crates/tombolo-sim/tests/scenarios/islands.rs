@@ -31,7 +31,7 @@ fn split(policy: &str, expected: &str) {
 
 #[test]
 fn nothing_passes_between_islands_until_somebody_approves() {
-    for policy in ["policy=ignore", "policy=newest merge=hold"] {
+    for policy in ["policy=ignore", "policy=newest merge=manual"] {
         split(
             policy,
             "wait 2000
@@ -58,7 +58,7 @@ fn nothing_passes_between_islands_until_somebody_approves() {
 #[test]
 fn both_sides_keep_their_leaders_until_an_approved_merge_has_ended() {
     split(
-        "policy=newest merge=hold",
+        "policy=newest merge=manual",
         "wait 2000
          claim 0 left mine
          claim 2 right mine
@@ -98,7 +98,7 @@ fn an_operator_chooses_a_side_and_the_other_is_in_the_ledger() {
 #[test]
 fn the_smaller_island_yields_and_the_ledger_knows_what_it_lost() {
     split(
-        "policy=yield_island",
+        "policy=larger_side_wins",
         "wait 4000
          joined 0 2
          expect 0 a left
@@ -216,7 +216,7 @@ fn a_node_that_is_not_filled_has_no_side_to_choose() {
 fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
     scenario(
         2,
-        "declare policy=yield_island
+        "declare policy=larger_side_wins
          start 1
          wait 60
          start 0
@@ -243,7 +243,7 @@ fn ops_dropped_before_a_peer_joined_are_not_acknowledged() {
 fn an_islands_word_is_newer_than_what_it_overrules() {
     scenario(
         2,
-        "declare policy=last_writer_wins merge=hold
+        "declare policy=last_writer_wins merge=manual
          start all
          clock 1 20
          clock 0 -20
@@ -269,7 +269,7 @@ fn an_islands_word_is_newer_than_what_it_overrules() {
 fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_holds() {
     scenario(
         3,
-        "declare policy=newest merge=hold
+        "declare policy=newest merge=manual
          start 0 \n wait 60 \n put 0 a one \n wait 60
          declare policy=newest
          start 1 2 \n link 1 2 \n rest
@@ -285,7 +285,7 @@ fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_hol
 /// All begin at once. Each gets the report of the next node first, and asks it to fill its copy.
 #[test]
 fn restored_copies_that_ask_each_other_in_a_ring_open() {
-    for policy in ["policy=newest merge=hold", "policy=ignore", "policy=yield_island"] {
+    for policy in ["policy=newest merge=manual", "policy=ignore", "policy=larger_side_wins"] {
         let story = format!(
             "declare {policy}
              start all \n link all \n wait 60
@@ -337,7 +337,7 @@ fn nodes_without_writes_connect_no_islands() {
     for seed in 0..60 {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(4);
-        let policy = if rng.chance(50) { "policy=ignore" } else { "policy=newest merge=hold" };
+        let policy = if rng.chance(50) { "policy=ignore" } else { "policy=newest merge=manual" };
         let writes = "put 0 left one \n put 1 right two \n del 1 gone";
         let mut story = split_with_bystanders(rng, nodes, policy, writes);
         story += &format!(
@@ -362,7 +362,8 @@ fn nodes_without_writes_do_not_mix_islands_that_are_to_yield() {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(3);
         let writes = "put 0 a left \n put 0 l left \n put 1 a right \n put 1 r right";
-        let story = split_with_bystanders(rng, nodes, "policy=yield_island", writes) + "whole \n";
+        let story =
+            split_with_bystanders(rng, nodes, "policy=larger_side_wins", writes) + "whole \n";
         let left = format!("{story} expect 1 a left \n expect 1 l left \n expect 1 r -");
         let right = format!("{story} expect 0 a right \n expect 0 r right \n expect 0 l -");
         tombolo_sim::play(nodes, &left).unwrap_or_else(|_| scenario(nodes, &right));
@@ -442,7 +443,7 @@ fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
     let kept: String = (0..30).map(|it| format!("expect 0 k{it} right \n")).collect();
     for pause in (0..200).step_by(40) {
         let story = format!(
-            "declare policy=yield_island \n start all \n link all \n wait 100
+            "declare policy=larger_side_wins \n start all \n link all \n wait 100
              cut 0 2 \n cut 0 3 \n cut 1 2 \n cut 1 3 \n wait 40
              put 0 a left \n put 0 l left \n put 3 a right \n put 3 r right \n wait 40
              heal 0 2 \n link 0 2 \n heal 0 3 \n link 0 3

@@ -194,7 +194,7 @@ fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
             "send 0 SADD k0 {members}
          wait 300 \n records 0 27 \n gave-up 0 -
          short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 26 \n gave-up 0 leftovers"
+         records 0 26 \n gave-up 0 garbage"
         ),
         "",
     );

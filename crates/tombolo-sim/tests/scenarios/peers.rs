@@ -385,7 +385,7 @@ fn a_resolver_that_throws_harms_nobody() {
 /// The merge after a split discarded the writes of one side.
 #[test]
 fn a_merge_keeps_what_both_sides_wrote() {
-    for policy in ["last_writer_wins", "newest", "yield_island", "resolve(merges)"] {
+    for policy in ["last_writer_wins", "newest", "larger_side_wins", "resolve(merges)"] {
         let story = format!(
             "declare policy={policy}
              start all

@@ -145,7 +145,7 @@ fn a_delete_spares_the_renewal_of_another_value_with_the_same_stamp() {
 fn the_renewal_of_a_chosen_island_stays() {
     scenario(
         2,
-        "declare policy=newest merge=hold
+        "declare policy=newest merge=manual
          start all \n wait 60 \n link all \n wait 60 \n put 0 a old \n wait 60
          cut 0 1 \n unlink 0 1
          del 0 a

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Change, Declaration, Dot, EntryRef, Epochs, Incarnation, Limits, Mark, Millis, OpRef, Stamp,
-    Table,
+    Change, Dot, EntryRef, Epochs, Incarnation, Limits, Mark, Millis, OpRef, Stamp, Table,
+    TableConfig,
 };
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -117,7 +117,7 @@ impl Subject for Ours {
     fn open(order: Order) -> (Ours, OursWriter) {
         let (store, reader) = Records::open(order, 0);
         let limits = Limits::default();
-        let declaration = Declaration::last_writer_wins();
+        let declaration = TableConfig::last_writer_wins();
         let mut table = Table::new(ME, store, limits, &declaration, Epochs::default());
         table.attach(PEER);
         table.on_attach(PEER, 0);

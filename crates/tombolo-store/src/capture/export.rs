@@ -39,7 +39,7 @@ pub enum ExportedValue<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ExportLosses {
     /// Records with concurrent values that the policy has not decided. Only the newest is exported.
-    pub undecided: u64,
+    pub unresolved: u64,
     /// Records that vanish with the node that owns them. They are exported without an expiry.
     pub owned_by_nodes: u64,
     /// Objects that have an expiry or a lease, in a set that never expires because of another one.
@@ -125,7 +125,7 @@ impl ExportReader {
             return Ok(self.export_set(see));
         };
         if self.capture.grain == Grain::Keys {
-            // A table with collections has no bags, owners or undecided keys.
+            // A table with collections has no bags, owners or unresolved keys.
             self.capture.show(captured, self.now, self.offset, |key, value| {
                 let expires = value.clone().expires();
                 see(key, ExportedValue::Value(value), expires);
@@ -191,7 +191,7 @@ impl ExportReader {
         true
     }
 
-    /// Returns what readers saw of a record, and counts the record if it is undecided.
+    /// Returns what readers saw of a record, and counts the record if it is unresolved.
     fn visible(&mut self, record: &Record) -> Option<VisibleRecord> {
         let key = record.key();
         let now = self.now;
@@ -202,9 +202,9 @@ impl ExportReader {
         let is_shown = |entry: &&EntryRef<'_>| entry.value == shown.entry().value;
         let function = self.capture.lens.function();
         if !entries.iter().all(|entry| is_shown(&entry))
-            && function.is_some_and(|view| view.view(key, &entries) == Shown::Undecided)
+            && function.is_some_and(|view| view.view(key, &entries) == Shown::Unresolved)
         {
-            self.losses.undecided += 1;
+            self.losses.unresolved += 1;
         }
         // Two leases may have added the same object, and it stays until both have ended. The result
         // of a function is no copy of a sibling.

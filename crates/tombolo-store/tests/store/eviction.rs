@@ -3,7 +3,7 @@
 use crate::writes::NoPeers;
 use std::ops::Range;
 use tombolo_core::{
-    Consistency, Declaration, Epochs, Evict, Incarnation, Limits, Millis, Table, TableId,
+    Consistency, Epochs, Evict, Incarnation, Limits, Millis, Table, TableConfig, TableId,
 };
 use tombolo_data::{
     End, Keyspace, Neighbours, Order, Pressure, Refusal, Rules, Start, Transaction,
@@ -38,7 +38,7 @@ fn key(kind: u8, number: u32) -> Vec<u8> {
 impl Cache {
     fn new(evict: Evict, max_memory: Option<u64>) -> Cache {
         let declaration =
-            Declaration { evict, max_memory, ..Declaration::database(Consistency::Eventual) };
+            TableConfig { evict, max_memory, ..TableConfig::database(Consistency::Eventual) };
         let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
         reader.set_notes_use(evict.goes_by_use());
         let limits = Limits::default();

@@ -1,7 +1,7 @@
 //! The announcements of the change feed when fields of a hash on this store expire.
 
 use crate::writes::Database;
-use tombolo_core::{Change, ChangeKind, Consistency, Declaration, Millis};
+use tombolo_core::{Change, ChangeKind, Consistency, Millis, TableConfig};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::time::moment;
 use tombolo_data::{Announcement, Subject, Transaction, TransactionError};
@@ -22,7 +22,7 @@ const LASTING: Step = |at| at.hash_mut(b"k")?.add(b"other", 1).map(drop);
 /// Returns the announcements and the other changes of `k`, from the deadline on. It has had the
 /// steps `before`, and gets `next` while more expiries are due than one step tells.
 fn story(before: &[Step], next: Step) -> String {
-    let mut database = Database::new(&Declaration::database(Consistency::Eventual));
+    let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
     database.table.tell_expiries(START, Announcement::RECORD);
     let crowd = |at: &mut Transaction<'_>| {
@@ -72,7 +72,7 @@ fn fields_expire_before_a_transaction_that_names_their_key_without_writing_it() 
 
 #[test]
 fn fields_that_arrive_expired_are_not_announced_one_by_one() {
-    let mut database = Database::new(&Declaration::database(Consistency::Eventual));
+    let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
     database.table.tell_expiries(DEADLINE, Announcement::RECORD);
     let records = [b"a", b"b"].map(|it| PartKey::member(CollectionType::Hash, b"k", it).to_bytes());

@@ -5,7 +5,7 @@
 use crate::writes::Database;
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, Cursor, Declaration, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody,
+    Consistency, Cursor, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody, TableConfig,
 };
 use tombolo_data::time::moment;
 use tombolo_data::{Call, End, Entry, Start, Transaction, TransactionError, Value};
@@ -175,9 +175,9 @@ proptest! {
 
     #[test]
     fn rounds_equal_single_requests_and_all_nodes_agree(events in events()) {
-        let strict = Declaration::database(Consistency::Strict);
+        let strict = TableConfig::database(Consistency::Strict);
         let mut nodes = [(); 3].map(|()| Node { database: Database::new(&strict), applied: 0 });
-        let mut oracle = Database::new(&Declaration::database(Consistency::Eventual));
+        let mut oracle = Database::new(&TableConfig::database(Consistency::Eventual));
         let mut log = Vec::new();
         for event in events {
             match event {

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tombolo_core::{
-    Consistency, Declaration, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store, VisibleOwners,
+    Consistency, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store, TableConfig, VisibleOwners,
 };
 use tombolo_data::{Rules, Start, Transaction};
 use tombolo_store::{ConcurrentStore, Newest, Order, Reader, Records, Shown, View};
@@ -251,7 +251,7 @@ fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
     };
     add(3);
     add(2);
-    let rules = Rules::of(&Declaration::database(Consistency::Eventual));
+    let rules = Rules::of(&TableConfig::database(Consistency::Eventual));
     let mut transaction = Transaction::optimistic(&reader, Start::reading(rules, NOW, 0));
     assert_eq!(transaction.get(b"key"), Ok(Some(vec![2])));
     let draft = transaction.finish();

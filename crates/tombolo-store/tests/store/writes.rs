@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Resolved, Table,
+    Consistency, Epochs, Incarnation, Limits, Millis, OpRef, Resolved, Table, TableConfig,
 };
 use tombolo_data::time::moment;
 use tombolo_data::{
@@ -32,7 +32,7 @@ pub struct Database {
 }
 
 impl Database {
-    pub fn new(declaration: &Declaration) -> Database {
+    pub fn new(declaration: &TableConfig) -> Database {
         let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
         let limits = Limits::default();
         let table = Table::new(Incarnation(1), store, limits, declaration, Epochs::default());
@@ -98,13 +98,13 @@ impl Database {
     }
 }
 
-fn database() -> Declaration {
-    Declaration::database(Consistency::Eventual)
+fn database() -> TableConfig {
+    TableConfig::database(Consistency::Eventual)
 }
 
 const KEYS: [&[u8]; 6] = [b"string", b"counter", b"set", b"missing", b"expired", b"\xffT\xff?"];
 
-fn filled(declaration: &Declaration) -> Database {
+fn filled(declaration: &TableConfig) -> Database {
     let mut database = Database::new(declaration);
     let fill = |at: &mut Transaction<'_>| {
         at.put(b"string", b"old", Some(moment(DEADLINE)))?;
@@ -126,10 +126,10 @@ proptest! {
         expires in prop::option::of(Just(DEADLINE)),
         declaration in prop::sample::select(vec![
             database(),
-            Declaration::last_writer_wins(),
-            Declaration {
+            TableConfig::last_writer_wins(),
+            TableConfig {
                 ttl: Some(std::time::Duration::from_secs(1)),
-                ..Declaration::last_writer_wins()
+                ..TableConfig::last_writer_wins()
             },
         ]),
     ) {
@@ -269,7 +269,7 @@ impl Outbox for Peer {
 
 /// Returns a database, and a peer that takes its ops.
 fn with_peer() -> (Database, Peer) {
-    let declaration = Declaration::database(Consistency::Eventual);
+    let declaration = TableConfig::database(Consistency::Eventual);
     let mut peer = Peer(Database::new(&declaration));
     peer.0.table.attach(Incarnation(2));
     peer.0.table.on_attach(Incarnation(2), 0);
@@ -285,9 +285,9 @@ fn with_peer() -> (Database, Peer) {
 fn the_newest_sibling_wins_although_an_older_one_has_a_later_epoch() {
     let (mut own, mut peer) = with_peer();
     let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
-    let before = Declaration::database(Consistency::Eventual);
+    let before = TableConfig::database(Consistency::Eventual);
     let epochs = Epochs::default().after(&before).unwrap();
-    peer.0.table.adopt(&Declaration { max_memory: Some(1 << 30), ..before }, epochs);
+    peer.0.table.adopt(&TableConfig { max_memory: Some(1 << 30), ..before }, epochs);
     peer.0.write(START, add).unwrap();
     let mut writer = Writer { outbox: &mut peer, ..own.at(DEADLINE) };
     let mut transaction = writer.begin();

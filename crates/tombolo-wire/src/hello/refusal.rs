@@ -113,7 +113,7 @@ pub enum Refusal {
     /// A failure drill has cut the nodes off from each other.
     #[error(
         "a drill has cut these two nodes from each other: end it with \
-         POST /api/v1/drills/heal on the refusing node"
+         POST /api/v1/fault-injection/heal on the refusing node"
     )]
     Cut,
     /// The refused node violated the protocol on an earlier link.

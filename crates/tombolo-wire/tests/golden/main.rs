@@ -11,11 +11,11 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Declaration, Done, Dot, DotSet, Dots, Dropped,
-    Entry, EntryRef, Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member,
-    Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered,
-    Reply, Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd,
-    TableId, VersionVector, Versioned,
+    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Done, Dot, DotSet, Dots, Dropped, Entry, EntryRef,
+    Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge, Message,
+    Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request,
+    RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId,
+    VersionVector, Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -163,25 +163,25 @@ fn a_batch_of_two() {
     assert_eq!(decoded, Ok(Frame::Batch { table: TABLE, ops }));
 }
 
-fn declare(declaration: Declaration, past: Vec<Past>) -> Message {
+fn declare(declaration: TableConfig, past: Vec<Past>) -> Message {
     let epochs = Epochs::from_past(past, true).unwrap();
     Message::Declare { name: "users".to_owned(), declaration, epochs }
 }
 
 #[test]
 fn declare_by_default() {
-    let message = declare(Declaration::last_writer_wins(), Vec::new());
+    let message = declare(TableConfig::last_writer_wins(), Vec::new());
     check(message, "12000000 02 05 7573657273 01 01 01 01 00 00 00 00 00 00 01");
 }
 
 #[test]
 fn declare_with_everything() {
     let per = Some("/id".to_owned());
-    let declaration = Declaration {
+    let declaration = TableConfig {
         kind: Kind::Bag,
         policy: Policy::LastVersion(Versioned { field: "/v".to_owned(), per }),
         owner_down: OwnerDown::Hide,
-        merge: Merge::Hold,
+        merge: Merge::Manual,
         ttl: Some(Duration::from_millis(300)),
         consistency: tombolo_core::Consistency::Ordered,
         max_memory: Some(300),
@@ -203,7 +203,7 @@ fn declare_with_everything() {
 fn every_kind_and_policy() {
     let kinds = [(Kind::Set, "01"), (Kind::OrderedSet, "02"), (Kind::Bag, "03")];
     for (kind, golden) in kinds {
-        let message = declare(Declaration { kind, ..Declaration::last_writer_wins() }, Vec::new());
+        let message = declare(TableConfig { kind, ..TableConfig::last_writer_wins() }, Vec::new());
         check(
             message,
             &format!("12000000 02 05 7573657273 {golden} 01 01 01 00 00 00 00 00 00 01"),
@@ -219,7 +219,7 @@ fn every_kind_and_policy() {
         (Policy::LastModified { per: Some(field()) }, "16", "05 01 02 2f76"),
         (Policy::Resolve("carts".to_owned()), "18", "06 05 6361727473"),
         (Policy::Ignore, "12", "07"),
-        (Policy::YieldIsland, "12", "08"),
+        (Policy::LargerSideWins, "12", "08"),
         (Policy::Lua("f@1".to_owned()), "16", "09 03 664031"),
     ];
     for policy in (0..=u8::MAX).filter_map(Policy::numbered) {
@@ -228,7 +228,7 @@ fn every_kind_and_policy() {
         assert!(has_case, "the policy {policy} has no golden bytes here");
     }
     for (policy, length, golden) in cases {
-        let message = declare(Declaration { policy, ..Declaration::default() }, Vec::new());
+        let message = declare(TableConfig { policy, ..TableConfig::default() }, Vec::new());
         check(
             message,
             &format!("{length}000000 02 05 7573657273 01 {golden} 01 01 00 00 00 00 00 00 01"),
@@ -273,9 +273,9 @@ fn sync(body: SyncBody) -> Message {
 
 #[test]
 fn declare_zonal() {
-    let zonal = Declaration {
+    let zonal = TableConfig {
         consistency: tombolo_core::Consistency::Zonal,
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     check(declare(zonal, Vec::new()), "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01");
 }

@@ -1,6 +1,6 @@
 //! All decoders of what other nodes send, for random bytes. `fuzz/` runs the same code.
 
-use tombolo_core::{Ask, Declaration, Epochs, Incarnation, Message, Purpose, SyncBody};
+use tombolo_core::{Ask, Epochs, Incarnation, Message, Purpose, SyncBody, TableConfig};
 use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, Ops, PACKET_HEAD, decode_frame, encode_dump_ask, encode_dump_part,
@@ -87,7 +87,7 @@ pub fn decode_frames(frame: &[u8]) {
 /// Checks what the core relies on in every message.
 fn assert_sense(message: &Message) {
     match message {
-        Message::Declare { declaration: Declaration { policy, .. }, epochs, .. } => {
+        Message::Declare { declaration: TableConfig { policy, .. }, epochs, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
             assert!(epochs.past().len() <= Epochs::MOST);
         }

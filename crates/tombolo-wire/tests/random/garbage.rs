@@ -6,7 +6,7 @@ use crate::strategies::{SENDER, batch, bytes, dump_ask, dump_part, handshake, me
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{
-    Declaration, Dot, EntryRef, Epochs, Mark, Message, OpRef, Policy, Stamp, TableId, Versioned,
+    Dot, EntryRef, Epochs, Mark, Message, OpRef, Policy, Stamp, TableConfig, TableId, Versioned,
 };
 use tombolo_wire::hello::{Handshake, PROTOCOLS, decode_handshake, encode_handshake};
 use tombolo_wire::{
@@ -127,7 +127,7 @@ proptest! {
     #[test]
     fn a_policy_is_accepted_exactly_if_its_text_parses_to_it(policy in unchecked_policy()) {
         let good = policy.to_string().parse::<Policy>().as_ref() == Ok(&policy);
-        let declaration = Declaration { policy, ..Declaration::default() };
+        let declaration = TableConfig { policy, ..TableConfig::default() };
         let name = "t".to_owned();
         let epochs = Epochs::default();
         let mut out = Vec::new();

@@ -6,11 +6,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
-    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Declaration,
-    Done, Dot, DotSet, Dots, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation,
-    JoinState, Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef,
-    Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId,
-    RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableId, VersionVector,
+    Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Done, Dot,
+    DotSet, Dots, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation, JoinState, Kind,
+    LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
+    OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
+    Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
@@ -363,10 +363,10 @@ pub fn policy() -> impl Strategy<Value = Policy> {
     (select(known), arguments).prop_map(|(policy, arguments)| policy.with(arguments))
 }
 
-fn declaration() -> impl Strategy<Value = Declaration> {
+fn declaration() -> impl Strategy<Value = TableConfig> {
     let kind = prop_oneof![Just(Kind::Set), Just(Kind::OrderedSet), Just(Kind::Bag)];
     let owner_down = prop_oneof![Just(OwnerDown::Keep), Just(OwnerDown::Hide)];
-    let merge = prop_oneof![Just(Merge::Auto), Just(Merge::Hold)];
+    let merge = prop_oneof![Just(Merge::Auto), Just(Merge::Manual)];
     let ttl = option::of(number().prop_map(|ttl| ttl.max(1)));
     let consistency = prop_oneof![Just(Consistency::Eventual), Just(Consistency::Ordered)];
     let counts = (consistency, option::of(1..=u64::MAX));
@@ -384,7 +384,7 @@ fn declaration() -> impl Strategy<Value = Declaration> {
     let parts = (kind, policy(), owner_down, merge, ttl, counts, evict, encoding);
     parts.prop_map(|(kind, policy, owner_down, merge, ttl, counts, evict, encoding)| {
         let (consistency, max_memory) = counts;
-        Declaration {
+        TableConfig {
             kind,
             policy,
             owner_down,

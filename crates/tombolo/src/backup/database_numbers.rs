@@ -10,7 +10,7 @@
 //! the numbers that are free.
 
 use crate::node::Node;
-use tombolo_core::Declaration;
+use tombolo_core::TableConfig;
 use tombolo_data::saved::{Piece, Saving};
 
 /// Name of the table of the assigned database numbers. Its keys are decimal numbers, and its values
@@ -19,7 +19,7 @@ pub const DATABASE_NUMBERS: &str = "tombolo:databases";
 
 /// Returns the declaration of [`DATABASE_NUMBERS`], and the saved form of each number that `table`
 /// has. `None` if it has no number.
-pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(Declaration, Vec<Vec<u8>>)> {
+pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
     let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
     let mut keys = Vec::new();
     numbers.for_each(|key, record| {

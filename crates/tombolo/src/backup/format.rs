@@ -5,7 +5,7 @@
 
 use crate::snapshot::{Damage, content};
 use serde::{Deserialize, Serialize};
-use tombolo_core::Declaration;
+use tombolo_core::TableConfig;
 use tombolo_data::saved::Piece;
 
 /// Tags that precede a table and a piece.
@@ -31,7 +31,7 @@ pub(super) enum Item<'a> {
 }
 
 /// Appends a table.
-pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &Declaration) {
+pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
     out.push(TABLE);
     tombolo_wire::encode_backup_declaration(out, name, declaration);
 }

@@ -14,7 +14,7 @@
 
 use crate::node::Node;
 use std::collections::BTreeSet;
-use tombolo_core::{Declaration, Policy};
+use tombolo_core::{Policy, TableConfig};
 use tombolo_data::saved::Saving;
 use tombolo_wire::BackupTable;
 
@@ -23,7 +23,7 @@ pub const FUNCTION_TEXTS: &str = "tombolo:policies";
 
 /// Returns the declaration of [`FUNCTION_TEXTS`], and the saved form of the text that `policy`
 /// names. `None` if the policy names no text, or if this node lacks the text.
-pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(Declaration, Vec<u8>)> {
+pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, Vec<u8>)> {
     let digest = policy.lua_digest()?.as_bytes();
     let texts = node.raw_table(FUNCTION_TEXTS)?;
     let piece = texts.look(|at| {

@@ -25,7 +25,7 @@ use crate::snapshot::{Content, Reader, content};
 use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo_core::{Declaration, Dot, Incarnation, OwnerDown, Policy, VersionVector};
+use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::saved::Piece;
 use tombolo_platform::current;
 use tombolo_platform::timer;
@@ -43,7 +43,7 @@ pub struct RestoreOptions {
     /// The only table to restore.
     pub only: Option<String>,
     /// Tables to leave as they are, unless `only` names one of them.
-    pub spared: Vec<String>,
+    pub protected: Vec<String>,
     /// True to write nothing, and to report what a restore would do.
     pub dry_run: bool,
     /// True to delete the keys that the backup lacks, or that have expired in it. With a backup of
@@ -123,7 +123,7 @@ impl Restore {
 
     /// Keeps an exact restore from deleting a key. If the backup has the key, it is still restored.
     #[cfg(feature = "raw")]
-    pub fn spare_key(&mut self, table: &str, key: &[u8]) {
+    pub fn protect_key(&mut self, table: &str, key: &[u8]) {
         self.spared_keys.push((table.to_owned(), key.to_vec()));
     }
 
@@ -181,11 +181,11 @@ impl Restore {
     }
 
     fn wants(&self, table: &str) -> bool {
-        let RestoreOptions { only, spared, .. } = &self.options;
+        let RestoreOptions { only, protected: spared, .. } = &self.options;
         only.as_ref().map_or_else(|| spared.iter().all(|it| it != table), |only| only == table)
     }
 
-    fn mode_of(&self, table: &str, declaration: &Declaration) -> RestoreMode {
+    fn mode_of(&self, table: &str, declaration: &TableConfig) -> RestoreMode {
         if declaration.owner_down == OwnerDown::Hide && !self.options.adopt_owned {
             RestoreMode::SkipOwned
         } else if self.options.exact && table != FUNCTION_TEXTS {
@@ -336,7 +336,7 @@ impl Restore {
             return;
         };
         // A daemon may have completed the policy meanwhile, from a library that was loaded.
-        let complete = |mut declaration: Declaration| {
+        let complete = |mut declaration: TableConfig| {
             if completes(&saved, &declaration.policy) {
                 declaration.policy = saved.clone();
             }
@@ -405,7 +405,7 @@ impl Restore {
     fn unconfirmed(&self, targets: &[Target], nodes: Vec<String>) -> RestoreError {
         for table in self.node.status().tables {
             let is_target = |target: &Target| target.report.name == table.name;
-            let blocked = table.held.iter().find(|held| nodes.contains(&held.peer));
+            let blocked = table.pending_merges.iter().find(|held| nodes.contains(&held.peer));
             if let Some(held) = blocked.filter(|_| targets.iter().any(is_target)) {
                 return RestoreError::MergeBlocked { table: table.name, node: held.peer.clone() };
             }
@@ -420,7 +420,7 @@ impl Restore {
 /// A backup has no siblings, so the policy hardly matters. For example, a table whose Lua library
 /// was edited after the backup has another digest, and must still be restored. Only two effects of
 /// a policy count: `per=` changes the keys of a bag's records, and collections need `newest`.
-fn takes_keys_of(known: &Declaration, saved: &Declaration, had_fragments: bool) -> bool {
+fn takes_keys_of(known: &TableConfig, saved: &TableConfig, had_fragments: bool) -> bool {
     let mut expected = saved.clone();
     expected.evict = known.evict;
     expected.max_memory = known.max_memory;

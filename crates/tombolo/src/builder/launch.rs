@@ -12,7 +12,7 @@ use crate::mesh::profile::Profile;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::start_error::StartError;
-use crate::node::departure::Departure;
+use crate::node::departure::NodeDownEvent;
 use crate::node::{Node, removal};
 use crate::snapshot::{Found, Keeper};
 use crate::strict;
@@ -164,7 +164,8 @@ impl NodeBuilder {
         let max_drift = local.max_drift;
         let common = Common::new(Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
-        let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
+        let limits =
+            Limits { max_drift, conflict_log_bytes: self.conflict_log_bytes, ..Limits::default() };
         let host = Host {
             me: id.incarnation(),
             // The scan seed derives from the secret, so outsiders cannot craft keys that collide.
@@ -173,7 +174,7 @@ impl NodeBuilder {
             registry: Arc::clone(&registry),
             common: common.clone(),
         };
-        let begin_after = self.begin.after.map(Duration::from_millis);
+        let bootstrap_timeout = self.begin.after.map(Duration::from_millis);
         let settings = Settings {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
@@ -195,7 +196,7 @@ impl NodeBuilder {
             node,
             throttle,
             timeouts,
-            begin_after,
+            bootstrap_timeout,
             expected,
             past,
         }
@@ -300,7 +301,7 @@ fn next_process(
     (predecessor, NodeId { name, started: before.saturating_add(1).max(unix_micros()) })
 }
 
-fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Departure>>) {
+fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<NodeDownEvent>>) {
     let engine = node.engine();
     all.into_iter().for_each(|hook| engine.callbacks().spawn_hook(engine.life(), hook));
     down.into_iter().for_each(|hook| node.call_when_down(hook));

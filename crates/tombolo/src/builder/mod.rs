@@ -10,7 +10,7 @@ use crate::model::receipt::Ack;
 #[cfg(feature = "tls")]
 use crate::model::start_error::StartError;
 use crate::node::Node;
-use crate::node::departure::Departure;
+use crate::node::departure::NodeDownEvent;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -47,11 +47,11 @@ pub struct NodeBuilder {
     reconnect: Option<u64>,
     timeouts: LivenessTimeouts,
     sync_rate: Option<u64>,
-    ledger_bytes: usize,
+    conflict_log_bytes: usize,
     max_memory: Option<u64>,
     functions: Arc<Functions>,
     hooks: Vec<Hook<NodeEvent>>,
-    down_hooks: Vec<Hook<Departure>>,
+    down_hooks: Vec<Hook<NodeDownEvent>>,
     data_dir: Option<PathBuf>,
     snapshot_every: Duration,
     on_current_runtime: bool,
@@ -102,7 +102,7 @@ impl Default for NodeBuilder {
             reconnect: None,
             timeouts: LivenessTimeouts::default(),
             sync_rate: None,
-            ledger_bytes: Limits::default().ledger_bytes,
+            conflict_log_bytes: Limits::default().conflict_log_bytes,
             max_memory: None,
             functions: Arc::default(),
             hooks: Vec::new(),
@@ -194,16 +194,16 @@ impl NodeBuilder {
     /// serves from its snapshots once it has reached no running node of its cluster for this time,
     /// whatever [`NodeBuilder::expect`] says. Only a node that refuses the link prevents that.
     #[must_use]
-    pub fn begin_after(mut self, time: impl Into<Option<Duration>>) -> Self {
+    pub fn bootstrap_timeout(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
         self
     }
 
     /// Sets the number of new nodes, this one included, that must be linked before they begin a
     /// cluster. The node waits for them without a limit, unless it has a zone and the snapshot of a
-    /// zonal table: see [`NodeBuilder::begin_after`]. Set the size of the cluster on all nodes, so
-    /// that the halves of a split network never begin two clusters. A node that finds a running
-    /// cluster joins it at once. Default: no number.
+    /// zonal table: see [`NodeBuilder::bootstrap_timeout`]. Set the size of the cluster on all
+    /// nodes, so that the halves of a split network never begin two clusters. A node that finds a
+    /// running cluster joins it at once. Default: no number.
     #[must_use]
     pub fn expect(mut self, nodes: usize) -> Self {
         self.begin.expect = Some(nodes);
@@ -214,7 +214,7 @@ impl NodeBuilder {
     /// a running cluster. Use it for a single start, if you know that no cluster is running: a node
     /// that is only cut off from its cluster would begin an empty one beside it.
     #[must_use]
-    pub fn begin(mut self) -> Self {
+    pub fn bootstrap(mut self) -> Self {
         self.begin.at_once = true;
         self
     }
@@ -393,8 +393,8 @@ impl NodeBuilder {
     /// briefly starved of CPU. Must be at least twice the [`NodeBuilder::ping_interval`].
     /// Default: 3 s.
     #[must_use]
-    pub fn silence_timeout(mut self, timeout: Duration) -> Self {
-        self.timeouts.silence_timeout = timeout;
+    pub fn node_timeout(mut self, timeout: Duration) -> Self {
+        self.timeouts.node_timeout = timeout;
         self
     }
 
@@ -418,8 +418,8 @@ impl NodeBuilder {
 
     /// Sets the size of each table's conflict ledger in bytes. Default: 1 MiB.
     #[must_use]
-    pub fn ledger_bytes(mut self, bytes: usize) -> Self {
-        self.ledger_bytes = bytes;
+    pub fn conflict_log_bytes(mut self, bytes: usize) -> Self {
+        self.conflict_log_bytes = bytes;
         self
     }
 
@@ -458,7 +458,7 @@ impl NodeBuilder {
     /// While a call takes more than a second, [`Status::long_tasks`](crate::Status) lists it.
     ///
     /// The node may return while the hook or its tasks run. Open the tables through
-    /// [`Departure::guarded`], so that no write harms what the node has written since.
+    /// [`NodeDownEvent::guarded`], so that no write harms what the node has written since.
     ///
     /// [`Table::remove_when_down`](crate::Table::remove_when_down) cleans a table without a hook.
     ///
@@ -478,8 +478,8 @@ impl NodeBuilder {
     /// # }
     /// ```
     #[must_use]
-    pub fn on_node_down(mut self, hook: impl AsyncFn(Departure) + Send + 'static) -> Self {
-        let call = move |down: &Departure| tombolo_platform::task::block_on(hook(down.clone()));
+    pub fn on_node_down(mut self, hook: impl AsyncFn(NodeDownEvent) + Send + 'static) -> Self {
+        let call = move |down: &NodeDownEvent| tombolo_platform::task::block_on(hook(down.clone()));
         let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
         self.down_hooks.push(Hook { name, call: Box::new(call) });
         self

@@ -62,14 +62,14 @@ pub enum NodeEvent {
         table: String,
     },
     /// A table is held apart from a peer's copy, because each side has writes that the other lacks.
-    Apart {
+    MergeBlocked {
         /// Name of the table.
         table: String,
         /// Name of the peer.
         peer: String,
     },
     /// A table that was held apart is merged with the peer's copy.
-    Rejoined {
+    MergeUnblocked {
         /// Name of the table.
         table: String,
         /// Name of the peer.
@@ -109,7 +109,7 @@ pub enum NodeEvent {
         wrong: bool,
     },
     /// The listener was more than 1,024 events behind, and has missed the oldest. Read the
-    /// [status](crate::Node::status) and the [undecided keys](crate::Table::undecided) anew.
+    /// [status](crate::Node::status) and the [unresolved keys](crate::Table::unresolved) anew.
     Missed {
         /// Number of the events that were left out.
         events: u64,

@@ -6,7 +6,7 @@ use crate::callback::trouble::Trouble;
 use crate::clock::moment;
 use crate::codec::field::Path;
 use std::sync::Arc;
-use tombolo_core::{Declaration, EntryRef, Kind, Millis, Policy};
+use tombolo_core::{EntryRef, Kind, Millis, Policy, TableConfig};
 use tombolo_data::encoding::{Objects, SecondKey};
 use tombolo_data::{Merged, Subject};
 use tombolo_store::{Shown, View};
@@ -39,7 +39,7 @@ pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String 
         }
         _ => "start a program that opens the table with it, or alter the policy".to_owned(),
     };
-    format!("the function of policy={policy} is missing, so conflicts stay undecided; {remedy}")
+    format!("the function of policy={policy} is missing, so conflicts stay unresolved; {remedy}")
 }
 
 /// Policy of a table, with the functions that it needs to judge siblings.
@@ -73,11 +73,11 @@ pub(crate) enum Verdict {
     Delete,
     /// The policy does not decide, for the contained reason. All siblings stay until the key is
     /// resolved.
-    Undecided(String),
+    Unresolved(String),
 }
 
 impl Judge {
-    pub(crate) fn new(table: &str, declared: &Declaration, functions: &Arc<Functions>) -> Judge {
+    pub(crate) fn new(table: &str, declared: &TableConfig, functions: &Arc<Functions>) -> Judge {
         let policy = &declared.policy;
         // The path is parsed only once, because each read of siblings asks the policy.
         let versions = policy.field().map(|field| match Path::parse(field) {
@@ -122,11 +122,11 @@ impl Judge {
         match &self.policy {
             // `newest` chooses the newest sibling. Under the other policies, siblings come only
             // from before an alteration of the table, or from concurrent writers in one island.
-            Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::YieldIsland => {
+            Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::LargerSideWins => {
                 Verdict::Keep(siblings.len() - 1)
             }
             Policy::MergeOnly => {
-                Verdict::Undecided("the policy merge_only keeps all values".to_owned())
+                Verdict::Unresolved("the policy merge_only keeps all values".to_owned())
             }
             Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(key, siblings),
             Policy::Resolve(name) => self.resolved(name, key, siblings),
@@ -145,7 +145,7 @@ impl Judge {
             Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
             Some(Versions::Named(name)) => match self.functions.versioner(name, &self.table) {
                 Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
-                None => return Verdict::Undecided(format!("no function {name:?} is registered")),
+                None => return Verdict::Unresolved(format!("no function {name:?} is registered")),
             },
         };
         match found {
@@ -155,7 +155,7 @@ impl Judge {
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
                 Verdict::Keep(best.unwrap_or_default())
             }
-            Err(panic) => Verdict::Undecided(format!("the version's function panicked: {panic}")),
+            Err(panic) => Verdict::Unresolved(format!("the version's function panicked: {panic}")),
         }
     }
 
@@ -192,12 +192,12 @@ impl Judge {
     /// Returns the decision of a function in Lua. It has a budget, so no clock watches it.
     fn interpreted(&self, function: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
         let Some(interpreter) = self.functions.interpreter() else {
-            return Verdict::Undecided(format!("this node cannot run the function {function}"));
+            return Verdict::Unresolved(format!("this node cannot run the function {function}"));
         };
         let values: Vec<_> = siblings.iter().map(|it| it.value.unwrap_or_default()).collect();
         match interpreter.decide(function, key, &values) {
             Ok(value) => value.map_or(Verdict::Delete, Verdict::Value),
-            Err(cause) => Verdict::Undecided(format!("the function {function} {cause}")),
+            Err(cause) => Verdict::Unresolved(format!("the function {function} {cause}")),
         }
     }
 
@@ -217,10 +217,10 @@ impl Judge {
     }
 
     /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
-    /// it is not deterministic, and the key stays undecided.
+    /// it is not deterministic, and the key stays unresolved.
     fn resolved(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
         let Some(resolver) = self.functions.resolver(name, &self.table) else {
-            return Verdict::Undecided(format!(
+            return Verdict::Unresolved(format!(
                 "no resolver {name:?} is registered on this node; open the table with it"
             ));
         };
@@ -228,15 +228,15 @@ impl Judge {
         let ask = || self.call(&resolver_name(name), key, || resolver.resolve(key, &shown));
         match (ask(), ask()) {
             (Err(panic), _) | (_, Err(panic)) => {
-                Verdict::Undecided(format!("the resolver {name:?} panicked: {panic}"))
+                Verdict::Unresolved(format!("the resolver {name:?} panicked: {panic}"))
             }
-            (Ok(one), Ok(other)) if one != other => Verdict::Undecided(format!(
+            (Ok(one), Ok(other)) if one != other => Verdict::Unresolved(format!(
                 "the resolver {name:?} answered the same question differently"
             )),
             (Ok(Resolution::Value(value)), _) => Verdict::Value(value),
             (Ok(Resolution::Delete), _) => Verdict::Delete,
             (Ok(Resolution::KeepBoth), _) => {
-                Verdict::Undecided(format!("the resolver {name:?} keeps both"))
+                Verdict::Unresolved(format!("the resolver {name:?} keeps both"))
             }
         }
     }
@@ -249,7 +249,7 @@ impl View for Judge {
             return Shown::Sibling(siblings.len() - 1);
         }
         if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
-            return Shown::Undecided;
+            return Shown::Unresolved;
         }
         match self.judge(key, siblings) {
             Verdict::Keep(at) => Shown::Sibling(at),
@@ -257,7 +257,7 @@ impl View for Judge {
                 Shown::Value { value: value.into(), expires: common_expiry(siblings) }
             }
             Verdict::Delete => Shown::Nothing,
-            Verdict::Undecided(_) => Shown::Undecided,
+            Verdict::Unresolved(_) => Shown::Unresolved,
         }
     }
 

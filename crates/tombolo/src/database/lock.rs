@@ -54,7 +54,7 @@ debug_as!(Lock, lock, key: lock.place.key.escape_ascii().to_string());
 impl Lock {
     /// Takes the lock for `lease`, or at least 100 ms, if it is free. Choose a lease of several
     /// seconds more than a change of the leader takes, which is up to the [silence
-    /// timeout](crate::NodeBuilder::silence_timeout).
+    /// timeout](crate::NodeBuilder::node_timeout).
     ///
     /// # Errors
     ///

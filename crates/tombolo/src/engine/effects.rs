@@ -7,7 +7,7 @@ use crate::engine::{Engine, trace};
 use crate::table::RawTable;
 use std::sync::Arc;
 use tombolo_core::{
-    Declaration, DeclarationMismatch, DeclareError, Effect, Event, Millis, Node, TableView,
+    DeclareError, Effect, Event, Millis, Node, TableConfig, TableConfigMismatch, TableView,
 };
 
 impl Engine {
@@ -30,7 +30,7 @@ impl Engine {
     pub(crate) fn create(
         self: &Arc<Self>,
         name: &str,
-        declaration: Declaration,
+        declaration: TableConfig,
     ) -> Result<Option<RawTable>, DeclareError> {
         // The node machine may wait for a large transaction, and most tables are open already.
         let is_same = |table: &RawTable| table.declaration() == declaration;
@@ -47,7 +47,7 @@ impl Engine {
             }
             let theirs = table.declaration();
             let peer = self.me().name.clone();
-            let found = DeclarationMismatch { table: name.into(), peer, ours: declaration, theirs };
+            let found = TableConfigMismatch { table: name.into(), peer, ours: declaration, theirs };
             return Err(DeclareError::Mismatch(Box::new(found)));
         }
         if node.declared(id).is_none() && (declaration.is_strict() || self.table(id).is_some()) {

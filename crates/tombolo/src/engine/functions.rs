@@ -74,7 +74,7 @@ fn note_available(table: &RawTable) {
     if !judging.is_function_missing() {
         return judging.set_function_state(FunctionState::Available);
     }
-    // Keys became undecided while the Lua text was missing, and must be judged again. For a Rust
+    // Keys became unresolved while the Lua text was missing, and must be judged again. For a Rust
     // function, its registration does that.
     if matches!(table.declaration().policy, Policy::Lua(_)) {
         // A resolution pass that began without the text could still raise the alarm of a key. So

@@ -68,7 +68,7 @@ pub(crate) struct Setup {
     pub(crate) node: Node<Host>,
     pub(crate) throttle: Option<Throttle>,
     pub(crate) timeouts: LivenessTimeouts,
-    pub(crate) begin_after: Option<Duration>,
+    pub(crate) bootstrap_timeout: Option<Duration>,
     pub(crate) expected: Expected,
     pub(crate) past: Past,
 }
@@ -98,7 +98,7 @@ impl Engine {
             links,
             admission,
             upgrade,
-            discovery: Arc::new(DiscoveryState::new(setup.begin_after)),
+            discovery: Arc::new(DiscoveryState::new(setup.bootstrap_timeout)),
             membership,
             sequencer: Sequencer::new(Arc::new(procedures)),
         };

@@ -8,7 +8,7 @@ use crate::model::error::StopReason;
 use crate::model::memory::cannot_merge;
 use std::sync::Arc;
 use tombolo_core::{
-    DeclarationMismatch, DownCause, Incarnation, Node, NodeId, Notice, Shortage, SyncReport,
+    DownCause, Incarnation, Node, NodeId, Notice, Shortage, SyncReport, TableConfigMismatch,
     TableId,
 };
 use tombolo_status::ClockOffset;
@@ -40,7 +40,7 @@ impl Engine {
             Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
             Notice::Adopted { table, peer } => tracing::info!(table, peer, "a table appeared"),
             Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
-            Notice::Overruled(DeclarationMismatch { table, peer, ours, theirs }) => {
+            Notice::Overruled(TableConfigMismatch { table, peer, ours, theirs }) => {
                 tracing::warn!(
                     table,
                     peer,
@@ -89,13 +89,13 @@ impl Engine {
                     "the table and the peer's were written without each other: they are kept \
                      apart until you join them"
                 );
-                self.callbacks.tell(NodeEvent::Apart { table, peer });
+                self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
             }
             Notice::Short { table, peer, shortage } => self.short(table, peer, shortage),
             Notice::Rejoined { table, peer } => {
                 let (table, peer) = self.names(table, peer);
                 tracing::info!(table, peer, "the table joins the peer's");
-                self.callbacks.tell(NodeEvent::Rejoined { table, peer });
+                self.callbacks.tell(NodeEvent::MergeUnblocked { table, peer });
             }
         }
     }
@@ -123,7 +123,7 @@ impl Engine {
         let (table, peer) = self.names(table, peer);
         let node = if shortage.is_here { &self.me().name } else { &peer };
         tracing::error!(table, peer, "{}", cannot_merge(&table, &peer, node, shortage.bytes));
-        self.callbacks.tell(NodeEvent::Apart { table, peer });
+        self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
     }
 
     fn differs(&self, table: TableId, peer: Incarnation) {

@@ -101,7 +101,7 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
         }
         let is_responsive = is_awaited(engine, *peer, woken, now, false);
         if is_fresh && is_responsive {
-            missing.awaited_until = now.plus(millis(engine.links.timeouts().silence_timeout));
+            missing.awaited_until = now.plus(millis(engine.links.timeouts().node_timeout));
         }
         is_any_awaited |= is_responsive || now < missing.awaited_until;
         true
@@ -142,6 +142,6 @@ pub(super) fn is_awaited(
         // The peer may be suspended itself, and must not hold up the clients of this node.
         PeerState::Unresponsive => false,
         _ if node.liveness().has_ended(peer) => false,
-        _ => asked.since(woken) < millis(engine.links.timeouts().silence_timeout),
+        _ => asked.since(woken) < millis(engine.links.timeouts().node_timeout),
     }
 }

@@ -413,10 +413,10 @@ impl Link {
     }
 
     /// Explains why the link ended, with a remedy if there is one.
-    pub(crate) fn explain(&self, why: &str, silence_timeout: Duration) -> String {
+    pub(crate) fn explain(&self, why: &str, node_timeout: Duration) -> String {
         // The system's timeout alone proves nothing: after a cut it may come before the silence
         // timeout.
-        let is_heard = Duration::from_millis(self.silent_millis()) < silence_timeout;
+        let is_heard = Duration::from_millis(self.silent_millis()) < node_timeout;
         if !self.data.has_timed_out() || !is_heard || !self.counters.is_only_data_stuck() {
             return self.failure.get().map_or_else(|| why.to_owned(), LinkFailure::to_string);
         }

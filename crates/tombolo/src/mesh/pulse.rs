@@ -92,7 +92,7 @@ fn hear_from(
     let woken = steady();
     tracing::warn!("this process has stood still; it leads again once it has heard its peers");
     let mut ends = woken;
-    while !peers.is_empty() && ends.since(woken) < millis(timeouts.silence_timeout) {
+    while !peers.is_empty() && ends.since(woken) < millis(timeouts.node_timeout) {
         for link in peers.iter().filter_map(|name| mesh.named(name)) {
             link.ask_fresh();
             mesh.flush_data(&link);
@@ -119,7 +119,7 @@ fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     }
     for link in links.iter() {
         if is_busy {
-            mesh.excuse(link, timeouts.silence_timeout);
+            mesh.excuse(link, timeouts.node_timeout);
             link.say_busy();
         }
         link.follow_excuse(timeouts.tcp_timeout());
@@ -136,12 +136,12 @@ mod tests {
     fn a_stall_does_not_end_at_once_because_it_has_broken_a_link() {
         let timeouts = LivenessTimeouts {
             ping_interval: ASKS_EVERY,
-            silence_timeout: 20 * ASKS_EVERY,
+            node_timeout: 20 * ASKS_EVERY,
             ..LivenessTimeouts::default()
         };
         let woken = steady();
         hear_from(&Mesh::default(), &timeouts, &woken.0.into(), ["lost".to_owned()].into());
-        assert!(steady().since(woken) >= millis(timeouts.silence_timeout));
+        assert!(steady().since(woken) >= millis(timeouts.node_timeout));
     }
 
     #[tokio::test]
@@ -150,7 +150,7 @@ mod tests {
         let rarely = Duration::from_secs(100);
         let node = |name| {
             let node = Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
-            node.ping_interval(rarely).silence_timeout(4 * rarely)
+            node.ping_interval(rarely).node_timeout(4 * rarely)
         };
         let a = node("a").start().await.unwrap();
         let b = node("b").join([a.status().address]).start().await.unwrap();

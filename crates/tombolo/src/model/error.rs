@@ -53,7 +53,7 @@ pub enum WriteError {
     /// The table was dropped, or another node declared it differently before it was ever open here.
     /// Open the table again: a dropped table is then recreated empty.
     #[error("the table was dropped, or replaced by another node's; open it again")]
-    Withdrawn,
+    TableDropped,
     /// The table is [paused](crate::Table::pause).
     #[error("the table is paused; wait until it moves again")]
     Paused,
@@ -73,12 +73,12 @@ pub enum WriteError {
     /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
     /// both, as `merge_only` does. Try again, or replace all values by a plain write or
     /// [`Table::resolve`](crate::Table::resolve).
-    #[error("{}", TransactionError::Undecided)]
-    Undecided,
-    /// The write is [guarded](crate::Departure::guarded), and would have changed the value or the
-    /// expiry of a record that the node may have written after its return.
+    #[error("{}", TransactionError::Unresolved)]
+    Unresolved,
+    /// The write is [guarded](crate::NodeDownEvent::guarded), and would have changed the value or
+    /// the expiry of a record that the node may have written after its return.
     #[error("{}", TransactionError::Spared)]
-    Spared,
+    Protected,
     /// The operation does not fit what the key holds, or the table.
     #[error(transparent)]
     Invalid(TransactionError),
@@ -141,7 +141,7 @@ impl WriteError {
 pub enum ReadError {
     /// The read needs an ordered table, and the table is of this kind.
     #[error("the table is kind={0}, whose keys are in no order; declare it kind=ordered_set")]
-    NotOrdered(Kind),
+    NotSorted(Kind),
     /// The key of a database holds another type, such as a set instead of a map.
     #[error("the key holds another type; use another key, or remove this one")]
     OtherType,
@@ -156,7 +156,7 @@ pub enum ReadError {
 impl From<ReadError> for WriteError {
     fn from(error: ReadError) -> WriteError {
         match error {
-            ReadError::NotOrdered(kind) => WriteError::Kind(kind),
+            ReadError::NotSorted(kind) => WriteError::Kind(kind),
             ReadError::OtherType => WriteError::Invalid(TransactionError::WrongType),
             ReadError::Encode(error) => WriteError::Encode(error),
             ReadError::Decode(error) => WriteError::Decode(error),
@@ -169,8 +169,8 @@ impl From<TransactionError> for WriteError {
         match error {
             TransactionError::TooLarge { size, limit } => WriteError::TooLarge { size, limit },
             TransactionError::MemoryFull => WriteError::MemoryFull,
-            TransactionError::Undecided => WriteError::Undecided,
-            TransactionError::Spared => WriteError::Spared,
+            TransactionError::Unresolved => WriteError::Unresolved,
+            TransactionError::Spared => WriteError::Protected,
             other => WriteError::Invalid(other),
         }
     }

@@ -74,8 +74,8 @@ pub enum StartError {
     },
     /// The timeouts of the failure detector are out of range, or inconsistent with each other.
     #[error(
-        "ping_interval, silence_timeout and suspicion_timeout must lie between 50 ms and 1 h, and \
-         silence_timeout must be at least twice ping_interval, or one late answer breaks a link"
+        "ping_interval, node_timeout and suspicion_timeout must lie between 50 ms and 1 h, and \
+         node_timeout must be at least twice ping_interval, or one late answer breaks a link"
     )]
     Detector,
     /// The listening address stands for all addresses of the machine, so the node does not know

@@ -8,7 +8,7 @@ use crate::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
 use tombolo_core::Policy;
-use tombolo_core::{AdminError, Declaration, Encoding, OwnerDown};
+use tombolo_core::{AdminError, Encoding, OwnerDown, TableConfig};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
 
@@ -34,7 +34,7 @@ impl<'n> Admin<'n> {
     /// # Cancel safety
     ///
     /// A dropped call may have altered a strict table.
-    pub async fn alter(self, name: &str, declaration: Declaration) -> Result<(), AdminError> {
+    pub async fn alter(self, name: &str, declaration: TableConfig) -> Result<(), AdminError> {
         self.alter_with(name, |_| declaration.clone()).await
     }
 
@@ -52,7 +52,7 @@ impl<'n> Admin<'n> {
     pub(crate) async fn alter_with(
         self,
         name: &str,
-        change: impl Fn(Declaration) -> Declaration,
+        change: impl Fn(TableConfig) -> TableConfig,
     ) -> Result<(), AdminError> {
         loop {
             let table = self.latest(name).await?;
@@ -127,7 +127,7 @@ impl<'n> Admin<'n> {
             let table =
                 self.node.raw_table(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
             match table.barrier(self.node.ack.1).await {
-                Err(WriteError::Withdrawn) => {}
+                Err(WriteError::TableDropped) => {}
                 passed => return passed.map(|()| table).map_err(|it| Unchanged::from(it).into()),
             }
         }
@@ -170,8 +170,8 @@ impl<'n> Admin<'n> {
 
     /// Drops a table with all its records, on every node. A node that is down drops it when it
     /// comes back, with whatever was written there. Handles of the table soon show no records, and
-    /// their writes fail with [`WriteError::Withdrawn`](crate::WriteError::Withdrawn). Opening the
-    /// table again creates a new, empty one.
+    /// their writes fail with [`WriteError::TableDropped`](crate::WriteError::TableDropped).
+    /// Opening the table again creates a new, empty one.
     ///
     /// # Errors
     ///
@@ -239,7 +239,7 @@ impl<'n> Admin<'n> {
     pub fn forget(self, name: &str) -> Result<(), AdminError> {
         let forgotten = self.node.engine().command(|node, _| node.forget(name));
         // A voter outlasts the member that the time has forgotten.
-        let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::NoMember { .. }));
+        let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::UnknownNode { .. }));
         if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
     }
 
@@ -326,7 +326,7 @@ impl<'n> Admin<'n> {
     pub fn cut(self, peer: &str) -> Result<(), AdminError> {
         let known = self.node.other_members(|_| true);
         if !known.iter().any(|name| name == peer) {
-            return Err(AdminError::NoMember { name: peer.to_owned(), known });
+            return Err(AdminError::UnknownNode { name: peer.to_owned(), known });
         }
         self.node.engine().cut(peer);
         Ok(())

@@ -19,12 +19,12 @@ const PATIENCE: usize = 60;
 /// A node that is down, for the hook of [`on_node_down`](crate::NodeBuilder::on_node_down). Tasks
 /// of the hook may take it along, and keep it for any time.
 #[derive(Clone, Debug)]
-pub struct Departure {
+pub struct NodeDownEvent {
     name: String,
     guarded: Node,
 }
 
-impl Departure {
+impl NodeDownEvent {
     /// Returns the name of the node that is down.
     pub fn name(&self) -> &str {
         &self.name
@@ -35,7 +35,7 @@ impl Departure {
     ///
     /// - A removal leaves such a record in place, and removes the others.
     /// - A write of another value or expiry fails with
-    ///   [`WriteError::Spared`](crate::WriteError::Spared).
+    ///   [`WriteError::Protected`](crate::WriteError::Protected).
     /// - If such a record has not arrived here yet, it wins over the write when it does. That needs
     ///   an earlier value under the key. Without one, the table's policy decides as usual.
     ///
@@ -53,7 +53,7 @@ impl Departure {
 impl Node {
     /// Starts the calls of a hook. Call it before the first link, while the members are those of
     /// the snapshots.
-    pub(crate) fn call_when_down(&self, mut hook: Hook<Departure>) {
+    pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.lend(None), ..self.clone() };
         let mut witnessed = engine.callbacks().departures(engine.life());
@@ -70,7 +70,7 @@ impl Node {
                     let name = guard.node.name.clone();
                     let guarded = Node { handle: node.handle.lend(Some(guard)), ..node.clone() };
                     let called =
-                        hook.run(Departure { name, guarded }, engine.callbacks().tasks()).await;
+                        hook.run(NodeDownEvent { name, guarded }, engine.callbacks().tasks()).await;
                     let Some(called) = called else { return };
                     hook = called;
                 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::MemberState;
+use tombolo_core::NodeState;
 use tombolo_platform::timer;
 use tombolo_status::{Freshness, NodeDown};
 use tracing::Instrument;
@@ -53,8 +53,8 @@ impl Node {
 
     /// Returns the names of all members that have not said goodbye, up or down, this node included.
     /// Takes the node's lock for a moment.
-    pub fn members(&self) -> Vec<String> {
-        let mut members = self.other_members(|state| state != MemberState::Left);
+    pub fn nodes(&self) -> Vec<String> {
+        let mut members = self.other_members(|state| state != NodeState::Left);
         members.push(self.name().to_owned());
         members.sort();
         members
@@ -62,10 +62,10 @@ impl Node {
 
     /// Returns the names of the other members that are up.
     pub fn other_nodes(&self) -> Vec<String> {
-        self.other_members(|state| state == MemberState::Up)
+        self.other_members(|state| state == NodeState::Up)
     }
 
-    pub(super) fn other_members(&self, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
+    pub(super) fn other_members(&self, counts: impl Fn(NodeState) -> bool) -> Vec<String> {
         let node = self.engine().driver().lock();
         let others = node
             .members()
@@ -90,7 +90,7 @@ impl Node {
     /// Pings a linked node and returns the round-trip time.
     ///
     /// The link to a node that does not answer goes down after
-    /// [`silence_timeout`](crate::NodeBuilder::silence_timeout).
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout).
     ///
     /// # Errors
     ///
@@ -172,8 +172,8 @@ impl Node {
     /// same. A node whose tables are all strict is also ready as soon as it serves them.
     ///
     /// The node stays ready when it loses its peers, and while returning peers are synced.
-    /// [`NodeBuilder::begin_after`](crate::NodeBuilder::begin_after) says when a node that finds no
-    /// cluster begins one.
+    /// [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout) says when a node
+    /// that finds no cluster begins one.
     ///
     /// # Errors
     ///
@@ -255,7 +255,7 @@ impl Node {
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn wait_for_members(&self, count: usize, timeout: Duration) -> Result<(), NotReady> {
+    pub async fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<(), NotReady> {
         let missing = || {
             let others = self.other_nodes();
             let here = others.len() + 1;

@@ -25,7 +25,7 @@ impl Node {
     /// node serves the tables that merge either way.
     ///
     /// A node has a majority while its writers wait for more than half of the
-    /// [members](Node::members), itself included. So a peer stops counting as soon as it is
+    /// [members](Node::nodes), itself included. So a peer stops counting as soon as it is
     /// unresponsive. Exactly half is a majority if it has the member with the lowest name. Members
     /// that are known to have ended are left out. Unreachable members are left out only once they
     /// are forgotten. With [`FailoverScope::Site`], only the members of this node's site count.
@@ -53,7 +53,8 @@ impl Node {
         if counts_all_members && engine.membership().may_lack_members(engine.driver()) {
             engine.membership().note_cut_off();
             let why = "no majority: this node has restarted from its snapshots, and has not met \
-                       most nodes of its cluster since. If they are gone, restart it with --begin";
+                       most nodes of its cluster since. If they are gone, restart it \
+                       with --bootstrap";
             return Some(why.to_owned());
         }
         if engine.driver().lock_for(None).defers_to_other_side(site.is_some()) {

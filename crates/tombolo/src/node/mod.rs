@@ -29,7 +29,7 @@ use crate::snapshot::Keeper;
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind};
+use tombolo_core::{DeclareError, Kind, TableConfig, TableConfigError, TableConfigMismatch};
 use tombolo_data::Transaction;
 use tombolo_platform::timer;
 use tombolo_status::{MemoryStatus, Status};
@@ -59,10 +59,10 @@ pub enum CreateError {
     /// kind and a bag's second key stay the same, [`Admin::alter`] can change the
     /// declaration on every node.
     #[error(transparent)]
-    Mismatch(Box<DeclarationMismatch>),
+    Mismatch(Box<TableConfigMismatch>),
     /// The declaration is invalid, so no table can have it.
     #[error(transparent)]
-    Invalid(DeclarationError),
+    Invalid(TableConfigError),
     /// A bag was asked for as a table, or a table as a bag. Nothing was changed.
     #[error("table {0:?} would be kind={1}: open kind=bag as a Bag, and the others as a Table")]
     Kind(String, Kind),
@@ -84,9 +84,9 @@ pub enum CreateError {
     /// The node can neither join a cluster nor begin one. It goes on trying, so a later call may
     /// succeed. A wrong secret, cluster name or protocol version is told after 2 s. Other refusals,
     /// and a discovery that fails, are told after
-    /// [`begin_after`](crate::NodeBuilder::begin_after).
+    /// [`bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
     #[error("the node cannot join its cluster: {0}")]
-    ShutOut(String),
+    CannotJoin(String),
     /// The cluster cannot have a strict table. The text has the reason and the remedy.
     #[error("{0}")]
     Strict(String),
@@ -129,7 +129,7 @@ impl From<Unchanged> for CreateError {
 
 impl Node {
     /// Versions of the protocol between nodes that this release speaks. A node links with a cluster
-    /// whose [level](crate::Status::level) is among them.
+    /// whose [level](crate::Status::protocol_version) is among them.
     pub const PROTOCOLS: std::ops::RangeInclusive<u16> = tombolo_wire::hello::PROTOCOLS;
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
@@ -157,7 +157,7 @@ impl Node {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
-    /// # use tombolo::{Ack, Declaration, Node};
+    /// # use tombolo::{Ack, TableConfig, Node};
     /// use tombolo::raw::{Call, Transaction, TransactionError};
     ///
     /// /// Swaps the values of two keys.
@@ -173,7 +173,7 @@ impl Node {
     ///     Ok(()) => b"swapped".to_vec(),
     ///     Err(error) => error.to_string().into_bytes(),
     /// });
-    /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
+    /// let seats = node.raw_table_with("seats", TableConfig::default()).await?;
     /// seats.insert(b"a", b"ada", None)?;
     /// seats.insert(b"b", b"bob", None)?;
     /// let call = Call { procedure: "swap", ..Call::default() };
@@ -218,7 +218,7 @@ impl Node {
     pub(crate) async fn raw_table_with(
         &self,
         name: &str,
-        declaration: Declaration,
+        declaration: TableConfig,
     ) -> Result<RawTable, CreateError> {
         check_table(name, &declaration)?;
         loop {
@@ -243,7 +243,7 @@ impl Node {
                 biased;
                 opened = table.writable() => opened,
                 why = report::readiness::shut_out(self.engine()) => {
-                    return Err(CreateError::ShutOut(why));
+                    return Err(CreateError::CannotJoin(why));
                 }
             };
             if opened == Err(WriteError::Stopped) {
@@ -266,7 +266,7 @@ impl Node {
         tokio::select! {
             biased;
             joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
-            why = report::readiness::shut_out(engine) => return Err(CreateError::ShutOut(why)),
+            why = report::readiness::shut_out(engine) => return Err(CreateError::CannotJoin(why)),
         }
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
     }
@@ -349,7 +349,7 @@ impl Node {
     }
 }
 
-fn check_table(name: &str, declaration: &Declaration) -> Result<(), CreateError> {
+fn check_table(name: &str, declaration: &TableConfig) -> Result<(), CreateError> {
     if !tombolo_core::is_table_name(name) {
         return Err(CreateError::Name(name.to_owned()));
     }
@@ -359,7 +359,7 @@ fn check_table(name: &str, declaration: &Declaration) -> Result<(), CreateError>
 
 /// Checks the fields that the policy names. A field that is written like a path must be a valid
 /// one; any other name is that of a registered function. The second key of a bag must be a path.
-fn check_fields(declaration: &Declaration) -> Result<(), String> {
+fn check_fields(declaration: &TableConfig) -> Result<(), String> {
     let is_path = |field: &str| field.starts_with('/') || field.contains(':');
     let policy = &declaration.policy;
     let paths = policy.field().filter(|field| is_path(field)).into_iter().chain(policy.per());

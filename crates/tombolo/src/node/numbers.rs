@@ -4,7 +4,7 @@ use super::admin::Admin;
 use super::{CreateError, check_table};
 use crate::strict::Reservation;
 use crate::table::RawTable;
-use tombolo_core::Declaration;
+use tombolo_core::TableConfig;
 use tombolo_platform::timer::timeout;
 
 impl Admin<'_> {
@@ -73,7 +73,7 @@ impl Admin<'_> {
     pub(crate) async fn create_strict(
         self,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         number: Option<(u8, Option<Reservation>)>,
     ) -> Result<(), CreateError> {
         assert!(declaration.is_strict(), "the log creates only strict tables");

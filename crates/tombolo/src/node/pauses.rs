@@ -11,7 +11,7 @@ impl Node {
     /// lack writes that were acknowledged. Reads of tables never wait for this by themselves.
     ///
     /// It usually takes a round trip. A peer without a link is given up after the
-    /// [`silence_timeout`](crate::NodeBuilder::silence_timeout), and a sync after five of them.
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout), and a sync after five of them.
     ///
     /// # Cancel safety
     ///

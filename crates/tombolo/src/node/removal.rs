@@ -50,7 +50,7 @@ impl Node {
             let text = format!("{name} is this node; ask another node to remove it");
             return Err(AdminError::Cluster(text));
         }
-        let is_member = self.status().members.iter().any(|member| member.name == name);
+        let is_member = self.status().nodes.iter().any(|member| member.name == name);
         let had_seat = self.handle.strict.retire(name).await?;
         let forgotten = async {
             let mut told = None;

@@ -7,7 +7,7 @@ use crate::snapshot::{Keeper, unsaved_writes};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Declaration, Dot, EntryRef, Event, Mark, OpRef, Stamp};
+use tombolo_core::{Dot, EntryRef, Event, Mark, OpRef, Stamp, TableConfig};
 
 async fn start() -> Node {
     let node = Node::builder().name("n").listen("127.0.0.1:0".parse().unwrap());
@@ -17,7 +17,7 @@ async fn start() -> Node {
 #[tokio::test]
 async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     let node = start().await;
-    node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     // The keeper did not run, as if it were busy with other tables.
@@ -29,17 +29,17 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
 #[tokio::test]
 async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let late = table.without_node().with_node(Arc::clone(&node.handle));
     for key in 0..20u8 {
         assert_eq!(late.get(&[key]), None);
-        assert_eq!(late.insert(&[key], b"v", None), Err(WriteError::Withdrawn));
+        assert_eq!(late.insert(&[key], b"v", None), Err(WriteError::TableDropped));
     }
 }
 
 /// Returns two nodes, and a table that is catching up on the second for ever.
-async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, Node, RawTable) {
+async fn catching_up(dir: &std::path::Path, declaration: TableConfig) -> (Node, Node, RawTable) {
     let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let source = named("a").zone("eu").start().await.unwrap();
     source.raw_table_with("t", declaration.clone()).await.unwrap();
@@ -62,7 +62,7 @@ async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, 
 #[tokio::test]
 async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (_source, node, table) = catching_up(dir.path(), Declaration::last_writer_wins()).await;
+    let (_source, node, table) = catching_up(dir.path(), TableConfig::last_writer_wins()).await;
     assert_eq!(node.catching_up(), ["t"]);
     assert_eq!(node.backup(None).await.unwrap_err(), BackupError::CatchingUp { table: "t".into() });
 
@@ -78,7 +78,7 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
 async fn a_zonal_table_is_saved_while_it_lacks_writes_of_another_site() {
     let dir = tempfile::tempdir().unwrap();
     let zonal =
-        Declaration { consistency: crate::Consistency::Zonal, ..Declaration::last_writer_wins() };
+        TableConfig { consistency: crate::Consistency::Zonal, ..TableConfig::last_writer_wins() };
     let (_source, node, _table) = catching_up(dir.path(), zonal).await;
     let keeper = node.snapshots.as_ref().unwrap();
     // The table was saved when it opened, before it had the write of the other site.
@@ -93,7 +93,7 @@ async fn a_node_that_returns_after_its_subscriptions_were_forgotten_cuts_its_sub
     let here = start().await;
     let there = Node::builder().name("m").listen("127.0.0.1:0".parse().unwrap());
     let there = there.join([here.status().address]).start().await.unwrap();
-    there.wait_for_members(2, patience).await.unwrap();
+    there.wait_for_nodes(2, patience).await.unwrap();
     let mut old = there.subscribe("news").await.unwrap();
     here.admin().cut("m").unwrap();
     here.engine().links().topics().forget(tokio::time::Instant::now() + 10 * patience);

@@ -1,9 +1,9 @@
 //! Status of discovery: the addresses that were found, and the result of dialling each.
 
 use crate::engine::Engine;
-use tombolo_status::{DiscoveredStatus, DiscoveryStatus, MemberStatus, Reach};
+use tombolo_status::{DiscoveredStatus, DiscoveryStatus, NodeStatus, Reach};
 
-pub(crate) fn of(engine: &Engine, members: &[MemberStatus]) -> DiscoveryStatus {
+pub(crate) fn of(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
     let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();

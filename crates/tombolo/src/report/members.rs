@@ -2,8 +2,8 @@
 
 use crate::engine::Engine;
 use std::collections::BTreeSet;
-use tombolo_core::MemberState;
-use tombolo_status::{MemberStatus, PeerTables, TableStatus};
+use tombolo_core::NodeState;
+use tombolo_status::{NodeStatus, PeerTables, TableStatus};
 
 /// Membership summary, with the categories that the Erlang library CETS uses. The names are sorted,
 /// and exclude this node.
@@ -15,7 +15,7 @@ pub(crate) struct Summary {
     pub(crate) peer_tables: Vec<PeerTables>,
 }
 
-pub(crate) fn of(engine: &Engine, members: &[MemberStatus], tables: &[TableStatus]) -> Summary {
+pub(crate) fn of(engine: &Engine, members: &[NodeStatus], tables: &[TableStatus]) -> Summary {
     let links = engine.mesh().links();
     let linked: BTreeSet<&str> = links.iter().map(|link| link.peer.name.as_str()).collect();
     let refused = engine.links().refused_tables();
@@ -23,7 +23,7 @@ pub(crate) fn of(engine: &Engine, members: &[MemberStatus], tables: &[TableStatu
     for member in members.iter().filter(|member| !member.is_self) {
         let name = &member.name;
         if !linked.contains(name.as_str()) {
-            if member.state != MemberState::Left {
+            if member.state != NodeState::Left {
                 summary.unavailable.push(name.clone());
             }
             continue;
@@ -42,7 +42,8 @@ pub(crate) fn of(engine: &Engine, members: &[MemberStatus], tables: &[TableStatu
             // A table that is held apart from the peer's has not joined, even if no sync is
             // missing.
             let synced = |table: &TableStatus| {
-                !table.missing.contains(name) && table.held.iter().all(|held| held.peer != *name)
+                !table.missing.contains(name)
+                    && table.pending_merges.iter().all(|held| held.peer != *name)
             };
             if tables.iter().all(synced) {
                 summary.joined.push(name.clone());

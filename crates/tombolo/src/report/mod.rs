@@ -26,8 +26,8 @@ use tombolo_core::{
     NodeId, Store, Table, TableView,
 };
 use tombolo_status::{
-    ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
-    ShortageStatus, Status, StrictStatus, TableStatus, Verdict,
+    ClockOffset, ClockStatus, ClusterState, LinkStatus, MissingMemory, NodeStatus, PendingMerge,
+    PreviewStatus, ProgressStatus, Status, StrictStatus, TableStatus,
 };
 
 /// Names of incarnations.
@@ -81,19 +81,19 @@ pub(crate) fn of(
         cluster_names: engine.admission().local().clusters.clone(),
         secrets: engine.admission().local().secrets.len(),
         version: upgrade::RELEASE.to_owned(),
-        level: engine.upgrade().level(),
+        protocol_version: engine.upgrade().level(),
         started: started(engine.me()),
         address: engine.admission().local().address.clone(),
         now: steady_moment(),
-        verdict,
-        verdict_line: line + verdict::of_strict(strict.as_ref()),
+        cluster_state: verdict,
+        summary: line + verdict::of_strict(strict.as_ref()),
         ready: missing.is_empty(),
         not_serving: missing.first().cloned().or(minority),
         failover_scope: engine.admission().local().profile.failover_scope,
         missing,
         links: links(engine, &link_views, &lags),
         discovery: discovery::of(engine, &members),
-        members,
+        nodes: members,
         sites: sites::of(engine),
         tables,
         refusals: engine.admission().refusals(),
@@ -163,7 +163,7 @@ fn freshness(engine: &Engine) -> tombolo_status::Freshness {
 }
 
 /// Returns the verdict of a node on which a call hangs.
-fn stuck(engine: &Engine) -> Option<(Verdict, String)> {
+fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
     let hanging = engine.procedures().oldest_hanging()?;
     let table = &hanging.table;
     let seconds = crate::clock::steady().since(hanging.since) / 1_000;
@@ -172,7 +172,7 @@ fn stuck(engine: &Engine) -> Option<(Verdict, String)> {
         "stuck: a call on table {table} has made no progress for {seconds} s, and was given up; \
          restart {me} if that lasts"
     );
-    Some((Verdict::Stuck, line))
+    Some((ClusterState::Stuck, line))
 }
 
 /// Returns the start time of a process, in whole milliseconds like every time of the status.
@@ -180,9 +180,9 @@ fn started(process: &NodeId) -> SystemTime {
     moment(Millis(process.started / 1_000))
 }
 
-fn joining(engine: &Engine) -> (Verdict, String) {
+fn joining(engine: &Engine) -> (ClusterState, String) {
     let name = &engine.me().name;
-    (Verdict::Joining, format!("joining: {name} is in no cluster yet"))
+    (ClusterState::Joining, format!("joining: {name} is in no cluster yet"))
 }
 
 /// The clocks of this node and the linked ones, this node's first.
@@ -237,7 +237,7 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
         encrypted: link.encrypted,
         lag_ops,
         lag_bytes: link.data.waiting() + link.control.waiting(),
-        last_heard: moment(link.activity.received()),
+        last_seen: moment(link.activity.received()),
         round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
         bytes_in: link.counters.bytes_in.load(Relaxed),
         bytes_out: link.bytes_out(),
@@ -249,9 +249,9 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
     }
 }
 
-fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> MemberStatus {
+fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> NodeStatus {
     let release = engine.upgrade().release_of(known.member.id.incarnation());
-    MemberStatus {
+    NodeStatus {
         name: known.member.id.name.clone(),
         address: known.member.address.clone(),
         started: started(&known.member.id),
@@ -292,7 +292,7 @@ fn table(
         }
         TableStatus {
             name: shared.name().to_owned(),
-            declaration: view.declaration.clone(),
+            config: view.declaration.clone(),
             records: table.len(),
             bytes: table.store().bytes(),
             tombstones: table.tombstones(),
@@ -309,16 +309,16 @@ fn table(
             missing: missing.iter().map(|peer| names.name(**peer)).collect(),
             unacknowledged: written - table.acked_by_all().min(written),
             writes: written,
-            conflict,
+            config_mismatch: conflict,
             missing_function,
-            epoch: view.epoch,
+            config_version: view.epoch,
             hidden: table.hidden(),
             siblings: table.sibling_keys(),
-            given_up: given_up(table),
-            ledger: ledger_status(table),
+            budget_exceeded: given_up(table),
+            conflict_log: ledger_status(table),
             progress: progress(table, |peer| names.name(peer)),
             syncs,
-            held,
+            pending_merges: held,
             other_nodes: view.carried_by.iter().map(|peer| names.name(*peer)).collect(),
             conflicts_with: view.mismatches.iter().map(|(peer, _)| names.name(*peer)).collect(),
             paused,
@@ -351,13 +351,13 @@ pub(crate) fn progress<S: Store>(
     Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
 }
 
-fn held_status(held: &HeldView, names: &Names, me: &str) -> HeldStatus {
+fn held_status(held: &HeldView, names: &Names, me: &str) -> PendingMerge {
     let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
-    HeldStatus {
+    PendingMerge {
         peer: names.name(held.peer),
         since: moment(held.since),
-        apart: held.apart,
-        shortage: held.shortage.map(|shortage| ShortageStatus {
+        blocked: held.apart,
+        missing_memory: held.shortage.map(|shortage| MissingMemory {
             node: if shortage.is_here { me.to_owned() } else { names.name(held.peer) },
             bytes: shortage.bytes,
         }),

@@ -26,7 +26,7 @@ const LOOK: Duration = Duration::from_millis(250);
 /// has not helped.
 pub(crate) async fn shut_out(engine: &Engine) -> String {
     let discovery = engine.discovery();
-    let failing = discovery.begin_after().unwrap_or(FAILING).max(REFUSED);
+    let failing = discovery.bootstrap_timeout().unwrap_or(FAILING).max(REFUSED);
     let limit = |obstacle: &Unready| match obstacle {
         Unready::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
         Unready::Address { met: true, .. } => Some(failing),
@@ -97,8 +97,8 @@ fn text(engine: &Engine, unready: &Unready) -> String {
              `tombolo forget NAME` on this node"
         ),
         Unready::SiteRestart { timeout } => format!(
-            "no running node of the cluster is reachable; after {:?} of that (begin-after), this \
-             site serves from its snapshots",
+            "no running node of the cluster is reachable; after {:?} of that (bootstrap-timeout), \
+             this site serves from its snapshots",
             Duration::from_millis(*timeout)
         ),
         Unready::Filling(id) => match progress(engine, *id) {

@@ -4,7 +4,7 @@ use crate::mesh::profile::Profile;
 use crate::model::memory::mebibytes;
 use crate::table::RawTable;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, MemberState, some_of};
+use tombolo_core::{Consistency, NodeState, some_of};
 use tombolo_status::{FailoverScope, Risk, Status};
 
 /// The profiles of the members that this node has been linked with, and its own, by name.
@@ -25,7 +25,7 @@ pub(crate) fn of(status: &Status, profiles: &Profiles) -> Vec<Risk> {
     let found = [
         no_data_dir(status, profiles),
         two_voters(&voters),
-        one_zone(&voters, status.strict.as_ref().is_some_and(|group| group.founded)),
+        one_zone(&voters, status.strict.as_ref().is_some_and(|group| group.bootstrapped)),
         no_expect(status, profiles),
         unequal_failover(status, profiles),
         master_per_site(status, profiles).filter(|_| sites.len() > 1),
@@ -61,7 +61,7 @@ fn risk(name: &str, danger: String, remedy: impl Into<String>) -> Risk {
 
 /// Returns the sorted names of the members that have not left, and whose profile is `wanted`.
 fn members_with(status: &Status, profiles: &Profiles, wanted: fn(&Profile) -> bool) -> Vec<String> {
-    let present = status.members.iter().filter(|member| member.state != MemberState::Left);
+    let present = status.nodes.iter().filter(|member| member.state != NodeState::Left);
     let found = present.filter(|member| profiles.get(&member.name).is_some_and(wanted));
     let mut names: Vec<String> = found.map(|member| member.name.clone()).collect();
     names.sort();
@@ -71,15 +71,15 @@ fn members_with(status: &Status, profiles: &Profiles, wanted: fn(&Profile) -> bo
 /// Returns the voters, sorted by name. Before the first strict table, these are the members that
 /// would vote, or none if that is not known yet.
 fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
-    if let Some(group) = status.strict.as_ref().filter(|group| group.founded) {
+    if let Some(group) = status.strict.as_ref().filter(|group| group.bootstrapped) {
         return group.voters().map(|voter| (voter.name.as_str(), voter.zone.as_deref())).collect();
     }
-    if status.members.len() < status.discovery.expected {
+    if status.nodes.len() < status.discovery.expected {
         return Vec::new();
     }
     let mut voters = Vec::new();
     // A member that has left counts, because a restart begins so.
-    for member in &status.members {
+    for member in &status.nodes {
         let Some(profile) = profiles.get(&member.name) else { return Vec::new() };
         if profile.can_keep_log {
             voters.push((member.name.as_str(), profile.zone.as_deref()));
@@ -95,7 +95,7 @@ fn no_data_dir(status: &Status, profiles: &Profiles) -> Option<Risk> {
         return None;
     }
     let names = some_of(&lacking);
-    let present = status.members.iter().filter(|member| member.state != MemberState::Left);
+    let present = status.nodes.iter().filter(|member| member.state != NodeState::Left);
     let danger = if lacking.len() == present.count() {
         "No node has a data directory. All data is lost when all nodes stop, as in a power cut."
             .to_owned()
@@ -150,7 +150,7 @@ fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
 /// begins so.
 fn sites<'a>(status: &Status, profiles: &'a Profiles) -> BTreeMap<&'a str, usize> {
     let mut sites = BTreeMap::new();
-    for profile in status.members.iter().filter_map(|member| profiles.get(&member.name)) {
+    for profile in status.nodes.iter().filter_map(|member| profiles.get(&member.name)) {
         *sites.entry(profile.site()).or_default() += 1;
     }
     sites
@@ -163,7 +163,7 @@ fn has_site_scope(profile: &Profile) -> bool {
 /// Returns the names of the users' tables that have one of the consistency `modes`.
 fn tables_with(status: &Status, modes: &[Consistency]) -> Vec<String> {
     let of_users = status.tables.iter().filter(|table| !table.name.starts_with(SERVER_TABLES));
-    let found = of_users.filter(|table| modes.contains(&table.declaration.consistency));
+    let found = of_users.filter(|table| modes.contains(&table.config.consistency));
     found.map(|table| table.name.clone()).collect()
 }
 
@@ -266,9 +266,9 @@ fn unequal_memory(status: &Status) -> Option<Risk> {
 }
 
 fn unfinished_upgrade(status: &Status) -> Option<Risk> {
-    let highest = status.members.iter().filter_map(|member| member.protocol_max).max();
-    let goal = highest.filter(|goal| *goal > status.level)?;
-    let older = status.members.iter().filter(|member| member.protocol_max != Some(goal));
+    let highest = status.nodes.iter().filter_map(|member| member.protocol_max).max();
+    let goal = highest.filter(|goal| *goal > status.protocol_version)?;
+    let older = status.nodes.iter().filter(|member| member.protocol_max != Some(goal));
     let mut behind: Vec<String> = older.map(|member| member.name.clone()).collect();
     behind.sort();
     let danger = format!(
@@ -289,18 +289,18 @@ fn unfinished_upgrade(status: &Status) -> Option<Risk> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tombolo_status::MemberStatus;
+    use tombolo_status::NodeStatus;
 
     /// Returns the risks of a cluster at `level`, given the highest protocol of each member.
     fn risks(level: u16, protocols: [u16; 3]) -> Vec<Risk> {
-        let mut status = Status { level, ..Status::default() };
+        let mut status = Status { protocol_version: level, ..Status::default() };
         let mut profiles = Profiles::new();
         for (name, protocol) in ["n1", "n2", "n3"].into_iter().zip(protocols) {
-            status.members.push(MemberStatus {
+            status.nodes.push(NodeStatus {
                 name: name.to_owned(),
-                state: MemberState::Up,
+                state: NodeState::Up,
                 protocol_max: Some(protocol),
-                ..MemberStatus::default()
+                ..NodeStatus::default()
             });
             let profile = Profile { has_data_dir: true, can_keep_log: true, ..Profile::default() };
             profiles.insert(name.to_owned(), profile);

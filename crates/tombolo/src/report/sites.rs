@@ -27,7 +27,11 @@ pub(super) fn of(engine: &Engine) -> Vec<SiteStatus> {
     }
     let statuses = sites.into_iter().map(|(name, (mut members, least))| {
         members.sort();
-        SiteStatus { name: name.clone(), members, lag: Duration::from_millis(least.unwrap_or(0)) }
+        SiteStatus {
+            name: name.clone(),
+            nodes: members,
+            lag: Duration::from_millis(least.unwrap_or(0)),
+        }
     });
     statuses.collect()
 }

@@ -3,20 +3,20 @@
 use crate::model::memory::cannot_merge;
 use std::time::SystemTime;
 use tombolo_core::some_of;
-use tombolo_core::{Evidence, MemberState};
-use tombolo_status::{MemberStatus, StrictStatus, TableStatus, Verdict};
+use tombolo_core::{Evidence, NodeState};
+use tombolo_status::{ClusterState, NodeStatus, StrictStatus, TableStatus};
 
 /// Judges the cluster. `unfilled` has the names of the linked nodes that are being filled.
 pub(crate) fn of(
-    members: &[MemberStatus],
+    members: &[NodeStatus],
     tables: &[TableStatus],
     unfilled: &[String],
     now: SystemTime,
-) -> (Verdict, String) {
-    let here: Vec<&MemberStatus> =
-        members.iter().filter(|member| member.state != MemberState::Left).collect();
+) -> (ClusterState, String) {
+    let here: Vec<&NodeStatus> =
+        members.iter().filter(|member| member.state != NodeState::Left).collect();
     if let [one] = here[..] {
-        return (Verdict::Alone, format!("alone: {} knows no other node", one.name));
+        return (ClusterState::Alone, format!("alone: {} knows no other node", one.name));
     }
     let split = deaf(&here).into_iter().chain(silent(&here, now));
     // A process that has ended cannot write anywhere, so its absence is not a split.
@@ -27,7 +27,8 @@ pub(crate) fn of(
         format!("{name} is down for {ago} s: {}", reason(member.evidence))
     });
     // A table that lacks the memory to be filled does not converge.
-    let is_short = |table: &TableStatus| table.held.iter().any(|held| held.shortage.is_some());
+    let is_short =
+        |table: &TableStatus| table.pending_merges.iter().any(|held| held.missing_memory.is_some());
     let incomplete =
         tables.iter().filter(|table| !table.complete && !is_short(table)).map(|table| {
             if table.paused.is_some() {
@@ -38,23 +39,26 @@ pub(crate) fn of(
     let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
     let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
     let held = tables.iter().flat_map(|table| {
-        let held = table.held.iter().filter(|held| held.apart);
-        held.map(|held| match &held.shortage {
+        let held = table.pending_merges.iter().filter(|held| held.blocked);
+        held.map(|held| match &held.missing_memory {
             Some(short) => cannot_merge(&table.name, &held.peer, &short.node, short.bytes),
             None => format!("table {} is kept apart from {}'s", table.name, held.peer),
         })
     });
     let apart = held.chain(tables.iter().filter_map(|table| {
-        table.conflict.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
+        table.config_mismatch.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
     }));
     // The most severe state comes first, because the first one with findings is the verdict.
-    let findings: [(Verdict, Vec<String>); 5] = [
-        (Verdict::Split, split.collect()),
-        (Verdict::Down, ended.collect()),
-        (Verdict::Converging, incomplete.chain(catching_up).collect()),
-        (Verdict::Apart, apart.collect()),
+    let findings: [(ClusterState, Vec<String>); 5] = [
+        (ClusterState::Split, split.collect()),
+        (ClusterState::Degraded, ended.collect()),
+        (ClusterState::Converging, incomplete.chain(catching_up).collect()),
+        (ClusterState::MergeBlocked, apart.collect()),
         // Last, because a table that is kept apart may be the reason.
-        (Verdict::Converging, unfilled.iter().map(|it| format!("{it} is being filled")).collect()),
+        (
+            ClusterState::Converging,
+            unfilled.iter().map(|it| format!("{it} is being filled")).collect(),
+        ),
     ];
     if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
         return (verdict, format!("{verdict}: {}", some_of(&found)));
@@ -63,8 +67,8 @@ pub(crate) fn of(
     let count = tables.len();
     let tables = if count == 1 { "table" } else { "tables" };
     let line =
-        format!("whole: {nodes} nodes, each linked with every other, {count} {tables} complete");
-    (Verdict::Whole, line)
+        format!("healthy: {nodes} nodes, each linked with every other, {count} {tables} complete");
+    (ClusterState::Healthy, line)
 }
 
 /// Returns a suffix for the summary line if the conflict function of some table is missing.
@@ -88,8 +92,8 @@ pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
 }
 
 /// Describes missing links among the members that are up: between islands, and within an island.
-fn deaf(here: &[&MemberStatus]) -> Vec<String> {
-    let up = here.iter().copied().filter(|member| member.state == MemberState::Up);
+fn deaf(here: &[&NodeStatus]) -> Vec<String> {
+    let up = here.iter().copied().filter(|member| member.state == NodeState::Up);
     let islands = islands(up.collect());
     let mut found = Vec::new();
     for other in islands.iter().skip(1) {
@@ -109,7 +113,7 @@ fn deaf(here: &[&MemberStatus]) -> Vec<String> {
 }
 
 /// Groups members into islands: the connected components of the link graph.
-fn islands(mut rest: Vec<&MemberStatus>) -> Vec<Vec<&MemberStatus>> {
+fn islands(mut rest: Vec<&NodeStatus>) -> Vec<Vec<&NodeStatus>> {
     let mut islands = Vec::new();
     while !rest.is_empty() {
         let mut island = vec![rest.remove(0)];
@@ -128,17 +132,17 @@ fn islands(mut rest: Vec<&MemberStatus>) -> Vec<Vec<&MemberStatus>> {
 }
 
 /// Returns true if both report a link with the other. A path may be broken in one direction.
-fn hear_each_other(one: &MemberStatus, other: &MemberStatus) -> bool {
+fn hear_each_other(one: &NodeStatus, other: &NodeStatus) -> bool {
     one.linked_to.contains(&other.name) && other.linked_to.contains(&one.name)
 }
 
-fn names(members: &[&MemberStatus]) -> String {
+fn names(members: &[&NodeStatus]) -> String {
     some_of(&members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
 }
 
 /// Describes two members without a link, with the addresses under which they are dialled: a wrong
 /// `advertise` is a common cause.
-fn unlinked(one: &MemberStatus, other: &MemberStatus) -> String {
+fn unlinked(one: &NodeStatus, other: &NodeStatus) -> String {
     let names = format!("{} and {} cannot hear each other", one.name, other.name);
     if one.address == other.address {
         return format!(
@@ -150,13 +154,12 @@ fn unlinked(one: &MemberStatus, other: &MemberStatus) -> String {
 }
 
 /// Describes the members that are down and may be alive on the other side of a split.
-fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
+fn silent(here: &[&NodeStatus], now: SystemTime) -> Vec<String> {
     let mut found = Vec::new();
     for evidence in Evidence::OF_RUNNING_PROCESS {
-        let is_one = |member: &&MemberStatus| {
-            member.state == MemberState::Down && member.evidence == evidence
-        };
-        let silent: Vec<&MemberStatus> = here.iter().copied().filter(is_one).collect();
+        let is_one =
+            |member: &&NodeStatus| member.state == NodeState::Down && member.evidence == evidence;
+        let silent: Vec<&NodeStatus> = here.iter().copied().filter(is_one).collect();
         if let Some(first) = silent.iter().min_by_key(|member| member.since) {
             let ago = seconds(first, now);
             let names = names(&silent);
@@ -166,7 +169,7 @@ fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
     found
 }
 
-fn seconds(member: &MemberStatus, now: SystemTime) -> u64 {
+fn seconds(member: &NodeStatus, now: SystemTime) -> u64 {
     now.duration_since(member.since).unwrap_or_default().as_secs()
 }
 
@@ -174,7 +177,7 @@ fn seconds(member: &MemberStatus, now: SystemTime) -> u64 {
 fn reason(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::None => "it was never linked with this node",
-        Evidence::Silence => "silent, and perhaps alive out of reach",
+        Evidence::Timeout => "silent, and perhaps alive out of reach",
         Evidence::Closed => "its connections were closed",
         Evidence::Refused => "it listens at its address no more",
         Evidence::Answered => "a process answers there, but does not link",
@@ -190,18 +193,18 @@ mod tests {
         crate::clock::moment(tombolo_core::Millis(millis))
     }
 
-    fn member(name: &str, state: MemberState, evidence: Evidence) -> MemberStatus {
+    fn member(name: &str, state: NodeState, evidence: Evidence) -> NodeStatus {
         let all = ["n1", "n2", "n3"].map(str::to_owned);
-        MemberStatus {
+        NodeStatus {
             name: name.to_owned(),
             address: String::new(),
             started: at(0),
             state,
             since: at(1_000),
             evidence,
-            linked_to: if state == MemberState::Up { all.to_vec() } else { Vec::new() },
+            linked_to: if state == NodeState::Up { all.to_vec() } else { Vec::new() },
             is_self: name == "n1",
-            ..MemberStatus::default()
+            ..NodeStatus::default()
         }
     }
 
@@ -209,19 +212,19 @@ mod tests {
     fn an_ended_member_means_down_and_a_silent_member_means_split() {
         let told = |evidence| {
             let members = [
-                member("n1", MemberState::Up, Evidence::None),
-                member("n2", MemberState::Up, Evidence::None),
-                member("n3", MemberState::Down, evidence),
+                member("n1", NodeState::Up, Evidence::None),
+                member("n2", NodeState::Up, Evidence::None),
+                member("n3", NodeState::Down, evidence),
             ];
             of(&members, &[], &[], at(13_000))
         };
         for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
             let (verdict, line) = told(evidence);
-            assert_eq!(verdict, Verdict::Down);
-            assert!(line.starts_with("down: n3 is down for 12 s: "), "{line}");
+            assert_eq!(verdict, ClusterState::Degraded);
+            assert!(line.starts_with("degraded: n3 is down for 12 s: "), "{line}");
         }
-        for evidence in [Evidence::Silence, Evidence::Answered] {
-            assert_eq!(told(evidence).0, Verdict::Split);
+        for evidence in [Evidence::Timeout, Evidence::Answered] {
+            assert_eq!(told(evidence).0, ClusterState::Split);
         }
     }
 
@@ -229,8 +232,8 @@ mod tests {
     fn members_without_a_link_are_named_with_their_addresses() {
         let told = |addresses: [&str; 2]| {
             let members = ["n1", "n2"].into_iter().zip(addresses).map(|(name, address)| {
-                let member = member(name, MemberState::Up, Evidence::None);
-                MemberStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
+                let member = member(name, NodeState::Up, Evidence::None);
+                NodeStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
             });
             of(&members.collect::<Vec<_>>(), &[], &[], at(13_000)).1
         };
@@ -245,15 +248,15 @@ mod tests {
         let members = ["n1", "n2", "n3", "n4"].map(|name| {
             let island: &[&str] = if name < "n3" { &["n1", "n2"] } else { &["n3", "n4"] };
             let linked_to = island.iter().map(|&name| name.to_owned()).collect();
-            MemberStatus { linked_to, ..member(name, MemberState::Up, Evidence::None) }
+            NodeStatus { linked_to, ..member(name, NodeState::Up, Evidence::None) }
         });
         assert_eq!(of(&members, &[], &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
     }
 
     #[test]
     fn the_line_stays_short_however_many_are_down() {
-        let mut members = vec![member("n1", MemberState::Up, Evidence::None)];
-        let pod = |number| member(&format!("pod-{number}"), MemberState::Down, Evidence::Refused);
+        let mut members = vec![member("n1", NodeState::Up, Evidence::None)];
+        let pod = |number| member(&format!("pod-{number}"), NodeState::Down, Evidence::Refused);
         members.extend((0..900).map(pod));
         let (_, line) = of(&members, &[], &[], at(13_000));
         assert!(line.len() < 500 && line.ends_with(", and 895 more"), "{line}");

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use tombolo_core::{Declaration, Epochs, Incarnation, Member, Message, SyncBody, TableId};
+use tombolo_core::{Epochs, Incarnation, Member, Message, SyncBody, TableConfig, TableId};
 use tombolo_platform::disk::{NewFile, disk};
 use tombolo_wire::{Frame, MAX_FRAME};
 
@@ -41,7 +41,7 @@ pub(super) enum Unusable {
     #[error("it is of the table {0:?}, whose snapshot has another name")]
     OtherTable(String),
     #[error("its table cannot be created: {0}")]
-    Declaration(tombolo_core::DeclareError),
+    TableConfig(tombolo_core::DeclareError),
 }
 
 impl Unusable {
@@ -116,7 +116,7 @@ impl Unfinished {
 pub(super) struct Checked {
     pub(super) header: Header,
     pub(super) name: String,
-    pub(super) declaration: Declaration,
+    pub(super) declaration: TableConfig,
     pub(super) epochs: Epochs,
     pub(super) members: Vec<Member>,
 }

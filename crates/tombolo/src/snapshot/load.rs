@@ -80,7 +80,7 @@ impl Keeper {
                     let seen = table.peek(|table| table.seen());
                     self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
                 }
-                Err(Unusable::Declaration(DeclareError::Dropped(table))) => {
+                Err(Unusable::TableConfig(DeclareError::Dropped(table))) => {
                     tracing::info!(table, "not restored: the table was dropped later");
                     useless.push(path);
                 }
@@ -110,7 +110,7 @@ fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable
     let id = {
         let mut node = engine.driver().lock();
         let restored = node.restore(steady(), &name, declaration, epochs, &members);
-        let (id, effects) = restored.map_err(Unusable::Declaration)?;
+        let (id, effects) = restored.map_err(Unusable::TableConfig)?;
         engine.carry_out(&node, effects);
         id
     };

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Declaration, Epochs, Reply};
+use tombolo_core::{Epochs, Reply, TableConfig};
 use tombolo_status::StrictStatus;
 
 const ABSENT: &str = "this program has no strict tables; turn on the feature `strict` of `tombolo`";
@@ -105,7 +105,7 @@ impl Strict {
     pub(crate) async fn create(
         &self,
         _: &str,
-        _: &Declaration,
+        _: &TableConfig,
         _: Option<()>,
         _: Duration,
     ) -> Result<(), Unchanged> {
@@ -115,7 +115,7 @@ impl Strict {
     pub(crate) async fn alter(
         &self,
         _: &RawTable,
-        _: Declaration,
+        _: TableConfig,
         _: Epochs,
         _: Duration,
     ) -> Result<bool, Unchanged> {

@@ -78,7 +78,7 @@ impl Strict {
             match reply {
                 // All that the request may have written is gone with its table.
                 Reply::Uncertain if table.is_some_and(RawTable::is_withdrawn) => {
-                    return Err(WriteError::Withdrawn);
+                    return Err(WriteError::TableDropped);
                 }
                 Reply::Uncertain if call.is_some() => {
                     let asked = asked.unwrap_or_else(|| "the leader".to_owned());
@@ -111,7 +111,7 @@ impl Strict {
     fn check(&self, table: Option<&RawTable>) -> Result<(), WriteError> {
         match self.engine.life().has_ended() {
             true => Err(WriteError::Stopped),
-            false if table.is_some_and(RawTable::is_withdrawn) => Err(WriteError::Withdrawn),
+            false if table.is_some_and(RawTable::is_withdrawn) => Err(WriteError::TableDropped),
             false => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use tombolo_core::{Declaration, Epochs, Message, NewTable, TableId, split_name};
+use tombolo_core::{Epochs, Message, NewTable, TableConfig, TableId, split_name};
 
 /// Number of retired seats that are remembered.
 const RETIRED: usize = 1_024;
@@ -90,7 +90,7 @@ pub(super) type Outcome = Result<u64, Void>;
 /// A table as the log names it.
 pub(super) struct Named {
     pub(super) full_name: String,
-    pub(super) declaration: Declaration,
+    pub(super) declaration: TableConfig,
     pub(super) epochs: Epochs,
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    Declaration, DeclarationMismatch, DeclareError, Epochs, FIRST_LOGGED, Reply, RequestId,
+    DeclareError, Epochs, FIRST_LOGGED, Reply, RequestId, TableConfig, TableConfigMismatch,
     full_name,
 };
 use tombolo_platform::random;
@@ -179,14 +179,14 @@ impl Strict {
     pub(crate) async fn create(
         self: &Arc<Self>,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         number: Option<(u8, Option<Reservation>)>,
         patience: Duration,
     ) -> Result<(), Unchanged> {
-        let mismatch = |theirs: Declaration| {
+        let mismatch = |theirs: TableConfig| {
             let peer = self.engine.me().name.clone();
             let found =
-                DeclarationMismatch { table: name.into(), peer, ours: declaration.clone(), theirs };
+                TableConfigMismatch { table: name.into(), peer, ours: declaration.clone(), theirs };
             Unchanged::Declared(DeclareError::Mismatch(Box::new(found)))
         };
         if let Some(other) = self.engine.tables().named(name).filter(|table| !table.is_strict()) {
@@ -234,7 +234,7 @@ impl Strict {
     pub(crate) async fn alter(
         self: &Arc<Self>,
         table: &RawTable,
-        declaration: Declaration,
+        declaration: TableConfig,
         epochs: Epochs,
         patience: Duration,
     ) -> Result<bool, Unchanged> {
@@ -275,7 +275,7 @@ impl Strict {
     /// Takes the vote of a node for good. Returns false if it has no seat.
     pub(crate) async fn retire(self: &Arc<Self>, name: &str) -> Result<bool, Unchanged> {
         let seats = self.seats_of(name);
-        let is_founded = self.group.status().is_some_and(|status| status.founded);
+        let is_founded = self.group.status().is_some_and(|status| status.bootstrapped);
         if (is_founded || self.has_tables()) && !self.is_current() {
             return Err(Unchanged::NoMajority(self.unavailable()));
         }

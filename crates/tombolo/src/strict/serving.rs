@@ -179,8 +179,8 @@ impl Strict {
         let remedy = if !is_current && (has_group || self.group.is_bound()) {
             "start or connect a majority of the voters"
         } else if self.engine.membership().check_unsure(self.engine.driver()) {
-            "start or connect a majority of the nodes, or start this one with --begin if they are \
-             gone"
+            "start or connect a majority of the nodes, or start this one with --bootstrap \
+             if they are gone"
         } else {
             return None;
         };

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
 use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
-use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
+use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
 
-/// Bytes of values at which a list of undecided keys ends. They are copied under the table's lock.
+/// Bytes of values at which a list of unresolved keys ends. They are copied under the table's lock.
 const UNDECIDED_BYTES: usize = 16 << 20;
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
@@ -49,7 +49,7 @@ pub enum ResolveError {
         /// Id of the entry that was asked for.
         id: String,
     },
-    /// The merge left the key undecided, so there is nothing to undo. Resolve the key instead.
+    /// The merge left the key unresolved, so there is nothing to undo. Resolve the key instead.
     #[error("key {0:?} has no decision that could be undone; resolve it instead")]
     NothingDecided(String),
     /// The key was written after the merge, and undoing the merge would overwrite that write.
@@ -145,32 +145,32 @@ impl RawTable {
         all
     }
 
-    /// Returns at most `most` of the keys that the policy leaves undecided. They wait for a write
+    /// Returns at most `most` of the keys that the policy leaves unresolved. They wait for a write
     /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
-    pub fn undecided(&self, most: usize) -> Vec<Undecided> {
-        self.undecided_among(&self.undecided_keys(&[], most))
+    pub fn unresolved(&self, most: usize) -> Vec<Unresolved> {
+        self.unresolved_among(&self.unresolved_keys(&[], most))
     }
 
-    /// Returns at most `most` undecided keys in ascending order, starting at the key `from`.
-    pub fn undecided_keys(&self, from: &[u8], most: usize) -> Vec<Box<[u8]>> {
-        let undecided = self.peek(|machine| machine.undecided(from, most));
-        undecided.into_iter().map(|open| open.key).collect()
+    /// Returns at most `most` unresolved keys in ascending order, starting at the key `from`.
+    pub fn unresolved_keys(&self, from: &[u8], most: usize) -> Vec<Box<[u8]>> {
+        let unresolved = self.peek(|machine| machine.unresolved(from, most));
+        unresolved.into_iter().map(|open| open.key).collect()
     }
 
-    /// Returns the details of those `keys` that are still undecided. The list ends with the key at
+    /// Returns the details of those `keys` that are still unresolved. The list ends with the key at
     /// which it has 16 MiB of values.
-    pub fn undecided_among(&self, keys: &[Box<[u8]>]) -> Vec<Undecided> {
+    pub fn unresolved_among(&self, keys: &[Box<[u8]>]) -> Vec<Unresolved> {
         let writers = self.writers();
-        let mut all: Vec<Undecided> = Vec::new();
+        let mut all: Vec<Unresolved> = Vec::new();
         let mut bytes = 0;
         self.with(|machine| {
-            for open in keys.iter().filter_map(|key| machine.undecided_key(key)) {
+            for open in keys.iter().filter_map(|key| machine.unresolved_key(key)) {
                 if bytes >= UNDECIDED_BYTES {
                     return;
                 }
                 let siblings = machine.visible(&open.key, self.now());
                 bytes += siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
-                all.push(Undecided {
+                all.push(Unresolved {
                     table: self.name().to_owned(),
                     key_text: self.key_text(&open.key),
                     since: moment(open.since),
@@ -192,7 +192,7 @@ impl RawTable {
     }
 
     /// Returns size and counters of the conflict ledger.
-    pub fn ledger(&self) -> LedgerStatus {
+    pub fn ledger(&self) -> ConflictLogStatus {
         self.with(|machine| ledger_status(machine))
     }
 
@@ -303,7 +303,7 @@ impl RawTable {
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
         let conflict = self.with(|machine| machine.ledger().find(number ^ self.id().0).cloned());
         let conflict = conflict.ok_or_else(missing)?;
-        if conflict.outcome == Outcome::Undecided {
+        if conflict.outcome == Outcome::Unresolved {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
         }
         let key = &conflict.key;
@@ -369,16 +369,16 @@ impl RawTable {
 
 pub(crate) fn ledger_status<S: tombolo_core::Store>(
     machine: &tombolo_core::Table<S>,
-) -> LedgerStatus {
+) -> ConflictLogStatus {
     let ledger = machine.ledger();
     let (bytes, limit) = ledger.bytes();
-    LedgerStatus {
+    ConflictLogStatus {
         noted: ledger.noted(),
         kept: ledger.len(),
         dropped: ledger.dropped(),
         bytes,
         limit,
-        undecided: machine.alarms(),
+        unresolved: machine.alarms(),
     }
 }
 

@@ -4,7 +4,7 @@ use crate::table::RawTable;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tombolo_core::{Cursor, Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
-use tombolo_status::{Convergence, Standing, StrictStatus};
+use tombolo_status::{Convergence, NodeConvergence, StrictStatus};
 
 /// State of a table at one moment, for comparison with other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,13 +34,13 @@ impl RawTable {
         let others = self.engine().driver().other_members();
         let start = |(_, node): &(Incarnation, String)| {
             let node = node.clone();
-            Standing { node, known: true, lacks: 0, ahead: 0, differs: false }
+            NodeConvergence { node, known: true, lacks: 0, ahead: 0, differs: false }
         };
-        let mut members: Vec<Standing> = others.iter().map(start).collect();
+        let mut members: Vec<NodeConvergence> = others.iter().map(start).collect();
         if self.is_strict() {
             let group = self.node().strict.status().unwrap_or_default();
             // Before its group is founded, the table is empty on all nodes.
-            for standing in members.iter_mut().filter(|_| group.founded) {
+            for standing in members.iter_mut().filter(|_| group.bootstrapped) {
                 stand_in_log(&group, &self.engine().me().name, standing);
             }
         } else {
@@ -51,10 +51,10 @@ impl RawTable {
                 }
             });
         }
-        let equal = |member: &Standing| {
+        let equal = |member: &NodeConvergence| {
             member.known && member.lacks == 0 && member.ahead == 0 && !member.differs
         };
-        Convergence { converged: members.iter().all(equal), members }
+        Convergence { converged: members.iter().all(equal), nodes: members }
     }
 
     /// Returns a digest of the table in 256 parts. It walks the whole table, and releases the lock
@@ -123,7 +123,7 @@ fn stand<S: Store>(
     table: &Table<S>,
     seen: &VersionVector,
     peer: Incarnation,
-    standing: &mut Standing,
+    standing: &mut NodeConvergence,
 ) {
     let Some((theirs, fingerprint)) = table.reported(peer) else {
         standing.known = false;
@@ -142,8 +142,8 @@ fn stand<S: Store>(
 }
 
 /// Compares the position of a member in the log of the strict tables with that of the node `me`.
-fn stand_in_log(group: &StrictStatus, me: &str, standing: &mut Standing) {
-    let lag = |name: &str| group.members.iter().find(|it| it.name == name && it.up)?.lag;
+fn stand_in_log(group: &StrictStatus, me: &str, standing: &mut NodeConvergence) {
+    let lag = |name: &str| group.nodes.iter().find(|it| it.name == name && it.up)?.lag;
     let Some((ours, theirs)) = lag(me).zip(lag(&standing.node)) else {
         standing.known = false;
         return;

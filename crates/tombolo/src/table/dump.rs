@@ -70,11 +70,11 @@ impl RawTable {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
-    /// # use tombolo::{Ack, Declaration, Node};
+    /// # use tombolo::{Ack, TableConfig, Node};
     /// let any = "127.0.0.1:0".parse()?;
     /// let a = Node::builder().name("a").listen(any).start().await?;
     /// let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
-    /// let pages = b.raw_table_with("pages", Declaration::default()).await?;
+    /// let pages = b.raw_table_with("pages", TableConfig::default()).await?;
     /// let receipt = pages.insert(b"/", b"<h1>", None)?;
     /// pages.acknowledged(receipt, Ack::All, Duration::from_secs(5)).await?;
     /// let of_a = pages.remote_dump("a", Duration::from_secs(5)).await?;

@@ -1,7 +1,7 @@
 //! Facts about a table: declaration, size, and the nodes that have it.
 
 use super::RawTable;
-use tombolo_core::{Declaration, Incarnation, Kind, Policy};
+use tombolo_core::{Incarnation, Kind, Policy, TableConfig};
 use tombolo_status::PauseStatus;
 
 /// Declaration and size of a table, and the nodes that have it.
@@ -15,7 +15,7 @@ pub struct TableInfo {
     /// Policy for concurrent writes.
     pub policy: Policy,
     /// The whole declaration.
-    pub declaration: Declaration,
+    pub declaration: TableConfig,
     /// Number of keys that hold a value.
     pub records: usize,
     /// Bytes of all keys and values, and about 40 more for each record.

@@ -105,7 +105,7 @@ impl KeyWatch {
     ///
     /// # Errors
     ///
-    /// [`WriteError::Undecided`] if a key has concurrent values, and the policy does not decide.
+    /// [`WriteError::Unresolved`] if a key has concurrent values, and the policy does not decide.
     pub fn check_decided(&self) -> Result<(), WriteError> {
         if self.table.rules().has_function {
             for key in self.watched.keys() {

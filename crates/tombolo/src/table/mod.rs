@@ -91,7 +91,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table,
+    Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table, TableConfig,
     TableId, TooOld,
 };
 use tombolo_data::{Due, Rules};
@@ -249,8 +249,8 @@ impl RawTable {
     }
 
     /// Returns the current declaration. It can be altered while the cluster runs.
-    pub fn declaration(&self) -> Declaration {
-        Declaration::clone(&self.state.declared.declaration())
+    pub fn declaration(&self) -> TableConfig {
+        TableConfig::clone(&self.state.declared.declaration())
     }
 
     /// True if the table takes writes: the node has joined its cluster, and the table is filled.
@@ -282,7 +282,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`WriteError::Withdrawn`] or [`WriteError::Stopped`], if the table will never take any.
+    /// [`WriteError::TableDropped`] or [`WriteError::Stopped`], if the table will never take any.
     ///
     /// # Cancel safety
     ///
@@ -296,7 +296,7 @@ impl RawTable {
                 return Ok(());
             }
             if self.is_withdrawn() {
-                return Err(WriteError::Withdrawn);
+                return Err(WriteError::TableDropped);
             }
             tokio::select! {
                 () = opened => {}
@@ -305,7 +305,7 @@ impl RawTable {
         }
     }
 
-    /// Returns true if the table can have collections: see [`Declaration::shows_collections`].
+    /// Returns true if the table can have collections: see [`TableConfig::shows_collections`].
     pub fn takes_collections(&self) -> bool {
         self.rules().has_collections
     }
@@ -321,7 +321,7 @@ impl RawTable {
         // In other kinds of tables, a key may only look like a record of a collection.
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
-        Declaration { policy, owner_down, ..self.declaration() }.shows_collections()
+        TableConfig { policy, owner_down, ..self.declaration() }.shows_collections()
     }
 
     /// Returns the time that is left until `expires`.
@@ -541,7 +541,7 @@ impl RawTable {
 /// The table's life cycle, and steps under its lock.
 impl RawTable {
     /// Adopts an altered declaration.
-    pub(crate) fn adopt(&self, declaration: &Declaration, epochs: Epochs) {
+    pub(crate) fn adopt(&self, declaration: &TableConfig, epochs: Epochs) {
         let mut machine = self.state.machine.lock();
         machine.table_mut().adopt(declaration, epochs.clone());
         let functions = &self.state.common.functions;

@@ -117,7 +117,7 @@ impl RawTable {
 
     fn check_ordered(&self) -> Result<(), ReadError> {
         let kind = self.kind();
-        if kind == Kind::OrderedSet { Ok(()) } else { Err(ReadError::NotOrdered(kind)) }
+        if kind == Kind::OrderedSet { Ok(()) } else { Err(ReadError::NotSorted(kind)) }
     }
 
     /// Calls `see` with the records from `from` to `to` in the order of their keys, or in reverse

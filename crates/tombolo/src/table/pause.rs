@@ -59,9 +59,9 @@ impl RawTable {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node, WriteError};
+    /// # use tombolo::{TableConfig, Node, WriteError};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let table = node.raw_table_with("stock", Declaration::default()).await?;
+    /// let table = node.raw_table_with("stock", TableConfig::default()).await?;
     /// let guard = table.pause();
     /// assert_eq!(table.insert(b"nails", b"7", None), Err(WriteError::Paused));
     /// drop(guard);
@@ -107,8 +107,8 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`WriteError::Withdrawn`] if the table is dropped first, [`WriteError::Stopped`] if the node
-    /// stops.
+    /// [`WriteError::TableDropped`] if the table is dropped first, [`WriteError::Stopped`] if the
+    /// node stops.
     ///
     /// # Cancel safety
     ///
@@ -166,7 +166,8 @@ impl RawTable {
             biased;
             done = wait => Ok(done),
             () = self.access().running().cancelled() => {
-                Err(if self.is_withdrawn() { WriteError::Withdrawn } else { WriteError::Stopped })
+                let is_dropped = self.is_withdrawn();
+                Err(if is_dropped { WriteError::TableDropped } else { WriteError::Stopped })
             }
         }
     }

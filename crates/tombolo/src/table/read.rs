@@ -97,9 +97,9 @@ impl RawTable {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node};
+    /// # use tombolo::{TableConfig, Node};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
+    /// let pages = node.raw_table_with("pages", TableConfig::default()).await?;
     /// pages.insert(b"/", b"<h1>", None)?;
     /// let page = pages.get(b"/").ok_or("it was put above")?;
     /// pages.remove(b"/")?;
@@ -130,9 +130,9 @@ impl RawTable {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node};
+    /// # use tombolo::{TableConfig, Node};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
+    /// let pages = node.raw_table_with("pages", TableConfig::default()).await?;
     /// let keys: [&[u8]; 3] = [b"/", b"/a", b"/b"];
     /// pages.prefetch(keys);
     /// keys.iter().for_each(|key| pages.read(key, |found| assert!(found.is_none())));

@@ -164,7 +164,7 @@ impl RawTable {
             let mut held = stray.taken.lock().await;
             let Some(taken) = held.take() else { return };
             match self.undo_taking(&stray.op, &taken).await {
-                Ok(()) | Err(WriteError::Withdrawn) => return,
+                Ok(()) | Err(WriteError::TableDropped) => return,
                 Err(MemoryFull | NoLeader | NoMajority(_) | NotReady | Paused) => {}
                 Err(WriteError::Refused(Refused::Memory | Refused::Contended)) => {}
                 // After an uncertain attempt, a second one could give an element to two callers.

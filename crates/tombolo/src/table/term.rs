@@ -44,7 +44,7 @@ impl Term {
                         let asked = Instant::now();
                         match renew().await {
                             Ok(is_held) => return is_held.then_some(asked + length),
-                            Err(WriteError::Stopped | WriteError::Withdrawn) => return None,
+                            Err(WriteError::Stopped | WriteError::TableDropped) => return None,
                             Err(_) => sleep(PAUSE).await,
                         }
                     }

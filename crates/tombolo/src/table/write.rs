@@ -219,7 +219,8 @@ impl RawTable {
     /// island a call is executed at most once, as [`RawTable::write_atomic`] explains. If the
     /// leader lacks the procedure and this node has it, it runs on a thread of this node, under the
     /// rules of [`RawTable::transaction`]. So it does in a
-    /// [guarded](crate::Departure::guarded) table, which can call only the procedures of its node.
+    /// [guarded](crate::NodeDownEvent::guarded) table, which can call only the procedures of its
+    /// node.
     ///
     /// # Errors
     ///
@@ -302,9 +303,9 @@ impl RawTable {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node, WriteError, raw::Order};
+    /// # use tombolo::{TableConfig, Node, WriteError, raw::Order};
     /// # let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
+    /// let seats = node.raw_table_with("seats", TableConfig::default()).await?;
     /// seats.insert(b"a", b"ada", None)?;
     /// let moved = seats.try_transaction(Order::Table, |seats| {
     ///     Ok::<_, WriteError>(!seats.exists(b"b") && seats.rename(b"a", b"b")?)
@@ -497,7 +498,7 @@ impl RawTable {
     pub(crate) fn check(&self, size: usize) -> Result<(), WriteError> {
         if !self.is_writable() {
             let withdrawn = self.is_withdrawn();
-            return Err(if withdrawn { WriteError::Withdrawn } else { WriteError::NotReady });
+            return Err(if withdrawn { WriteError::TableDropped } else { WriteError::NotReady });
         }
         if self.mesh().has_ended() {
             return Err(WriteError::Stopped);
@@ -564,7 +565,7 @@ impl RawTable {
         };
         let locking = if rules.has_function { Locking::AvoidForResolver } else { Locking::Hold };
         self.run_and_commit(locking, admit, guarded_run, |writer, draft, result| match result {
-            Err(UnresolvedConflict) => Some(Err(WriteError::Undecided.into())),
+            Err(UnresolvedConflict) => Some(Err(WriteError::Unresolved.into())),
             // An error counts only if the reads that led to it are still valid.
             Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
             Ok(Ok(output)) => match writer.commit(draft, order) {
@@ -748,7 +749,7 @@ impl RawTable {
         };
         // A dropped table has no leader, so a retry would not help.
         if self.is_withdrawn() {
-            return Err(WriteError::Withdrawn);
+            return Err(WriteError::TableDropped);
         }
         match reply {
             Reply::Done(Done { lost: true, .. }) => Err(WriteError::Lost),
@@ -853,7 +854,7 @@ impl RawTable {
         let mut transaction = Transaction::optimistic(&self.state.records, start);
         self.apply_guard(&mut transaction);
         let result = transaction.attempt(run);
-        transaction.check_decided().or(Err(WriteError::Undecided))?;
+        transaction.check_decided().or(Err(WriteError::Unresolved))?;
         let draft = transaction.finish();
         self.with_writer(|writer| writer.reserve(&draft));
         Ok((draft, result))

@@ -23,10 +23,10 @@ where
         self.raw.conflicts()
     }
 
-    /// Returns at most `most` of the keys that the policy leaves undecided. They wait for a write
+    /// Returns at most `most` of the keys that the policy leaves unresolved. They wait for a write
     /// or for [`Table::resolve`]. The list ends with the key at which it has 16 MiB of values.
-    pub fn undecided(&self, most: usize) -> Vec<Result<K, DecodeError>> {
-        self.raw.undecided(most).iter().map(|it| self.codec.decode_key(&it.key)).collect()
+    pub fn unresolved(&self, most: usize) -> Vec<Result<K, DecodeError>> {
+        self.raw.unresolved(most).iter().map(|it| self.codec.decode_key(&it.key)).collect()
     }
 
     /// Replaces the values of a key with the result of `decide`, which gets them, the newest last.

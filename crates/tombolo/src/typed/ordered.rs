@@ -53,7 +53,7 @@ where
         ReadError,
     > {
         if !self.codec.is_ordered() {
-            return Err(ReadError::NotOrdered(self.raw.kind()));
+            return Err(ReadError::NotSorted(self.raw.kind()));
         }
         let encode = |bound: Bound<&K>| match bound {
             Bound::Unbounded => Ok(Bound::Unbounded),

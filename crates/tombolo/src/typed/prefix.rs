@@ -97,7 +97,7 @@ where
         P: Serialize + ?Sized,
     {
         if !self.codec.is_ordered() {
-            return Err(ReadError::NotOrdered(self.raw.kind()));
+            return Err(ReadError::NotSorted(self.raw.kind()));
         }
         let mut bytes = self.codec.part_of_key(prefix)?;
         // Strip the terminator of an encoded string, so that the prefix also matches longer

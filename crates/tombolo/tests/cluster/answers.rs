@@ -3,7 +3,7 @@
 use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, whole};
 use std::ops::{Bound, ControlFlow};
 use std::time::{Duration, UNIX_EPOCH};
-use tombolo::{Ack, Declaration, Kind, Node, NodeEvent};
+use tombolo::{Ack, Kind, Node, NodeEvent, TableConfig};
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
@@ -36,7 +36,7 @@ async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     }
     let apart = tables[0].converged();
     assert!(!apart.converged);
-    assert_eq!(apart.members.iter().map(|member| member.lacks).collect::<Vec<_>>(), [7, 7]);
+    assert_eq!(apart.nodes.iter().map(|member| member.lacks).collect::<Vec<_>>(), [7, 7]);
     let digest = tables[0].digest(UNIX_EPOCH);
     assert!(digest.at_rest && digest.parts.len() == 256);
     let other = tables[1].digest(UNIX_EPOCH);
@@ -57,8 +57,8 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     let slow = |name: &'static str| builder(name).sync_rate(500_000);
     let first = slow("n1").start().await.unwrap();
     let second = slow("n2").join([first.status().address]).start().await.unwrap();
-    let table = first.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
-    let other = second.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = first.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    let other = second.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     for number in 0..20_000u32 {
         table.insert(&number.to_be_bytes(), &[7; 100], None).unwrap();
     }
@@ -76,7 +76,7 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
         })
     })
     .await;
-    let filled = third.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let filled = third.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     whole(&[first.clone(), second.clone(), third.clone()]).await;
     equal(&[table, other, filled]).await;
     let bytes: [u64; 2] = [sent(&first), sent(&second)];
@@ -123,7 +123,7 @@ async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
 #[apply(simulated)]
 async fn ordered_tables_are_read_in_order_on_every_node() {
     let (nodes, sets) = cluster(2).await;
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
+    let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     let one = nodes[0].raw_table_with("o", ordered.clone()).await.unwrap();
     let two = nodes[1].raw_table_with("o", ordered).await.unwrap();
     assert!(sets[0].first(|_, _| ()).unwrap_err().to_string().contains("ordered_set"));

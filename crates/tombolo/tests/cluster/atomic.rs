@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tombolo::raw::{
     AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, TransactionError, cluster_time,
 };
-use tombolo::{Ack, Database, Declaration, OwnerDown, Policy, WriteError};
+use tombolo::{Ack, Database, OwnerDown, Policy, TableConfig, WriteError};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
@@ -215,10 +215,10 @@ async fn conditions_and_numbers_are_checked_for_requests_from_any_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() {
     let (nodes, _) = cluster(3).await;
-    let hide = Declaration {
+    let hide = TableConfig {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     let mut tables = Vec::new();
     for node in &nodes {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, RestoredTable};
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
-use tombolo::{Ack, Consistency, Database, Declaration, Kind, Node, Policy, Versioned};
+use tombolo::{Ack, Consistency, Database, Kind, Node, Policy, TableConfig, Versioned};
 use tombolo_world::{apply, simulated};
 
 pub async fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
@@ -38,14 +38,14 @@ pub fn counts(table: &RestoredTable) -> [u64; 4] {
     [table.added, table.changed, table.same, table.expired]
 }
 
-fn bag(policy: Policy) -> Declaration {
-    Declaration { kind: Kind::Bag, policy, ..Declaration::default() }
+fn bag(policy: Policy) -> TableConfig {
+    TableConfig { kind: Kind::Bag, policy, ..TableConfig::default() }
 }
 
 #[tokio::test]
 async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     table.insert(b"kept", b"1", None).unwrap();
     table.insert(b"changed", b"1", Some(far)).unwrap();
@@ -82,7 +82,7 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     plain.insert_object(b"k\0", b"y\0", None).unwrap();
     let versions = one.raw_table_with("versions", bag(Policy::LastVersion(per))).await.unwrap();
     versions.insert_object(b"k", br#"{"id":1,"v":2}"#, None).unwrap();
-    let merge = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
+    let merge = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     let here = one.raw_table_with("siblings", merge.clone()).await.unwrap();
     let there = linked.raw_table_with("siblings", merge).await.unwrap();
     cut_apart(std::slice::from_ref(&one), std::slice::from_ref(&linked));
@@ -92,7 +92,7 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     linked.admin().heal();
     equal(&[here.clone(), there.clone()]).await;
     assert_eq!(here.siblings(b"s").len(), 2);
-    let large = one.raw_table_with("large", Declaration::last_writer_wins()).await.unwrap();
+    let large = one.raw_table_with("large", TableConfig::last_writer_wins()).await.unwrap();
     for number in 0..3_000u32 {
         large.insert(&number.to_be_bytes(), &[number as u8; 300], None).unwrap();
     }
@@ -117,7 +117,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     for name in ["a", "b", "c"] {
-        let table = one.raw_table_with(name, Declaration::last_writer_wins()).await.unwrap();
+        let table = one.raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         table.insert(b"k", name.as_bytes(), None).unwrap();
     }
     let all = file(&one, None).await;
@@ -141,7 +141,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
 #[tokio::test]
 async fn a_truncated_or_corrupt_backup_is_reported() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"k", &[1; 500], None).unwrap();
     let mut bytes = file(&node, None).await;
     let mut restore = node.restore(options(true, false));
@@ -157,7 +157,7 @@ async fn a_truncated_or_corrupt_backup_is_reported() {
 async fn a_number_comes_back_with_its_increments() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = one.raw_table_with("t", newest).await.unwrap();
     // The order of the keys in the store decides which record is restored first.
     for at in 0..50u8 {
@@ -181,7 +181,7 @@ async fn a_number_comes_back_with_its_increments() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_revives_no_expired_collection() {
     let node = start("n1", &[]).await;
-    node.raw_table_with("shop", Declaration::database(Consistency::Eventual)).await.unwrap();
+    node.raw_table_with("shop", TableConfig::database(Consistency::Eventual)).await.unwrap();
     let shop = node.open::<Database>("shop").await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     let expire = |key: &'static str, at| {
@@ -212,7 +212,7 @@ async fn a_restore_revives_no_expired_collection() {
 #[tokio::test]
 async fn a_dry_run_finds_the_objects_of_a_bag() {
     let node = start("n1", &[]).await;
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
+    let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
     let bag = node.raw_table_with("bag", bag).await.unwrap();
     for key in 0..50 {
         bag.insert_object(&[key], b"object", None).unwrap();
@@ -223,8 +223,8 @@ async fn a_dry_run_finds_the_objects_of_a_bag() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_one_moment_of_all_tables() {
     let node = start("n1", &[]).await;
-    let first = node.raw_table_with("first", Declaration::last_writer_wins()).await.unwrap();
-    let plain = node.raw_table_with("plain", Declaration::database(Consistency::Eventual)).await;
+    let first = node.raw_table_with("first", TableConfig::last_writer_wins()).await.unwrap();
+    let plain = node.raw_table_with("plain", TableConfig::database(Consistency::Eventual)).await;
     let tables = [first, plain.unwrap()];
     // Writes one key after the other, so that every state is a prefix of the writes.
     let write = |number: u32| {
@@ -253,7 +253,7 @@ async fn a_backup_is_one_moment_of_all_tables() {
 #[tokio::test]
 async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let large = vec![1; 1 << 20];
     (0..80).for_each(|key| _ = table.insert(&[key], &large, None).unwrap());
     let mut stalled = node.backup(None).await.unwrap();

@@ -8,7 +8,7 @@ use crate::common::{
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Kind, Table, WriteError};
+use tombolo::{Ack, Kind, Table, TableConfig, WriteError};
 
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
@@ -158,7 +158,7 @@ async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_by_a_sync_once_it_h
     whole(&nodes).await;
     let tables = crate::common::tables(&nodes, "t").await;
     write(&tables[0], 1, 24 << 20);
-    until("it does not fit", || nodes[1].status().verdict_line.contains("b lacks at least")).await;
+    until("it does not fit", || nodes[1].status().summary.contains("b lacks at least")).await;
     nodes[1].set_max_memory(None);
     until("it is there", || tables[1].len() == 3).await;
     let status = nodes[1].status();
@@ -181,7 +181,7 @@ async fn a_batch_that_is_refused_changes_nothing() {
 async fn objects_of_a_bag_go_together() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
+    let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
     let here = a.raw_table_with("bag", bag.clone()).await.unwrap();
     let there = b.raw_table_with("bag", bag).await.unwrap();
     for key in [b"k", b"l"] {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::discovery::{Discovery, DiscoveryError, File, Found};
-use tombolo::status::Verdict;
-use tombolo::{Database, Declaration, Node, Table};
+use tombolo::status::ClusterState;
+use tombolo::{Database, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
 /// Long enough for a node that wrongly begins a cluster to do so.
@@ -19,12 +19,12 @@ const MOMENT: Duration = Duration::from_millis(500);
 async fn waits(node: &Node, cause: &str) {
     let late = node.wait_for_ready(MOMENT).await.unwrap_err();
     assert!(late.to_string().contains(cause), "{late}");
-    let declared = node.raw_table_with("t", Declaration::last_writer_wins());
+    let declared = node.raw_table_with("t", TableConfig::last_writer_wins());
     assert!(tokio::time::timeout(Duration::from_millis(50), declared).await.is_err());
     let table = node.raw_table("t").unwrap();
     assert!(!table.is_writable() && table.insert(b"k", b"v", None).is_err());
     let status = node.status();
-    assert_eq!(status.verdict, Verdict::Joining);
+    assert_eq!(status.cluster_state, ClusterState::Joining);
     assert!(status.missing.iter().any(|one| one.contains(cause)), "{:?}", status.missing);
 }
 
@@ -33,7 +33,7 @@ async fn a_node_that_is_refused_serves_nobody_and_names_the_reason() {
     let first = start("n1", &[]).await;
     first.wait_for_ready(PATIENCE).await.unwrap();
     let second = builder("n2").secret("another").join([first.status().address]);
-    let second = second.begin_after(Duration::from_millis(100)).start().await.unwrap();
+    let second = second.bootstrap_timeout(Duration::from_millis(100)).start().await.unwrap();
     waits(&second, "secret").await;
 }
 
@@ -46,7 +46,8 @@ async fn a_table_fails_with_the_reason_of_a_refusal_that_will_not_pass() {
         (builder("n2").secret("right").cluster_name("other"), "no cluster name in common"),
     ];
     for (second, reason) in wrong {
-        let second = second.begin_after(Duration::from_secs(3_600)).join([first.status().address]);
+        let second =
+            second.bootstrap_timeout(Duration::from_secs(3_600)).join([first.status().address]);
         let second = second.start().await.unwrap();
         let opened = tokio::time::timeout(3 * PATIENCE, second.open::<Table<u8, u8>>("t")).await;
         let error = opened.unwrap().unwrap_err().to_string();
@@ -59,7 +60,7 @@ async fn a_table_fails_while_the_discovery_file_is_missing_and_opens_once_it_is_
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nodes");
     let first = start("n1", &[]).await;
-    let second = builder("n2").discovery(File::new(&path)).begin_after(MOMENT);
+    let second = builder("n2").discovery(File::new(&path)).bootstrap_timeout(MOMENT);
     let second = second.start().await.unwrap();
     let opened = tokio::time::timeout(3 * PATIENCE, second.open::<Database>("d")).await;
     let error = opened.unwrap().unwrap_err().to_string();
@@ -86,10 +87,10 @@ async fn an_empty_list_of_nodes_begins_a_cluster_only_after_the_stated_wait() {
     let first = start("n1", &[]).await;
     first.open::<Table<u8, u8>>("t").await.unwrap().insert(&1, &2).await.unwrap();
     let second = builder("n2").discovery(EmptyAtFirst(5, vec![first.status().address]));
-    let second = second.begin_after(Duration::from_secs(3_600)).start().await.unwrap();
+    let second = second.bootstrap_timeout(Duration::from_secs(3_600)).start().await.unwrap();
     assert_eq!(second.open::<Table<u8, u8>>("t").await.unwrap().get(&1).unwrap(), Some(2));
 
-    let alone = builder("n3").discovery(EmptyAtFirst(0, Vec::new())).begin_after(MOMENT);
+    let alone = builder("n3").discovery(EmptyAtFirst(0, Vec::new())).bootstrap_timeout(MOMENT);
     alone.start().await.unwrap().wait_for_ready(3 * PATIENCE).await.unwrap();
 }
 
@@ -108,13 +109,13 @@ async fn a_node_can_start_at_the_address_of_one_that_has_just_left() {
 async fn a_peer_that_takes_connections_and_says_nothing_holds_up_a_beginning() {
     let frozen = silent_port();
     let address = frozen.local_addr().unwrap().to_string();
-    let node = builder("n1").join([address.clone()]).begin_after(Duration::from_millis(100));
+    let node = builder("n1").join([address.clone()]).bootstrap_timeout(Duration::from_millis(100));
     let node = node.start().await.unwrap();
     waits(&node, &address).await;
     // The process has ended, so the port refuses connections.
     drop(frozen);
     node.wait_for_ready(2 * PATIENCE).await.unwrap();
-    assert_eq!(node.status().verdict, Verdict::Alone);
+    assert_eq!(node.status().cluster_state, ClusterState::Alone);
 }
 
 /// A back-end that fails until the flag is set, and then returns one address.
@@ -144,7 +145,7 @@ async fn a_node_whose_discovery_fails_waits_and_is_ready_with_every_record() {
     }
     let works = Arc::new(AtomicBool::new(false));
     let late = Late(Arc::clone(&works), first.status().address);
-    let second = builder("n2").discovery(late).begin_after(Duration::from_millis(100));
+    let second = builder("n2").discovery(late).bootstrap_timeout(Duration::from_millis(100));
     let second = second.start().await.unwrap();
     waits(&second, "the database is starting").await;
     works.store(true, SeqCst);
@@ -198,7 +199,7 @@ async fn nodes_that_start_together_begin_one_cluster() {
     for (number, address) in addresses.iter().enumerate() {
         let node = Node::builder().name(&format!("n{number}")).listen(address.parse().unwrap());
         // Without a time limit, the first node cannot begin a cluster before the others are linked.
-        let node = node.join(addresses.clone()).begin_after(None);
+        let node = node.join(addresses.clone()).bootstrap_timeout(None);
         starting.spawn(async move { node.start().await.unwrap() });
     }
     let nodes = starting.join_all().await;
@@ -226,7 +227,7 @@ async fn a_cluster_of_an_expected_size_begins_when_all_are_there() {
 async fn an_operator_begins_a_cluster_where_somebody_says_nothing() {
     let frozen = silent_port();
     let address = frozen.local_addr().unwrap().to_string();
-    let node = builder("n1").join([address]).begin().start().await.unwrap();
+    let node = builder("n1").join([address]).bootstrap().start().await.unwrap();
     node.wait_for_ready(2 * PATIENCE).await.unwrap();
 }
 

@@ -127,7 +127,7 @@ async fn a_request_and_its_reply_may_be_larger_than_any_record() {
 async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() {
     // No measurement of the clocks may meet the table, which the test holds without a notice.
     let rarely = Duration::from_secs(100);
-    let calm = |name| builder(name).ping_interval(rarely).silence_timeout(4 * rarely);
+    let calm = |name| builder(name).ping_interval(rarely).node_timeout(4 * rarely);
     let runtime = tombolo::raw::runtime(std::num::NonZeroUsize::MIN).unwrap();
     let a = calm("a").start().await.unwrap();
     let b = calm("b").join([a.status().address]).on_current_runtime().start();

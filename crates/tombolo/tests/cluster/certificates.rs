@@ -82,7 +82,7 @@ async fn a_node_without_a_certificate_of_the_authority_is_refused_and_named() {
     ];
     for (stranger, named) in strangers {
         // It must not find itself alone and begin a cluster before it is refused.
-        let stranger = join(stranger.begin_after(None), &[&a]).await;
+        let stranger = join(stranger.bootstrap_timeout(None), &[&a]).await;
         for node in [&a, &stranger] {
             let refused = || node.status().refusals.iter().any(|it| it.reason.contains("certifi"));
             until("the refusal is in the status", refused).await;

@@ -5,8 +5,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::raw::{Order, RawTable, Transaction, TransactionError};
-use tombolo::status::Verdict;
-use tombolo::{Ack, Database, Declaration, Node, NodeBuilder, Receipt, WriteError};
+use tombolo::status::ClusterState;
+use tombolo::{Ack, Database, Node, NodeBuilder, Receipt, TableConfig, WriteError};
 use tombolo_platform::net::Listener;
 
 pub fn builder(name: &str) -> NodeBuilder {
@@ -30,16 +30,16 @@ pub async fn cluster(count: usize) -> (Vec<Node>, Vec<RawTable>) {
 }
 
 pub async fn tables(nodes: &[Node], name: &str) -> Vec<RawTable> {
-    declare(nodes, name, &Declaration::last_writer_wins()).await
+    declare(nodes, name, &TableConfig::last_writer_wins()).await
 }
 
 pub async fn whole(nodes: &[Node]) {
     until("the cluster is whole", || {
         nodes.iter().all(|node| {
             let status = node.status();
-            let here = status.members.iter().filter(|member| !member.linked_to.is_empty());
-            let alone = nodes.len() == 1 && status.verdict == Verdict::Alone;
-            alone || status.verdict == Verdict::Whole && here.count() == nodes.len()
+            let here = status.nodes.iter().filter(|member| !member.linked_to.is_empty());
+            let alone = nodes.len() == 1 && status.cluster_state == ClusterState::Alone;
+            alone || status.cluster_state == ClusterState::Healthy && here.count() == nodes.len()
         })
     })
     .await;
@@ -116,11 +116,11 @@ pub fn while_held(table: &RawTable, during: impl FnOnce()) {
     holder.join().unwrap().unwrap();
 }
 
-pub fn declared(policy: &str) -> Declaration {
-    Declaration { policy: policy.parse().unwrap(), ..Declaration::default() }
+pub fn declared(policy: &str) -> TableConfig {
+    TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() }
 }
 
-pub async fn declare(nodes: &[Node], name: &str, declaration: &Declaration) -> Vec<RawTable> {
+pub async fn declare(nodes: &[Node], name: &str, declaration: &TableConfig) -> Vec<RawTable> {
     let mut tables = Vec::new();
     for node in nodes {
         tables.push(node.raw_table_with(name, declaration.clone()).await.unwrap());

@@ -53,7 +53,7 @@ async fn writers_skip_a_peer_whose_data_connection_loses_everything_in_one_direc
         }
     };
     // No timeout closes the link, so only skipping the peer can end the wait.
-    let nodes = relayed(|node| node.silence_timeout(Duration::from_secs(600)), pass).await;
+    let nodes = relayed(|node| node.node_timeout(Duration::from_secs(600)), pass).await;
     let tables = tables(&nodes, "t").await;
     equal(&tables).await;
     write(&tables[0], b"account", RIGHT).await;

@@ -4,7 +4,7 @@ use crate::common::{
 };
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{Filter, Transaction, TransactionError, Watch, cluster_time};
-use tombolo::{Ack, Consistency, Database, Declaration, Node, ReadError, WatchEvent, WriteError};
+use tombolo::{Ack, Consistency, Database, Node, ReadError, TableConfig, WatchEvent, WriteError};
 use tombolo_data::{Aspect, CollectionType, Subject};
 
 pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
@@ -12,7 +12,7 @@ pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     let b = start("n2", &[&a]).await;
     let nodes = [a, b];
     whole(&nodes).await;
-    declare(&nodes, "shop", &Declaration::database(consistency)).await;
+    declare(&nodes, "shop", &TableConfig::database(consistency)).await;
     let databases = [
         nodes[0].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
         nodes[1].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
@@ -257,9 +257,9 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     let a = start("n1", &[]).await;
-    let eventual = Declaration::database(Consistency::Eventual);
+    let eventual = TableConfig::database(Consistency::Eventual);
     a.raw_table_with("default", eventual.clone()).await.unwrap();
-    a.raw_table_with("plain", Declaration::last_writer_wins()).await.unwrap();
+    a.raw_table_with("plain", TableConfig::last_writer_wins()).await.unwrap();
     let b = start("n2", &[&a]).await;
     assert_eq!(b.open::<Database>("default").await.unwrap().raw().declaration(), eventual);
     let new = b.open::<Database>("shop").await.unwrap();

@@ -3,19 +3,19 @@
 use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, value, whole};
 use std::time::Duration;
 use tombolo::raw::RawTable;
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 use tombolo::{
-    Ack, Bag, CreateError, Database, Declaration, Definition, Encoding, Kind, Node, Policy, Table,
+    Ack, Bag, CreateError, Database, Definition, Encoding, Kind, Node, Policy, Table, TableConfig,
 };
 use tombolo_world::{apply, simulated};
 
-fn of_kind(kind: Kind) -> Declaration {
-    Declaration { kind, ..Declaration::last_writer_wins() }
+fn of_kind(kind: Kind) -> TableConfig {
+    TableConfig { kind, ..TableConfig::last_writer_wins() }
 }
 
 /// Declares a table differently on two nodes at the same time. Returns the table of the node whose
 /// declaration holds.
-async fn race(nodes: &[Node], name: &str, declared: [Declaration; 2]) -> RawTable {
+async fn race(nodes: &[Node], name: &str, declared: [TableConfig; 2]) -> RawTable {
     let [first, second] = declared;
     let both = tokio::join!(
         nodes[0].raw_table_with(name, first.clone()),
@@ -35,9 +35,9 @@ async fn race(nodes: &[Node], name: &str, declared: [Declaration; 2]) -> RawTabl
 #[apply(simulated)]
 async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_told() {
     let (nodes, _) = cluster(3).await;
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let minute =
-        Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::last_writer_wins() };
+        TableConfig { ttl: Some(Duration::from_millis(60_000)), ..TableConfig::last_writer_wins() };
     let pairs = [
         [newest.clone(), minute.clone()],
         [minute, newest],
@@ -74,7 +74,8 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
     for (node, table) in nodes.iter().zip([&set, &ordered]) {
         until("the conflict is named", || {
             let status = node.status();
-            status.verdict == Verdict::Apart && status.verdict_line.contains("kind=ordered_set")
+            status.cluster_state == ClusterState::MergeBlocked
+                && status.summary.contains("kind=ordered_set")
         })
         .await;
         let error = node.wait_for_ready(std::time::Duration::ZERO).await.unwrap_err();
@@ -91,20 +92,20 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     let node = start("n1", &[]).await;
     node.open::<Table<u8, u8>>("t").await.unwrap();
     let minute =
-        Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::last_writer_wins() };
+        TableConfig { ttl: Some(Duration::from_secs(60)), ..TableConfig::last_writer_wins() };
     let refused = node
-        .open::<Table<u8, u8>>(Definition::declared("t", minute.clone()))
+        .open::<Table<u8, u8>>(Definition::from_config("t", minute.clone()))
         .await
         .unwrap_err()
         .to_string();
     assert!(refused.contains("admin().alter"), "{refused}");
     node.admin().alter("t", minute.clone()).await.unwrap();
-    node.open::<Table<u8, u8>>(Definition::declared("t", minute)).await.unwrap();
+    node.open::<Table<u8, u8>>(Definition::from_config("t", minute)).await.unwrap();
     let refused =
         node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");
 
-    let odd = Declaration { ttl: Some(Duration::from_nanos(1)), ..Declaration::last_writer_wins() };
+    let odd = TableConfig { ttl: Some(Duration::from_nanos(1)), ..TableConfig::last_writer_wins() };
     let refused = node.raw_table_with("odd", odd).await.unwrap_err().to_string();
     assert!(refused.contains("whole milliseconds, not 1ns"), "{refused}");
 }
@@ -118,7 +119,7 @@ async fn the_first_write_after_a_race_of_kinds_waits_for_every_node() {
             let kind = if (round + number) % 3 == 0 { Kind::OrderedSet } else { Kind::Set };
             racing.spawn(async move {
                 let table = node
-                    .open::<Table<u8, u8>>(Definition::declared(
+                    .open::<Table<u8, u8>>(Definition::from_config(
                         &format!("t{round}"),
                         of_kind(kind),
                     ))
@@ -140,8 +141,8 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
     for hours in 1..8 {
         let ttl = Some(Duration::from_secs(hours * 3_600));
         let name = format!("t{hours}");
-        let expiring = Declaration { ttl, ..Declaration::last_writer_wins() };
-        nodes[0].open::<Table<u8, u8>>(Definition::declared(&name, expiring)).await.unwrap();
+        let expiring = TableConfig { ttl, ..TableConfig::last_writer_wins() };
+        nodes[0].open::<Table<u8, u8>>(Definition::from_config(&name, expiring)).await.unwrap();
         tables.push(nodes[1].open::<Table<u8, u8>>(&name).await.unwrap());
     }
     heal_all(&nodes);
@@ -154,7 +155,7 @@ async fn every_handle_creates_its_table_with_the_policy_newest() {
     node.open::<Table<u8, u8>>("table").await.unwrap();
     node.open::<Bag<u8, u8>>("bag").await.unwrap();
     node.open::<Database>("database").await.unwrap();
-    node.raw_table_with("raw", Declaration::default()).await.unwrap();
+    node.raw_table_with("raw", TableConfig::default()).await.unwrap();
     for name in ["table", "bag", "database", "raw"] {
         assert_eq!(node.raw_table(name).unwrap().declaration().policy, Policy::Newest, "{name}");
     }
@@ -164,7 +165,7 @@ async fn every_handle_creates_its_table_with_the_policy_newest() {
 async fn a_definition_without_a_policy_opens_a_table_with_any_policy() {
     type Ages = Table<String, u8>;
     let first = start("a", &[]).await;
-    let policies = [Policy::LastWriterWins, Policy::MergeOnly, Policy::YieldIsland];
+    let policies = [Policy::LastWriterWins, Policy::MergeOnly, Policy::LargerSideWins];
     for (number, policy) in policies.into_iter().enumerate() {
         let name = format!("t{number}");
         let named = Definition::<Ages>::new(&name).policy(policy.clone());
@@ -185,9 +186,9 @@ async fn a_definition_without_a_policy_opens_a_table_with_any_policy() {
 async fn a_table_with_the_former_default_policy_opens_after_it_was_altered() {
     let node = start("a", &[]).await;
     let minute = Duration::from_secs(60);
-    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
-    node.raw_table_with("t", Declaration { ttl: Some(minute), ..typed.clone() }).await.unwrap();
-    node.admin().alter("t", Declaration { policy: Policy::MergeOnly, ..typed }).await.unwrap();
+    let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
+    node.raw_table_with("t", TableConfig { ttl: Some(minute), ..typed.clone() }).await.unwrap();
+    node.admin().alter("t", TableConfig { policy: Policy::MergeOnly, ..typed }).await.unwrap();
     let with_ttl = |ttl| Definition::<Table<u8, u8>>::new("t").ttl(ttl);
     node.open(with_ttl(minute)).await.unwrap();
     assert!(matches!(node.open(with_ttl(2 * minute)).await, Err(CreateError::Mismatch(_))));

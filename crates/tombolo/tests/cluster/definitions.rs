@@ -81,10 +81,10 @@ async fn a_conflict_that_came_before_its_function_is_resolved_with_it() {
         table.insert(&7, &BTreeSet::from([item])).await.unwrap();
     }
     cluster.heal().await;
-    until("both raise the alarm", || tables.iter().all(|it| it.undecided(9) == [Ok(7)])).await;
+    until("both raise the alarm", || tables.iter().all(|it| it.unresolved(9) == [Ok(7)])).await;
     let union = carts().resolve("union", |_, all| Some(all.into_iter().flatten().collect()));
     cluster[0].open(union).await.unwrap();
-    until("it is resolved", || tables.iter().all(|it| it.undecided(9).is_empty())).await;
+    until("it is resolved", || tables.iter().all(|it| it.unresolved(9).is_empty())).await;
     until("the outcome is there", || tables[1].get(&7) == Ok(Some([0, 1].into()))).await;
 }
 
@@ -319,7 +319,7 @@ async fn no_rule_and_no_option_is_lost_in_silence() {
     assert!(stays.remaining().is_none() && ends.remaining().is_some());
 
     db.list::<u32>("list").push_back(&1).await.unwrap();
-    let strings = Definition::<Online>::declared("db", db.raw().declaration()).plain();
+    let strings = Definition::<Online>::from_config("db", db.raw().declaration()).plain();
     let table = cluster[0].open(strings).await.unwrap();
     let taken = table.transaction(|t| t.write(table.take("list"))).await;
     let updated = table.update("list", |_| Some(1)).await;

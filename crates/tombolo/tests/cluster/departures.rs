@@ -6,18 +6,18 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tombolo::raw::Call;
 use tombolo::{
-    Ack, Bag, Consistency, Database, Declaration, Definition, Departure, Kind, Map, Node,
-    NodeBuilder, OwnerDown, Policy, Table, WriteError,
+    Ack, Bag, Consistency, Database, Definition, Kind, Map, Node, NodeBuilder, NodeDownEvent,
+    OwnerDown, Policy, Table, TableConfig, WriteError,
 };
 use tombolo_world::{apply, simulated};
 
 type Sessions = Table<String, u32>;
 
-async fn open(nodes: &[Node], declaration: &Declaration) -> Vec<Sessions> {
+async fn open(nodes: &[Node], declaration: &TableConfig) -> Vec<Sessions> {
     let mut tables = Vec::new();
     for node in nodes {
         tables.push(
-            node.open::<Table<_, _>>(Definition::declared("sessions", declaration.clone()))
+            node.open::<Table<_, _>>(Definition::from_config("sessions", declaration.clone()))
                 .await
                 .unwrap(),
         );
@@ -59,7 +59,7 @@ struct Hooked {
 async fn hooked(consistency: Consistency) -> Hooked {
     let (gate, opened) = unbounded_channel::<()>();
     let opened = tokio::sync::Mutex::new(opened);
-    let declaration = move || Declaration { consistency, ..Declaration::last_writer_wins() };
+    let declaration = move || TableConfig { consistency, ..TableConfig::last_writer_wins() };
     let first = start("n1", &[]).await;
     let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
         let _ = opened.lock().await.recv().await;
@@ -68,7 +68,7 @@ async fn hooked(consistency: Consistency) -> Hooked {
         }
         let sessions = down
             .guarded()
-            .open::<Table<_, _>>(Definition::declared("sessions", declaration()))
+            .open::<Table<_, _>>(Definition::from_config("sessions", declaration()))
             .await
             .unwrap();
         let theirs = keys(&sessions).into_iter().filter(|key| key.starts_with(down.name()));
@@ -134,7 +134,7 @@ async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
 #[apply(simulated)]
 async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
     let mut nodes = three().await;
-    let mut tables = open(&nodes, &Declaration::last_writer_wins()).await;
+    let mut tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     tables.iter().for_each(|it| it.remove_when_down(|node, key, _| key.starts_with(node)));
     let rooms = nodes[0].open::<Bag<String, String>>("rooms").await.unwrap();
     rooms.remove_when_down(|node, _, member| member == node);
@@ -152,7 +152,7 @@ async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
     let nodes = three().await;
-    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
+    let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -168,16 +168,16 @@ async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
 #[apply(simulated)]
 async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
     let mut nodes = three().await;
-    let hiding = Declaration {
+    let hiding = TableConfig {
         kind: Kind::Bag,
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     let mut rooms = Vec::new();
     for node in &nodes {
         rooms.push(
-            node.open::<Bag<String, String>>(Definition::declared("rooms", hiding.clone()))
+            node.open::<Bag<String, String>>(Definition::from_config("rooms", hiding.clone()))
                 .await
                 .unwrap(),
         );
@@ -197,7 +197,7 @@ async fn of_two_equal_sides_only_one_removes() {
     let first = start("n1", &[]).await;
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
-    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
+    let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -265,11 +265,11 @@ async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_retu
             });
         }
         let table =
-            nodes[1].raw_table_with("homes", Declaration::last_writer_wins()).await.unwrap();
+            nodes[1].raw_table_with("homes", TableConfig::last_writer_wins()).await.unwrap();
         let visit = async |key: &[u8]| {
             let third = start("n3", &[&nodes[1]]).await;
             let theirs =
-                third.raw_table_with("homes", Declaration::last_writer_wins()).await.unwrap();
+                third.raw_table_with("homes", TableConfig::last_writer_wins()).await.unwrap();
             theirs.insert(key, b"n3", None).unwrap();
             until("the record has arrived", || table.get(key).is_some()).await;
             third
@@ -301,7 +301,7 @@ async fn attack(table: Sessions, db: Database) {
         map.touch(soon).await.err(),
         db.value::<u8>("map").insert(&0).await.err(),
     ];
-    assert_eq!(refused, [const { Some(WriteError::Spared) }; 11]);
+    assert_eq!(refused, [const { Some(WriteError::Protected) }; 11]);
     assert_eq!(table.take("k").await, Ok(None));
     table.remove("k").await.unwrap();
     table.batch().remove("k").unwrap().write().await.unwrap();
@@ -311,7 +311,7 @@ async fn attack(table: Sessions, db: Database) {
 }
 
 /// Starts a node whose hook passes its values on.
-async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<Departure>) {
+async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<NodeDownEvent>) {
     let (tell, told) = unbounded_channel();
     (node.on_node_down(async move |down| drop(tell.send(down))).start().await.unwrap(), told)
 }
@@ -323,9 +323,9 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
     {
         let (hooked, mut told) = passing_on(builder(name)).await;
         let open = async |node: &Node| {
-            let declaration = Declaration { consistency, ..Declaration::last_writer_wins() };
+            let declaration = TableConfig { consistency, ..TableConfig::last_writer_wins() };
             let table: Sessions = node
-                .open::<Table<_, _>>(Definition::declared("sessions", declaration))
+                .open::<Table<_, _>>(Definition::from_config("sessions", declaration))
                 .await
                 .unwrap();
             (
@@ -360,7 +360,7 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     let (first, mut told) = passing_on(builder("n1")).await;
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
-    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
+    let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     let map =
         async |node: &Node| node.open::<Database>("db").await.unwrap().map::<String, u32>("map");
     let maps = [map(&nodes[0]).await, map(&nodes[1]).await];
@@ -428,7 +428,7 @@ async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
 #[apply(simulated)]
 async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
     let nodes = three().await;
-    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
+    let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -444,7 +444,7 @@ async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
 }
 
 /// All three nodes end at once, and two start again from their snapshots.
-async fn power_cut(declaration: Declaration, by_hook: bool) {
+async fn power_cut(declaration: TableConfig, by_hook: bool) {
     let dir = tempfile::tempdir().unwrap();
     for (age, names) in [("old", &["n1", "n2", "n3"][..]), ("new", &["n1", "n2"])] {
         let mut nodes: Vec<Node> = Vec::new();
@@ -459,7 +459,7 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
             }
             // Another test may take the port of an ended node.
             let apart = node.cluster_name(dir.path().file_name().unwrap().to_str().unwrap());
-            nodes.push(apart.data_dir(dir.path().join(name)).begin().start().await.unwrap());
+            nodes.push(apart.data_dir(dir.path().join(name)).bootstrap().start().await.unwrap());
         }
         until("all are linked", || {
             nodes.iter().all(|it| it.other_nodes().len() + 1 == names.len())
@@ -489,10 +489,10 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
 #[apply(simulated)]
 async fn records_of_ended_processes_do_not_return_from_snapshots() {
     tokio::join!(
-        power_cut(Declaration::last_writer_wins(), true),
-        power_cut(Declaration::last_writer_wins(), false),
+        power_cut(TableConfig::last_writer_wins(), true),
+        power_cut(TableConfig::last_writer_wins(), false),
         power_cut(
-            Declaration { consistency: Consistency::Ordered, ..Declaration::last_writer_wins() },
+            TableConfig { consistency: Consistency::Ordered, ..TableConfig::last_writer_wins() },
             false
         ),
     );

@@ -4,7 +4,7 @@ use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, who
 use std::sync::Arc;
 use tombolo::admin::AdminError;
 use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Filter};
-use tombolo::{Ack, Declaration, Node, WatchEvent, WriteError};
+use tombolo::{Ack, Node, TableConfig, WatchEvent, WriteError};
 use tombolo_world::{apply, simulated};
 
 fn lacks(node: &Node, name: &str) -> bool {
@@ -20,7 +20,7 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     nodes[1].admin().drop_table("t").await.unwrap();
     until("it is gone", || nodes.iter().all(|node| lacks(node, "t"))).await;
     assert_eq!(nodes[0].admin().drop_table("t").await, Err(AdminError::NoTable("t".to_owned())));
-    assert_eq!(before[0].insert(b"k", b"v", None), Err(WriteError::Withdrawn));
+    assert_eq!(before[0].insert(b"k", b"v", None), Err(WriteError::TableDropped));
     assert!(before[0].is_withdrawn());
     until("its records are freed", || before.iter().all(|table| table.info().bytes == 0)).await;
     while watch.next().await.is_some() {}
@@ -59,13 +59,13 @@ async fn a_table_can_be_dropped_and_created_repeatedly() {
     let (nodes, _) = cluster(2).await;
     for round in 0..3u8 {
         let table =
-            nodes[0].raw_table_with("again", Declaration::last_writer_wins()).await.unwrap();
+            nodes[0].raw_table_with("again", TableConfig::last_writer_wins()).await.unwrap();
         assert!(table.is_empty(), "round {round}");
         for key in 0..50u8 {
             table.insert(&[key], &[round], None).unwrap();
         }
         let other =
-            nodes[1].raw_table_with("again", Declaration::last_writer_wins()).await.unwrap();
+            nodes[1].raw_table_with("again", TableConfig::last_writer_wins()).await.unwrap();
         equal(&[table, other]).await;
         nodes[usize::from(round % 2)].admin().drop_table("again").await.unwrap();
         until("it is gone", || nodes.iter().all(|node| lacks(node, "again"))).await;

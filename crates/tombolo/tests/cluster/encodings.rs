@@ -9,11 +9,11 @@ use std::fmt::Debug;
 use tombolo::raw::Choice;
 use tombolo::raw::{AtomicOp, Call, Edit, Order, RawTable};
 use tombolo::{
-    Ack, Bag, Database, Declaration, Definition, Encoding, Kind, Node, Policy, Table, WriteError,
+    Ack, Bag, Database, Definition, Encoding, Kind, Node, Policy, Table, TableConfig, WriteError,
 };
 
-fn of_kind(kind: Kind) -> Declaration {
-    Declaration { kind, ..Declaration::last_writer_wins() }
+fn of_kind(kind: Kind) -> TableConfig {
+    TableConfig { kind, ..TableConfig::last_writer_wins() }
 }
 
 /// Writes a record as a tool does.
@@ -88,7 +88,7 @@ where
     for kind in [Kind::Set, Kind::OrderedSet] {
         let name = format!("{kind} {}", json[0]);
         let table =
-            node.open::<Table<K, u8>>(Definition::declared(&name, of_kind(kind))).await.unwrap();
+            node.open::<Table<K, u8>>(Definition::from_config(&name, of_kind(kind))).await.unwrap();
         table.insert(&old, &1).await.unwrap();
         table.raw().for_each(|key, _| assert_eq!(table.raw().show_key(key), json[0]));
         assert_eq!(shown(table.raw(), json[0]), "1", "{name}");
@@ -119,7 +119,7 @@ async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
     let refused = set(seats.raw(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
     assert!(refused.contains("let the program write the first key"), "{refused}");
     let names = node
-        .open::<Table<String, u8>>(Definition::declared("names", of_kind(Kind::OrderedSet)))
+        .open::<Table<String, u8>>(Definition::from_config("names", of_kind(Kind::OrderedSet)))
         .await
         .unwrap();
     assert!(set(names.raw(), "17", "1").is_err());
@@ -177,10 +177,10 @@ async fn a_table_keeps_its_encoding() {
     let kept = || builder("a").data_dir(dir.path()).start();
     let node = kept().await.unwrap();
     node.open::<Table<u8, u8>>("typed").await.unwrap();
-    node.raw_table_with("bytes", Declaration::last_writer_wins()).await.unwrap();
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    node.raw_table_with("bytes", TableConfig::last_writer_wins()).await.unwrap();
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     node.admin().alter("typed", newest.clone()).await.unwrap();
-    node.open::<Table<u8, u8>>(Definition::declared("typed", newest.clone())).await.unwrap();
+    node.open::<Table<u8, u8>>(Definition::from_config("typed", newest.clone())).await.unwrap();
     node.open::<Table<u8, u8>>("bytes").await.unwrap().insert(&1, &20).await.unwrap();
     assert_eq!(*node.raw_table("bytes").unwrap().get(b"1").unwrap(), *b"20");
     let errors = [
@@ -190,7 +190,7 @@ async fn a_table_keeps_its_encoding() {
     for error in errors {
         assert!(error.to_string().contains("open it as it was created"), "{error}");
     }
-    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
+    let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
     assert!(node.admin().alter("bytes", typed).await.is_err());
 
     let other = start("b", &[]).await;
@@ -207,19 +207,19 @@ async fn conflicts_are_shown_as_json() {
     let a = start("a", &[]).await;
     let nodes = [start("b", &[&a]).await, a];
     whole(&nodes).await;
-    let merge_only = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
+    let merge_only = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     let here = nodes[0]
-        .open::<Table<String, u8>>(Definition::declared("t", merge_only.clone()))
+        .open::<Table<String, u8>>(Definition::from_config("t", merge_only.clone()))
         .await
         .unwrap();
     let there =
-        nodes[1].open::<Table<String, u8>>(Definition::declared("t", merge_only)).await.unwrap();
+        nodes[1].open::<Table<String, u8>>(Definition::from_config("t", merge_only)).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     here.insert("k", &1).ack(Ack::Local).await.unwrap();
     there.insert("k", &2).ack(Ack::Local).await.unwrap();
     heal_all(&nodes);
-    until("the key is undecided", || !here.raw().undecided(1).is_empty()).await;
-    let open = here.raw().undecided(1).remove(0);
+    until("the key is unresolved", || !here.raw().unresolved(1).is_empty()).await;
+    let open = here.raw().unresolved(1).remove(0);
     let mut values = Vec::from_iter(open.siblings.into_iter().filter_map(|it| it.value_text));
     values.sort();
     assert_eq!((&*open.key_text, &*values.join(" ")), (r#""k""#, "1 2"));

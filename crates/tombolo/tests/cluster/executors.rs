@@ -12,8 +12,8 @@ use tombolo::raw::Choice;
 use tombolo::raw::{AtomicOp, Call, Edit, Filter, LeaseId};
 use tombolo::testing::Cluster;
 use tombolo::{
-    Ack, Bag, Consistency, Database, Declaration, Definition, Kind, Node, OwnerDown, Policy,
-    StartError, StreamId, Table, WriteError,
+    Ack, Bag, Consistency, Database, Definition, Kind, Node, OwnerDown, Policy, StartError,
+    StreamId, Table, TableConfig, WriteError,
 };
 
 /// A timeout so short that every wait sets its timer at once.
@@ -55,10 +55,10 @@ macro_rules! each {
 }
 
 fn call_tables(node: &Node, consistency: Consistency) {
-    let declaration = Declaration { consistency, ..Declaration::last_writer_wins() };
+    let declaration = TableConfig { consistency, ..TableConfig::last_writer_wins() };
     let name = format!("table-{consistency}");
-    let table =
-        block_on(node.open::<Table<u32, u32>>(Definition::declared(&name, declaration))).unwrap();
+    let table = block_on(node.open::<Table<u32, u32>>(Definition::from_config(&name, declaration)))
+        .unwrap();
     let mut watch = table.watch();
     let receipt = block_on(table.insert(&0, &0)).unwrap().receipt.unwrap();
     let table = table.with_ack(Ack::All, SHORT);
@@ -130,7 +130,7 @@ fn call_raw(db: &Database) {
 }
 
 fn call_node(node: &Node) {
-    let plain = Declaration::last_writer_wins;
+    let plain = TableConfig::last_writer_wins;
     each!(
         node.open::<Table<u32, u32>>("t"),
         node.raw_table_with("raw", plain()),
@@ -142,12 +142,12 @@ fn call_node(node: &Node) {
         each!(table.raw().revoke_leases(&[LeaseId::new(1)], Ack::All, SHORT));
     }
     each!(node.open::<Bag<u32, u32>>("bag"));
-    each!(node.open::<Bag<u32, u32>>(Definition::declared(
+    each!(node.open::<Bag<u32, u32>>(Definition::from_config(
         "bag",
-        Declaration { kind: Kind::Bag, ..plain() }
+        TableConfig { kind: Kind::Bag, ..plain() }
     )));
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
-    each!(node.wait_for_members(9, SHORT), node.subscribe("news"), node.admin().save("t"));
+    each!(node.wait_for_nodes(9, SHORT), node.subscribe("news"), node.admin().save("t"));
     each!(node.capture(&node.raw_tables()), node.backup(None), node.wait_while_behind());
     each!(node.look_up(None));
     let backup = block_on(node.backup(Some("t"))).into_iter().flatten();
@@ -161,7 +161,7 @@ fn call_node(node: &Node) {
 
 fn call_admin(node: &Node, consistency: Consistency) {
     let admin = node.admin();
-    let declaration = || Declaration { consistency, ..Declaration::last_writer_wins() };
+    let declaration = || TableConfig { consistency, ..TableConfig::last_writer_wins() };
     let table = block_on(node.raw_table_with("changed", declaration())).unwrap();
     each!(admin.alter("changed", declaration()), admin.alter_with("changed", |it| it));
     #[cfg(feature = "strict")]
@@ -181,7 +181,7 @@ fn no_call_needs_tokio_or_minds_being_dropped() {
         let node = builder(name).join(join).data_dir(dir.path().join(name));
         nodes.push(block_on(node.start()).unwrap());
     }
-    nodes.iter().for_each(|node| block_on(node.wait_for_members(3, PATIENCE)).unwrap());
+    nodes.iter().for_each(|node| block_on(node.wait_for_nodes(3, PATIENCE)).unwrap());
     let strict = cfg!(feature = "strict").then_some(Consistency::Strict);
     for consistency in [Consistency::Eventual, Consistency::Ordered].into_iter().chain(strict) {
         for node in &nodes[..2] {
@@ -207,7 +207,7 @@ fn no_call_panics_for_a_runtime_that_is_missing_has_ended_or_has_no_timers() {
     assert!(matches!(block_on(start()), Err(StartError::NoRuntime)));
     let node = tokio::runtime::Runtime::new().unwrap().block_on(start()).unwrap();
     let untimed = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    assert!(untimed.block_on(node.wait_for_members(2, SHORT)).is_err());
+    assert!(untimed.block_on(node.wait_for_nodes(2, SHORT)).is_err());
     each!(node.subscriber(0).settled(), node.leave(), node.stopped());
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tombolo::{Ack, Consistency, Database, Declaration, Table, WriteError};
+use tombolo::{Ack, Consistency, Database, Table, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -212,7 +212,7 @@ async fn a_waiter_gets_an_element_that_reaches_it_before_the_leader() {
     let (nodes, _) = cluster(3).await;
     let mut lists = Vec::new();
     for node in &nodes {
-        node.raw_table_with("jobs", Declaration::database(Consistency::Eventual)).await.unwrap();
+        node.raw_table_with("jobs", TableConfig::database(Consistency::Eventual)).await.unwrap();
         lists.push(node.open::<Database>("jobs").await.unwrap().with_ack(Ack::Local, PATIENCE));
     }
     let mut queues = JoinSet::new();

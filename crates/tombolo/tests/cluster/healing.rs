@@ -10,11 +10,11 @@ use tombolo::conflict::{Resolution, Sibling};
 use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 use tombolo::status::Outcome;
-use tombolo::{Ack, Declaration, Definition, Kind, Node, NodeEvent, OwnerDown, Policy, Table};
+use tombolo::{Ack, Definition, Kind, Node, NodeEvent, OwnerDown, Policy, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
-async fn split(declaration: &Declaration) -> (Vec<Node>, Vec<RawTable>) {
+async fn split(declaration: &TableConfig) -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, _) = cluster(3).await;
     let tables = declare(&nodes, "x", declaration).await;
     write(&tables[0], b"before", b"0").await;
@@ -76,13 +76,15 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     write(&tables[0], b"same", b"equal").await;
     write(&tables[1], b"same", b"equal").await;
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-    assert!(tables.iter().all(|table| table.undecided(10).is_empty()), "nothing is stable yet");
+    assert!(tables.iter().all(|table| table.unresolved(10).is_empty()), "nothing is stable yet");
     let mut events = nodes[2].events();
     heal_all(&nodes);
     whole(&nodes).await;
-    until("every node has the alarm", || tables.iter().all(|table| table.undecided(10).len() == 1))
-        .await;
-    let open = &tables[2].undecided(10)[0];
+    until("every node has the alarm", || {
+        tables.iter().all(|table| table.unresolved(10).len() == 1)
+    })
+    .await;
+    let open = &tables[2].unresolved(10)[0];
     assert_eq!((&open.key[..], open.siblings.len()), (&b"both"[..], 2));
     assert!(read_everywhere(&tables, b"both", Some(b"two")));
     let told = async {
@@ -101,10 +103,10 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     assert!(wrong.to_string().contains("n1:"), "{wrong}");
     let older = open.siblings[0].dot.clone();
     tables[0].resolve(b"both", Choice::Take(&older), None, Ack::Local, PATIENCE).await.unwrap();
-    until("the alarm is over", || tables.iter().all(|table| table.undecided(10).is_empty())).await;
+    until("the alarm is over", || tables.iter().all(|table| table.unresolved(10).is_empty())).await;
     assert!(read_everywhere(&tables, b"both", Some(b"one")));
     let settled = tables[1].conflicts();
-    let settled = settled.iter().find(|one| one.outcome == Outcome::Undecided).unwrap();
+    let settled = settled.iter().find(|one| one.outcome == Outcome::Unresolved).unwrap();
     assert!(settled.settled.is_some());
     until("equal siblings are one", || no_siblings(&nodes)).await;
     equal(&tables).await;
@@ -131,9 +133,9 @@ async fn the_value_with_the_greater_field_stays_and_one_without_it_loses() {
 #[apply(simulated)]
 async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
     let (nodes, _) = cluster(2).await;
-    let bag = Declaration { kind: Kind::Bag, ..declared("newest") };
+    let bag = TableConfig { kind: Kind::Bag, ..declared("newest") };
     let bags = declare(&nodes, "bag", &bag).await;
-    let per = Declaration { kind: Kind::Bag, ..declared("last_version(/v,per=/id)") };
+    let per = TableConfig { kind: Kind::Bag, ..declared("last_version(/v,per=/id)") };
     let versions = declare(&nodes, "versions", &per).await;
     bags[0].insert_object(b"k", b"common", None).unwrap();
     until("n2 has it", || bags[1].contains_object(b"k", b"common")).await;
@@ -213,7 +215,7 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
     .await;
     for (table, cause) in [(1, "differently"), (2, "no idea"), (3, "no resolver")] {
         until("the alarm says why", || {
-            let open = tables[table].iter().map(|one| one.undecided(1));
+            let open = tables[table].iter().map(|one| one.unresolved(1));
             open.flatten().filter(|open| open.cause.contains(cause)).count() == 2
         })
         .await;
@@ -227,8 +229,8 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
 #[apply(simulated)]
 async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let (nodes, _) = cluster(2).await;
-    let hide = Declaration { owner_down: OwnerDown::Hide, ..declared("newest") };
-    let refused = Declaration { owner_down: OwnerDown::Hide, ..Declaration::last_writer_wins() };
+    let hide = TableConfig { owner_down: OwnerDown::Hide, ..declared("newest") };
+    let refused = TableConfig { owner_down: OwnerDown::Hide, ..TableConfig::last_writer_wins() };
     let error = nodes[0].raw_table_with("refused", refused).await.err().unwrap();
     assert!(error.to_string().contains("newest"), "{error}");
     let tables = declare(&nodes, "sessions", &hide).await;
@@ -274,7 +276,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
 
 #[apply(simulated)]
 async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what() {
-    let (nodes, tables) = split(&declared("yield_island")).await;
+    let (nodes, tables) = split(&declared("larger_side_wins")).await;
     write(&tables[0], b"both", b"of the smaller").await;
     write(&tables[0], b"exclusive", b"of the smaller").await;
     tables[0].remove(b"before").unwrap();
@@ -314,14 +316,14 @@ async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
     let held = |node: &Node| {
         let status = node.status();
         let table = status.tables.iter().find(|table| table.name == "x").unwrap();
-        table.held.iter().filter(|held| held.apart).count()
+        table.pending_merges.iter().filter(|held| held.blocked).count()
     };
     until("both sides know", || held(&nodes[0]) == 2 && held(&nodes[1]) == 1).await;
     write(&tables[1], b"later", b"3").await;
     until("the island replicates", || value(&tables[2], b"later").is_some()).await;
     assert_eq!(value(&tables[0], b"later"), None);
     assert_eq!(value(&tables[0], b"two"), None);
-    assert!(nodes[0].status().verdict_line.contains("kept apart"));
+    assert!(nodes[0].status().summary.contains("kept apart"));
     nodes[1].admin().choose_side("x").unwrap();
     until("n2's side holds everywhere", || {
         read_everywhere(&tables, b"one", None)
@@ -337,7 +339,7 @@ async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
 #[apply(simulated)]
 async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     let hold = "kind=set policy=newest";
-    let declaration = Declaration { merge: tombolo::Merge::Hold, ..declared("newest") };
+    let declaration = TableConfig { merge: tombolo::Merge::Manual, ..declared("newest") };
     assert!(declaration.to_string().starts_with(hold));
     let (nodes, tables) = split(&declaration).await;
     write(&tables[0], b"one", b"1").await;
@@ -350,7 +352,7 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     let preview = |node: &Node| {
         let status = node.status();
         let table = status.tables.into_iter().find(|table| table.name == "x").unwrap();
-        table.held.into_iter().find_map(|held| held.preview)
+        table.pending_merges.into_iter().find_map(|held| held.preview)
     };
     until("n1 has looked", || preview(&nodes[0]).is_some()).await;
     let seen = preview(&nodes[0]).unwrap();
@@ -371,7 +373,7 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
 #[apply(simulated)]
 async fn a_policy_is_altered_while_writers_go_on() {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "x", &Declaration::last_writer_wins()).await;
+    let tables = declare(&nodes, "x", &TableConfig::last_writer_wins()).await;
     write(&tables[0], b"old", b"1").await;
     let writer = tables[1].clone();
     let writes = tokio::spawn(async move {
@@ -379,9 +381,9 @@ async fn a_policy_is_altered_while_writers_go_on() {
             write(&writer, &number.to_be_bytes(), b"w").await;
         }
     });
-    let hides = Declaration { owner_down: OwnerDown::Hide, ..Declaration::last_writer_wins() };
+    let hides = TableConfig { owner_down: OwnerDown::Hide, ..TableConfig::last_writer_wins() };
     assert!(nodes[0].admin().alter("x", hides).await.unwrap_err().to_string().contains("newest"));
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
+    let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
     assert!(
         nodes[0]
             .admin()
@@ -402,11 +404,11 @@ async fn a_policy_is_altered_while_writers_go_on() {
     write(&tables[0], b"k", b"a").await;
     write(&tables[1], b"k", b"b").await;
     heal_all(&nodes);
-    until("both are kept", || tables.iter().all(|table| table.undecided(9).len() == 1)).await;
+    until("both are kept", || tables.iter().all(|table| table.unresolved(9).len() == 1)).await;
     equal(&tables).await;
     // The first declaration is still accepted from programs that do not know the alteration. Any
     // other one is refused.
-    nodes[0].raw_table_with("x", Declaration::last_writer_wins()).await.unwrap();
+    nodes[0].raw_table_with("x", TableConfig::last_writer_wins()).await.unwrap();
     assert!(nodes[0].raw_table_with("x", declared("ignore")).await.is_err());
 }
 
@@ -465,8 +467,8 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
     let mut tables = Vec::new();
     for (name, kind) in [("set", Kind::Set), ("ordered", Kind::OrderedSet)] {
         for node in &nodes {
-            let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
-            let seats = Definition::<Table<Seat, i32>>::declared(name, declaration);
+            let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
+            let seats = Definition::<Table<Seat, i32>>::from_config(name, declaration);
             tables.push(node.open(seats.resolve("sum", sum)).await.unwrap());
         }
     }
@@ -480,7 +482,7 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
         tables.iter().all(|table| table.get(&key).unwrap() == Some(-279))
     })
     .await;
-    assert!(tables.iter().all(|table| table.raw().undecided(9).is_empty()));
+    assert!(tables.iter().all(|table| table.raw().unresolved(9).is_empty()));
 }
 
 #[apply(simulated)]
@@ -494,7 +496,7 @@ async fn a_rehearsal_shows_what_a_heal_will_do_before_anything_crosses() {
     let previews = |node: &Node| {
         let status = node.status();
         let table = status.tables.into_iter().find(|table| table.name == "x").unwrap();
-        table.held.into_iter().filter_map(|held| held.preview).count()
+        table.pending_merges.into_iter().filter_map(|held| held.preview).count()
     };
     until("n1 has looked at both", || previews(&nodes[0]) == 2).await;
     assert!(value(&tables[0], b"two").is_none() && value(&tables[1], b"one").is_none());

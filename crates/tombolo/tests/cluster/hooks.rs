@@ -7,7 +7,7 @@ use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
 use tombolo::status::DiscoveryPhase;
-use tombolo::{Ack, Declaration, Node, NodeEvent, Policy, WriteError};
+use tombolo::{Ack, Node, NodeEvent, Policy, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
 
 /// Blocks a callback until the test opens the gate.
@@ -32,8 +32,8 @@ impl Drop for Gate {
 }
 
 async fn replicates(one: &Node, other: &Node) {
-    let from = one.raw_table_with("alive", Declaration::last_writer_wins()).await.unwrap();
-    let to = other.raw_table_with("alive", Declaration::last_writer_wins()).await.unwrap();
+    let from = one.raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
+    let to = other.raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
     for key in [b"a", b"b", b"c"] {
         let receipt = from.insert(key, b"v", None).unwrap();
         from.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -84,7 +84,7 @@ async fn a_hook_that_panics_is_told_once_and_called_again() {
     let mut events = one.events();
     for name in ["n2", "n3"] {
         let other = start(name, &[&one]).await;
-        one.wait_for_members(2, PATIENCE).await.unwrap();
+        one.wait_for_nodes(2, PATIENCE).await.unwrap();
         other.leave().await;
         until("it is down", || one.down_history().iter().any(|down| down.node == name)).await;
     }
@@ -121,7 +121,7 @@ async fn siblings(
         .unwrap();
     whole(&[one.clone(), other.clone()]).await;
     let policy = Policy::Resolve("r".to_owned());
-    let declaration = Declaration { policy, ..Declaration::default() };
+    let declaration = TableConfig { policy, ..TableConfig::default() };
     let a = one.raw_table_with("s", declaration.clone()).await.unwrap();
     let b = other.raw_table_with("s", declaration).await.unwrap();
     one.admin().cut("n2").unwrap();
@@ -158,7 +158,7 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     // Readers see the newest value, on which no write may build.
     let table = one.raw_table("s").unwrap();
     assert!(value(&table, b"k").is_some());
-    assert_eq!(transact(&table, |at| at.append(b"k", b"3")), Err(WriteError::Undecided));
+    assert_eq!(transact(&table, |at| at.append(b"k", b"3")), Err(WriteError::Unresolved));
     let receipt = other.raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
     let far = other.raw_table("s").unwrap();
     far.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -189,7 +189,7 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
     let written = tokio::time::timeout(PATIENCE, writer).await;
     gate.0.store(true, SeqCst);
     written.expect("the table is not locked").unwrap().unwrap();
-    assert_eq!(renamed.await.unwrap(), Err(WriteError::Undecided), "the resolver keeps both");
+    assert_eq!(renamed.await.unwrap(), Err(WriteError::Unresolved), "the resolver keeps both");
 }
 
 #[apply(simulated)]

@@ -2,7 +2,7 @@ use crate::common::{
     PATIENCE, cluster, cut_apart, equal, heal_all, start, tables, until, value, whole, write,
 };
 use std::time::Duration;
-use tombolo::{Ack, Declaration, Kind};
+use tombolo::{Ack, Kind, TableConfig};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
@@ -102,11 +102,11 @@ async fn a_partial_split_is_bridged() {
 async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
     let (nodes, _) = cluster(3).await;
     let short =
-        Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::last_writer_wins() };
+        TableConfig { ttl: Some(Duration::from_millis(60_000)), ..TableConfig::last_writer_wins() };
     let table = nodes[0].raw_table_with("sessions", short).await.unwrap();
     until("it is everywhere", || nodes[1].raw_table("sessions").is_some()).await;
     let error =
-        nodes[1].raw_table_with("sessions", Declaration::last_writer_wins()).await.err().unwrap();
+        nodes[1].raw_table_with("sessions", TableConfig::last_writer_wins()).await.err().unwrap();
     let text = error.to_string();
     assert!(text.contains("ttl=60000ms on") && text.contains("owner_down=keep here"), "{text}");
     let receipt = table.insert(b"k", b"v", None).unwrap();
@@ -123,7 +123,7 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let mut apart = Vec::new();
     for (node, kind) in nodes.iter().zip([Kind::Set, Kind::OrderedSet]) {
-        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
+        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
         let table = node.raw_table_with("torn", declaration).await.unwrap();
         table.insert(node.name().as_bytes(), b"v", None).unwrap();
         apart.push(table);
@@ -132,7 +132,7 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     until("both see the conflict", || {
         nodes.iter().all(|node| {
             let status = node.status();
-            let conflicts = status.tables.iter().filter_map(|table| table.conflict.as_ref());
+            let conflicts = status.tables.iter().filter_map(|table| table.config_mismatch.as_ref());
             conflicts.clone().any(|text| text.contains("ordered_set"))
         })
     })

@@ -4,13 +4,13 @@ use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, tabl
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tombolo::status::{DownReason, Reach};
-use tombolo::{Declaration, Kind, NodeEvent, PingError};
+use tombolo::{Kind, NodeEvent, PingError, TableConfig};
 
 #[tokio::test(flavor = "current_thread")]
 async fn members_and_their_leader_are_named_and_answer() {
     let (nodes, _tables) = cluster(3).await;
     for node in &nodes {
-        assert_eq!(node.members(), ["n1", "n2", "n3"]);
+        assert_eq!(node.nodes(), ["n1", "n2", "n3"]);
         assert_eq!(node.leader(), "n1");
     }
     assert_eq!(nodes[1].other_nodes(), ["n1", "n3"]);
@@ -45,17 +45,17 @@ async fn a_node_is_ready_when_its_tables_are_synced_and_says_what_is_missing() {
     let guard = tables[0].pause();
     let late = nodes[0].wait_for_ready(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(late.to_string(), "not ready: table t is paused on this node");
-    assert!(nodes[0].status().verdict_line.contains("table t is paused"));
+    assert!(nodes[0].status().summary.contains("table t is paused"));
     drop(guard);
     nodes[0].wait_for_ready(PATIENCE).await.unwrap();
-    let late = nodes[0].wait_for_members(3, Duration::from_millis(50)).await.unwrap_err();
+    let late = nodes[0].wait_for_nodes(3, Duration::from_millis(50)).await.unwrap_err();
     assert!(late.to_string().contains("2 of 3 members"), "{late}");
     let third = start("n3", &[&nodes[0]]).await;
-    nodes[0].wait_for_members(3, PATIENCE).await.unwrap();
+    nodes[0].wait_for_nodes(3, PATIENCE).await.unwrap();
     third.wait_for_ready(PATIENCE).await.unwrap();
     assert!(third.raw_table("t").is_some(), "ready means that the tables are there");
     third.leave().await;
-    assert!(third.wait_for_members(9, PATIENCE).await.is_err(), "it has stopped");
+    assert!(third.wait_for_nodes(9, PATIENCE).await.is_err(), "it has stopped");
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -73,7 +73,7 @@ async fn downs_are_remembered_with_their_reasons() {
     until("n3 is down", || nodes[0].down_history().len() == 2).await;
     let silent = &nodes[0].down_history()[1];
     assert_eq!(silent.node, "n3");
-    assert!(matches!(silent.reason, DownReason::Silent { .. }), "{silent:?}");
+    assert!(matches!(silent.reason, DownReason::Unreachable { .. }), "{silent:?}");
     let mut downs = Vec::new();
     while downs.len() < 2 {
         if let Some(NodeEvent::NodeDown { node, left }) = events.next().await {
@@ -105,7 +105,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     let (nodes, tables) = cluster(3).await;
     until("all is fresh", || tables[0].fresh_within(Duration::from_secs(2)).is_ok()).await;
     let fresh = tables[0].freshness();
-    assert_eq!(fresh.members.len(), 2);
+    assert_eq!(fresh.nodes.len(), 2);
     assert!(fresh.to_string().starts_with("every reachable member heard within"), "{fresh}");
     nodes[0].admin().cut("n3").unwrap();
     nodes[2].admin().cut("n1").unwrap();
@@ -134,9 +134,9 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
     // Tables of different kinds can never merge, so neither declaration gives way.
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
-    a.raw_table_with("same", Declaration::last_writer_wins()).await.unwrap();
-    a.raw_table_with("other", Declaration::last_writer_wins()).await.unwrap();
+    let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
+    a.raw_table_with("same", TableConfig::last_writer_wins()).await.unwrap();
+    a.raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
     b.raw_table_with("other", ordered).await.unwrap();
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
     until("the conflict is seen", || {

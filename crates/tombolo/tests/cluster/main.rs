@@ -53,7 +53,7 @@ mod transactions;
 mod typed;
 mod typed_backup;
 mod typed_transactions;
-mod undecided;
+mod unresolved;
 mod verbs;
 mod versions;
 mod watches;

@@ -1,7 +1,7 @@
 use crate::common::{PATIENCE, builder, cluster, free_address, start, tables, until, whole};
 use std::time::{Duration, UNIX_EPOCH};
 use tombolo::discovery::File;
-use tombolo::status::{MemberState, Verdict};
+use tombolo::status::{ClusterState, NodeState};
 use tombolo::{StartError, StopReason};
 use tombolo_world::{apply, simulated};
 
@@ -24,7 +24,7 @@ async fn a_discovery_file_that_appears_late_with_a_wrong_line_is_used() {
     let path = folder.path().join("nodes");
     let a = start("a", &[]).await;
     let b = builder("b").discovery(File::new(&path)).start().await.unwrap();
-    assert_eq!(b.status().verdict, Verdict::Joining);
+    assert_eq!(b.status().cluster_state, ClusterState::Joining);
     let lines = format!("# our nodes\nnot an address\n{} # a\n", a.status().address);
     std::fs::write(&path, lines).unwrap();
     whole(&[a, b.clone()]).await;
@@ -42,9 +42,11 @@ async fn a_goodbye_is_no_failure() {
     assert_eq!(c.stopped().await, StopReason::Left);
     until("the others know", || {
         let left = |node: &tombolo::Node| {
-            node.status().members.iter().any(|member| member.state == MemberState::Left)
+            node.status().nodes.iter().any(|member| member.state == NodeState::Left)
         };
-        [&a, &b].into_iter().all(|node| left(node) && node.status().verdict == Verdict::Whole)
+        [&a, &b]
+            .into_iter()
+            .all(|node| left(node) && node.status().cluster_state == ClusterState::Healthy)
     })
     .await;
 }
@@ -76,7 +78,7 @@ async fn a_second_node_of_a_name_is_refused_and_stops() {
     assert!(reason.contains("\"b\" is taken") && reason.contains("--name"), "{reason}");
     assert!(!a.status().refusals.is_empty(), "the other side tells it too");
     let after = b.status();
-    assert_eq!(after.verdict, Verdict::Whole, "{}", after.verdict_line);
+    assert_eq!(after.cluster_state, ClusterState::Healthy, "{}", after.summary);
 }
 
 #[apply(simulated)]

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use tombolo::raw::{
     AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
 };
-use tombolo::status::Verdict;
-use tombolo::{Ack, Bag, Declaration, Evict, Policy, Refused, WriteError};
+use tombolo::status::ClusterState;
+use tombolo::{Ack, Bag, Evict, Policy, Refused, TableConfig, WriteError};
 
 #[tokio::test]
 async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() {
@@ -22,8 +22,8 @@ async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() 
     assert_eq!(table.insert(b"a", b"123456", None), Err(WriteError::MemoryFull));
     table.insert(b"a", b"54321", None).unwrap();
     table.remove(b"b").unwrap();
-    assert!(nodes[0].status().verdict_line.contains("writes that grow are refused"));
-    assert_eq!(nodes[0].status().verdict, Verdict::Whole);
+    assert!(nodes[0].status().summary.contains("writes that grow are refused"));
+    assert_eq!(nodes[0].status().cluster_state, ClusterState::Healthy);
     // Writes of other nodes are not refused, or the nodes would differ.
     tables[1].insert(b"new", b"from the other node", None).unwrap();
     equal(&tables).await;
@@ -35,7 +35,7 @@ async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() 
 #[tokio::test]
 async fn a_node_that_joins_evicts_nothing() {
     let first = builder("n1").sync_rate(1_000_000).start().await.unwrap();
-    let evicts = Declaration { evict: Evict::AllKeysLru, ..Declaration::last_writer_wins() };
+    let evicts = TableConfig { evict: Evict::AllKeysLru, ..TableConfig::last_writer_wins() };
     let table = first.raw_table_with("t", evicts).await.unwrap();
     for number in 0..400u32 {
         table.insert(&number.to_be_bytes(), &[7; 10_000], None).unwrap();
@@ -57,7 +57,7 @@ async fn a_node_that_joins_evicts_nothing() {
 async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     let node = start("n1", &[]).await;
     let bag = node.open::<Bag<String, Vec<u8>>>("b").await.unwrap();
-    let limit = Declaration { max_memory: Some(100_000), ..bag.raw().declaration() };
+    let limit = TableConfig { max_memory: Some(100_000), ..bag.raw().declaration() };
     node.admin().alter("b", limit).await.unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));
     let refused = bag.insert_many(objects(200)).await.unwrap_err();
@@ -70,7 +70,7 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
 #[tokio::test]
 async fn a_full_leader_refuses_atomic_operations_that_grow() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"other", b"takes some memory", None).unwrap();
     node.set_max_memory(Some(1));
     let value = b"1".as_slice().into();
@@ -87,7 +87,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
     let (nodes, tables) = cluster(2).await;
     nodes[0]
         .admin()
-        .alter("t", Declaration { evict, ..Declaration::last_writer_wins() })
+        .alter("t", TableConfig { evict, ..TableConfig::last_writer_wins() })
         .await
         .unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
@@ -121,7 +121,7 @@ async fn a_table_that_evicts_takes_every_write_and_stays_equal() {
 async fn a_collection_is_evicted_as_a_whole() {
     let (nodes, tables) = cluster(2).await;
     let evicts =
-        Declaration { evict: Evict::AllKeysLru, policy: Policy::Newest, ..Declaration::default() };
+        TableConfig { evict: Evict::AllKeysLru, policy: Policy::Newest, ..TableConfig::default() };
     nodes[0].admin().alter("t", evicts.clone()).await.unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration() == evicts)).await;
     nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
@@ -160,11 +160,11 @@ fn add_members(table: &RawTable, numbers: Range<u32>) -> Result<(), WriteError> 
 #[tokio::test]
 async fn a_large_collection_is_evicted_in_one_step() {
     let node = start("n1", &[]).await;
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = node.raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..17_000).unwrap();
     let max_memory = Some(table.info().bytes as u64);
-    let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
+    let evicts = TableConfig { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).await.unwrap();
     table.insert(b"string", b"1", None).unwrap();
     assert!(!table.look(|at| at.exists(b"set")));
@@ -175,11 +175,11 @@ async fn a_large_collection_is_evicted_in_one_step() {
 #[tokio::test]
 async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
     let node = start("n1", &[]).await;
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = node.raw_table_with("large", newest.clone()).await.unwrap();
     add_members(&table, 0..200).unwrap();
     let max_memory = Some(table.info().bytes as u64);
-    let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
+    let evicts = TableConfig { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).await.unwrap();
     assert_eq!(add_members(&table, 200..210), Err(WriteError::MemoryFull));
     assert_eq!(node.memory().evicted, 0);
@@ -200,9 +200,9 @@ async fn only_records_that_expire_are_evicted_if_that_is_declared() {
 async fn a_table_may_have_a_limit_of_its_own() {
     let node = start("n1", &[]).await;
     let limit = 100_000;
-    let small = Declaration { max_memory: Some(limit), ..Declaration::last_writer_wins() };
+    let small = TableConfig { max_memory: Some(limit), ..TableConfig::last_writer_wins() };
     let table = node.raw_table_with("small", small.clone()).await.unwrap();
-    let other = node.raw_table_with("other", Declaration::last_writer_wins()).await.unwrap();
+    let other = node.raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
     let mut fits = 0u32;
     while table.insert(&fits.to_be_bytes(), &[7; 1_000], None).is_ok() {
         fits += 1;
@@ -214,7 +214,7 @@ async fn a_table_may_have_a_limit_of_its_own() {
     table.remove(&0u32.to_be_bytes()).unwrap();
     table.insert(b"new", &[7; 1_000], None).unwrap();
 
-    let evicts = Declaration { evict: Evict::AllKeysLfu, ..small };
+    let evicts = TableConfig { evict: Evict::AllKeysLfu, ..small };
     node.admin().alter("small", evicts).await.unwrap();
     for number in 0..250u32 {
         // Key 1 is read often, and then no more.

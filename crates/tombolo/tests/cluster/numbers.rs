@@ -3,11 +3,11 @@
 use crate::common::{PATIENCE, builder, content, transact, value};
 use std::time::Duration;
 use tombolo::raw::{AtomicOp, Edit, Expect, Filter, RawTable};
-use tombolo::{Ack, Declaration, Node, Policy, WatchEvent};
+use tombolo::{Ack, Node, Policy, TableConfig, WatchEvent};
 
 async fn node_with_numbers() -> (Node, RawTable) {
     let node = builder("n").start().await.unwrap();
-    let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = node.raw_table_with("t", newest).await.unwrap();
     (node, table)
 }

@@ -15,21 +15,22 @@ use tombolo::raw::{
     cluster_time,
 };
 use tombolo::{
-    Ack, Acked, Consistency, Declaration, Definition, Evict, Node, OwnerDown, Policy, Table,
+    Ack, Acked, Consistency, Definition, Evict, Node, OwnerDown, Policy, Table, TableConfig,
     WriteError,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn ordered() -> Declaration {
-    Declaration { consistency: Consistency::Ordered, ..Declaration::last_writer_wins() }
+fn ordered() -> TableConfig {
+    TableConfig { consistency: Consistency::Ordered, ..TableConfig::last_writer_wins() }
 }
 
 async fn typed() -> (Vec<Node>, Table<u32, u32>, Table<u32, u32>) {
     let (nodes, _) = cluster(2).await;
-    let leader = nodes[0].open::<Table<_, _>>(Definition::declared("o", ordered())).await.unwrap();
+    let leader =
+        nodes[0].open::<Table<_, _>>(Definition::from_config("o", ordered())).await.unwrap();
     let follower =
-        nodes[1].open::<Table<_, _>>(Definition::declared("o", ordered())).await.unwrap();
+        nodes[1].open::<Table<_, _>>(Definition::from_config("o", ordered())).await.unwrap();
     (nodes, leader, follower)
 }
 
@@ -127,7 +128,7 @@ async fn writes_that_cannot_wait_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_belongs_to_the_node_that_asked_for_it() {
     let (mut nodes, _) = cluster(2).await;
-    let hide = Declaration { policy: Policy::Newest, owner_down: OwnerDown::Hide, ..ordered() };
+    let hide = TableConfig { policy: Policy::Newest, owner_down: OwnerDown::Hide, ..ordered() };
     let tables = declare(&nodes, "o", &hide).await;
     put(&tables[0], b"of the leader", b"").await;
     put(&tables[1], b"of the follower", b"").await;
@@ -171,9 +172,9 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
 async fn a_follower_resolves_and_undoes_conflicts() {
     let (nodes, _) = cluster(2).await;
     // With `last_writer_wins`, the leader might merge first, and alone have the ledger's entry.
-    let decides = Declaration { policy: Policy::Newest, ..ordered() };
+    let decides = TableConfig { policy: Policy::Newest, ..ordered() };
     let decides = declare(&nodes, "decides", &decides).await;
-    let keeps = Declaration { policy: Policy::MergeOnly, ..ordered() };
+    let keeps = TableConfig { policy: Policy::MergeOnly, ..ordered() };
     let keeps = declare(&nodes, "keeps", &keeps).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
@@ -224,7 +225,7 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_evicts_for_the_writes_of_a_follower() {
     let (nodes, _) = cluster(2).await;
-    let small = Declaration { evict: Evict::AllKeysLru, max_memory: Some(100_000), ..ordered() };
+    let small = TableConfig { evict: Evict::AllKeysLru, max_memory: Some(100_000), ..ordered() };
     let tables = declare(&nodes, "o", &small).await;
     for key in 0..50 {
         put(&tables[1], &[key], &[key; 10_000]).await;

@@ -4,13 +4,13 @@ use crate::common::{PATIENCE, cluster, content, declare, equal, until, value};
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Encoding, Table, WriteError};
+use tombolo::{Ack, Encoding, Table, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
 
 /// Starts a cluster with a typed table. Returns it as bytes on each node, and typed on the first.
 async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Table<u32, u32>) {
     let (nodes, _) = cluster(count).await;
-    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
+    let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
     let tables = declare(&nodes, "numbers", &typed).await;
     let table = nodes[0].open::<Table<_, _>>("numbers").await.unwrap();
     (nodes, tables, table)
@@ -113,7 +113,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
     let_them_wait().await;
     assert!(!writer.is_finished());
     nodes[0].admin().drop_table("t").await.unwrap();
-    assert_eq!(writer.await.unwrap(), Err(WriteError::Withdrawn));
+    assert_eq!(writer.await.unwrap(), Err(WriteError::TableDropped));
 }
 
 #[apply(simulated)]
@@ -207,7 +207,7 @@ async fn a_node_that_joins_during_a_pause_is_served_by_the_paused_one() {
     let _guard = tables[0].pause();
     let before = content(&tables[0]);
     let second = crate::common::start("n2", &[&nodes[0]]).await;
-    let copy = second.raw_table_with("t", tombolo::Declaration::last_writer_wins()).await.unwrap();
+    let copy = second.raw_table_with("t", tombolo::TableConfig::last_writer_wins()).await.unwrap();
     copy.insert(b"new", b"v", None).unwrap();
     until("the newcomer has all", || copy.len() == 201).await;
     assert_eq!(content(&tables[0]), before, "and the paused table has not moved");

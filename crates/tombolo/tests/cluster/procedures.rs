@@ -115,9 +115,7 @@ async fn a_long_call_ends_although_its_key_changes_all_the_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
     let quick = |name| {
-        builder(name)
-            .ping_interval(Duration::from_millis(100))
-            .silence_timeout(Duration::from_secs(1))
+        builder(name).ping_interval(Duration::from_millis(100)).node_timeout(Duration::from_secs(1))
     };
     let a = quick("a").start().await.unwrap();
     let b = quick("b").join([a.status().address]).start().await.unwrap();
@@ -137,7 +135,7 @@ async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
     assert_eq!(call(&tables[1], "who", false).await, Ok("a".into()));
     assert_eq!(call(&tables[1], "hangs", true).await, Err(Refused::Overdue.into()));
     assert_eq!(call(&tables[1], "who", false).await, Ok("b".into()));
-    let line = nodes[0].status().verdict_line;
+    let line = nodes[0].status().summary;
     assert!(line.starts_with("stuck: a call on table t"), "{line}");
     drop(open);
     whole(&nodes).await;
@@ -164,6 +162,6 @@ async fn a_call_that_reads_an_unresolved_conflict_needs_the_procedure_on_its_own
     assert_eq!(call(&tables[1], "append", false).await, Err(Refused::UnresolvedConflict.into()));
     // With the procedure, the caller runs it, and finds that the policy keeps both values.
     nodes[1].set_procedure("append", append);
-    assert_eq!(call(&tables[1], "append", false).await, Err(WriteError::Undecided));
+    assert_eq!(call(&tables[1], "append", false).await, Err(WriteError::Unresolved));
     assert!(tables.iter().all(|table| table.siblings(b"n").len() == 2));
 }

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
-use tombolo::{Ack, Consistency, Database, Declaration, Evict, Kind, Node, Policy, WriteError};
+use tombolo::{Ack, Consistency, Database, Evict, Kind, Node, Policy, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
 
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "db", &Declaration::database(Consistency::Ordered)).await;
+    let tables = declare(&nodes, "db", &TableConfig::database(Consistency::Ordered)).await;
     assert_ne!(tables[2].info().leader, nodes[2].name());
     (nodes, tables)
 }
@@ -193,7 +193,7 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     let (nodes, tables) = database().await;
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
+    let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
     let bag = nodes[2].raw_table_with("bag", bag).await.unwrap();
     bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
@@ -204,7 +204,7 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     })
     .await;
     (0..9).for_each(|key| _ = bag.insert_object(&[key], b"new", None).unwrap());
-    let later = nodes[2].raw_table_with("later", Declaration::last_writer_wins()).await.unwrap();
+    let later = nodes[2].raw_table_with("later", TableConfig::last_writer_wins()).await.unwrap();
     later.insert(b"key", b"new", None).unwrap();
     let deleted = async |file, options| {
         let tables = try_restore(&nodes[2], file, options).await.unwrap().tables;
@@ -250,9 +250,9 @@ async fn a_restore_names_the_members_that_are_down() {
 #[tokio::test]
 async fn a_table_with_other_limits_of_memory_is_restored() {
     let [one, two] = [start("n1", &[]).await, start("n2", &[]).await];
-    let table = one.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = one.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     table.insert(b"key", b"1", None).unwrap();
-    let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::last_writer_wins() };
+    let evicting = TableConfig { evict: Evict::AllKeysLru, ..TableConfig::last_writer_wins() };
     two.raw_table_with("t", evicting).await.unwrap();
     assert_eq!(counts(&restored(&two, &file(&one, None).await, false).await[0]), [1, 0, 0, 0]);
 }
@@ -311,7 +311,7 @@ async fn a_backup_with_fragments_restores_into_one_table() {
     let saved: Vec<_> = (0..100).map(record).collect();
     let check = |node: &Node| {
         let [plain, sorted, bag] = ["plain", "sorted", "bag"].map(|it| node.raw_table(it).unwrap());
-        assert_eq!(plain.declaration(), Declaration::database(Consistency::Eventual));
+        assert_eq!(plain.declaration(), TableConfig::database(Consistency::Eventual));
         assert_eq!((sorted.kind(), bag.kind(), bag.len()), (Kind::OrderedSet, Kind::Bag, 100));
         assert_eq!((&content(&plain), &content(&sorted)), (&saved, &saved));
         assert!(saved.iter().all(|(key, value)| bag.contains_object(key, value)));
@@ -344,7 +344,7 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
     assert_eq!(refused, RestoreError::ReservedKey { table: "plain".to_owned() });
 
     let plain = node.raw_table("plain").unwrap();
-    let altered = Declaration { policy: Policy::LastWriterWins, ..plain.declaration() };
+    let altered = TableConfig { policy: Policy::LastWriterWins, ..plain.declaration() };
     node.admin().alter("plain", altered).await.unwrap();
     let report = try_restore(&node, file, RestoreOptions::default()).await.unwrap();
     let keys: u64 = report.tables.iter().map(|table| table.added + table.same).sum();
@@ -356,12 +356,12 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
 async fn a_table_with_another_policy_is_restored() {
     let policies = ["last_writer_wins", "merge_only", "last_version(/v)", "ignore", "newest"];
     let source = start("n1", &[]).await;
-    let saved = source.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let saved = source.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     saved.insert(b"key", b"1", None).unwrap();
     let file = file(&source, None).await;
     for policy in policies {
         let node = start("n2", &[]).await;
-        let declaration = Declaration { policy: policy.parse().unwrap(), ..Declaration::default() };
+        let declaration = TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() };
         let table = node.raw_table_with("t", declaration.clone()).await.unwrap();
         // Under `last_writer_wins` the restored key must beat the tombstone of this delete.
         table.insert(b"key", b"2", None).unwrap();
@@ -374,10 +374,10 @@ async fn a_table_with_another_policy_is_restored() {
 
 #[tokio::test]
 async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
-    let declared = |kind, policy: &str| Declaration {
+    let declared = |kind, policy: &str| TableConfig {
         kind,
         policy: policy.parse().unwrap(),
-        ..Declaration::default()
+        ..TableConfig::default()
     };
     let cases = [
         [declared(Kind::Set, "newest"), declared(Kind::Set, "merge_only")],
@@ -394,7 +394,7 @@ async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
 #[apply(simulated)]
 async fn a_restore_into_a_table_whose_merge_is_blocked_says_so() {
     let (nodes, _) = cluster(2).await;
-    let ignores = Declaration { policy: Policy::Ignore, ..Declaration::default() };
+    let ignores = TableConfig { policy: Policy::Ignore, ..TableConfig::default() };
     let tables = declare(&nodes, "apart", &ignores).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|it| it.other_nodes().is_empty())).await;
@@ -402,7 +402,8 @@ async fn a_restore_into_a_table_whose_merge_is_blocked_says_so() {
     tables[1].insert(b"key", b"2", None).unwrap();
     let file = file(&nodes[0], Some("apart")).await;
     heal_all(&nodes);
-    let is_blocked = || nodes[0].status().tables.iter().any(|table| !table.held.is_empty());
+    let is_blocked =
+        || nodes[0].status().tables.iter().any(|table| !table.pending_merges.is_empty());
     until("the merge is blocked", is_blocked).await;
     tables[0].remove(b"key").unwrap();
 

@@ -105,7 +105,7 @@ async fn a_new_cluster_name_takes_two_passes_and_loses_nothing() {
 async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down() {
     let mut nodes = filled(|node| node).await;
     let knows = |node: &Node, count| {
-        let members = node.status().members;
+        let members = node.status().nodes;
         let releases = members.iter().filter_map(|member| member.release.as_deref());
         releases.filter(|release| *release == env!("CARGO_PKG_VERSION")).count() == count
     };
@@ -113,7 +113,11 @@ async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down(
     drop(nodes.pop());
     let new = builder("n4").join([nodes[0].status().address]).start().await.unwrap();
     until("the new node knows them, too", || knows(&new, 4)).await;
-    assert_eq!(new.status().level, *Node::PROTOCOLS.end(), "a new cluster needs no upgrade");
+    assert_eq!(
+        new.status().protocol_version,
+        *Node::PROTOCOLS.end(),
+        "a new cluster needs no upgrade"
+    );
     assert_eq!(nodes[0].admin().finish_upgrade(), Ok(*Node::PROTOCOLS.end()));
 }
 
@@ -134,7 +138,7 @@ async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
     let second = next_release(builder("stays")).data_dir(dir).start().await.unwrap();
     let names_it = |error: AdminError| error.to_string().contains("release of goes");
     until("the finish is refused", || second.admin().finish_upgrade().is_err_and(names_it)).await;
-    assert!(second.status().members.iter().any(|member| member.name == "goes"));
+    assert!(second.status().nodes.iter().any(|member| member.name == "goes"));
     second.admin().forget("goes").unwrap();
     assert_eq!(second.admin().finish_upgrade(), Ok(NEXT));
 }
@@ -217,7 +221,9 @@ async fn a_node_of_an_old_release_is_refused_whichever_side_dials() {
 async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finished() {
     let dir = |name: &str| Path::new("/data").join(name);
     let saved_level = |name: &str| disk::read_to_string(dir(name).join("level")).unwrap();
-    let levels = |nodes: &[Node]| nodes.iter().map(|node| node.status().level).collect::<Vec<_>>();
+    let levels = |nodes: &[Node]| {
+        nodes.iter().map(|node| node.status().protocol_version).collect::<Vec<_>>()
+    };
     let mut nodes = filled(|node| node).await;
 
     // A mixed cluster keeps the old version, and any node can go back.

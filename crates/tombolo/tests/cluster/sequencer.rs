@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo::raw::{Call, RawTable, Transaction};
-use tombolo::status::Verdict;
-use tombolo::{Ack, Consistency, Declaration, Node, Refused, WriteError};
+use tombolo::status::ClusterState;
+use tombolo::{Ack, Consistency, Node, Refused, TableConfig, WriteError};
 use tombolo_platform::task::block_on;
 
 /// Makes two tests of each function, which gets a cluster.
@@ -84,15 +84,15 @@ impl Cluster {
                 .join(nodes.first().map(|first| first.status().address))
                 .data_dir(format!("/{name}"))
                 .ping_interval(Duration::from_millis(100))
-                .silence_timeout(Duration::from_secs(1));
+                .node_timeout(Duration::from_secs(1));
             nodes.push(node.start().await.unwrap());
         }
         whole(&nodes).await;
         let max_memory = Some(ROOM as u64);
-        let declaration = Declaration { max_memory, ..Declaration::database(consistency) };
+        let declaration = TableConfig { max_memory, ..TableConfig::database(consistency) };
         let mut tables = crate::common::declare(&nodes, "t", &declaration).await;
         let (gate, begun) = set_procedures(&nodes);
-        let voters = |node: &Node| node.status().strict.map(|group| group.members.len());
+        let voters = |node: &Node| node.status().strict.map(|group| group.nodes.len());
         let is_settled = |node: &Node| voters(node).is_none_or(|voters| voters == 3);
         for table in &tables {
             call(table, short("who", b"")).await.unwrap();
@@ -264,7 +264,7 @@ async fn a_call_that_hangs_is_given_up_and_the_next_one_runs(mut cluster: Cluste
     let next = call(&cluster.tables[2], short("append", b"1")).await;
     assert_eq!(next.as_deref(), Ok("1"));
     assert_eq!(long.await.unwrap(), Err(Refused::Overdue.into()));
-    assert_eq!(cluster.nodes[0].status().verdict, Verdict::Stuck);
+    assert_eq!(cluster.nodes[0].status().cluster_state, ClusterState::Stuck);
     cluster.gate = None;
     whole(&cluster.nodes).await;
     assert_eq!(read(&cluster.tables[0], "log").await.as_deref(), Some("1"));

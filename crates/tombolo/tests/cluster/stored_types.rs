@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use tombolo::{
-    Bag, Compact, Declaration, Definition, Kind, Node, Policy, Table, Versioned, WriteError,
+    Bag, Compact, Definition, Kind, Node, Policy, Table, TableConfig, Versioned, WriteError,
 };
 
 #[derive(Serialize, Deserialize, PartialEq, Clone, Debug)]
@@ -131,11 +131,11 @@ async fn the_greatest_version_of_a_typed_value_stays() {
     let (nodes, _) = cluster(2).await;
     let field = "/version".to_owned();
     let policy = Policy::LastVersion(Versioned { field, per: None });
-    let declared = Declaration { policy, ..Declaration::default() };
+    let declared = TableConfig { policy, ..TableConfig::default() };
     let mut pages = Vec::new();
     for node in &nodes {
         pages.push(
-            node.open::<Table<u8, Page>>(Definition::declared("pages", declared.clone()))
+            node.open::<Table<u8, Page>>(Definition::from_config("pages", declared.clone()))
                 .await
                 .unwrap(),
         );
@@ -188,10 +188,13 @@ async fn a_write_that_could_not_be_read_back_is_refused() {
     let table = a.open::<Table<u8, Compact<Event>>>("compact").await.unwrap();
     refuses(&table, &1, &Compact(Event::Left), "change its type").await;
 
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
-    let table =
-        a.open::<Table<Id, u8>>(Definition::declared("untagged", ordered.clone())).await.unwrap();
+    let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
+    let table = a
+        .open::<Table<Id, u8>>(Definition::from_config("untagged", ordered.clone()))
+        .await
+        .unwrap();
     refuses(&table, &Id::Number(1), &1, "the key cannot be read again").await;
-    let table = a.open::<Table<User, u8>>(Definition::declared("skipped", ordered)).await.unwrap();
+    let table =
+        a.open::<Table<User, u8>>(Definition::from_config("skipped", ordered)).await.unwrap();
     refuses(&table, &ada(), &1, "\"nick\" is skipped").await;
 }

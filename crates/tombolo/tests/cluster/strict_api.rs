@@ -8,7 +8,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tombolo::backup::BackupError;
 use tombolo::{
-    Ack, Consistency, CreateError, Database, Declaration, Definition, Node, Table, WatchEvent,
+    Ack, Consistency, CreateError, Database, Definition, Node, Table, TableConfig, WatchEvent,
     WriteError,
 };
 use tombolo_world::{apply, simulated};
@@ -36,7 +36,7 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
         databases.push(database);
     }
     let voters = |node: &Node| {
-        node.status().strict.unwrap_or_default().members.iter().filter(|it| it.votes).count()
+        node.status().strict.unwrap_or_default().nodes.iter().filter(|it| it.votes).count()
     };
     until("all nodes vote", || nodes.iter().all(|node| voters(node) == 3)).await;
     (dir, nodes, databases)
@@ -44,8 +44,8 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
 
 async fn table(node: &Node) -> Table<String, u32> {
     let strict =
-        Declaration { consistency: Consistency::Strict, ..Declaration::last_writer_wins() };
-    node.open::<Table<_, _>>(Definition::declared("t", strict)).await.unwrap()
+        TableConfig { consistency: Consistency::Strict, ..TableConfig::last_writer_wins() };
+    node.open::<Table<_, _>>(Definition::from_config("t", strict)).await.unwrap()
 }
 
 /// Cuts the last node off, and waits until the others have a leader.

@@ -210,7 +210,7 @@ async fn every_subscriber_gets_every_message_when_only_a_line_of_links_is_left()
 
 #[tokio::test]
 async fn a_subscription_is_confirmed_while_a_linked_node_is_suspended() {
-    let keeps_links = builder("n1").silence_timeout(Duration::from_secs(600));
+    let keeps_links = builder("n1").node_timeout(Duration::from_secs(600));
     let one = keeps_links.start().await.unwrap();
     let two = start("n2", &[&one]).await;
     let (three, freezer) = freezable("n3", &[&one]).await;

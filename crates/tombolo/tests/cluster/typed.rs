@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 use tombolo::{
-    Ack, Bag, CreateError, Declaration, Definition, Kind, Node, OwnerDown, Policy, ReadError,
-    Table, WriteError,
+    Ack, Bag, CreateError, Definition, Kind, Node, OwnerDown, Policy, ReadError, Table,
+    TableConfig, WriteError,
 };
 
 async fn two() -> [Node; 2] {
@@ -25,8 +25,8 @@ async fn two() -> [Node; 2] {
     nodes
 }
 
-fn ordered() -> Declaration {
-    Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() }
+fn ordered() -> TableConfig {
+    TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() }
 }
 
 fn items<T, E: std::fmt::Debug>(iter: impl Iterator<Item = Result<T, E>>) -> Vec<T> {
@@ -52,11 +52,11 @@ fn churn(table: &Table<i64, u64>, over: &Arc<AtomicBool>) -> tokio::task::JoinHa
     })
 }
 
-async fn iterates_exactly_once(declaration: Declaration) {
+async fn iterates_exactly_once(declaration: TableConfig) {
     let [a, b] = two().await;
     let here =
-        a.open::<Table<i64, u64>>(Definition::declared("t", declaration.clone())).await.unwrap();
-    let there = b.open::<Table<i64, u64>>(Definition::declared("t", declaration)).await.unwrap();
+        a.open::<Table<i64, u64>>(Definition::from_config("t", declaration.clone())).await.unwrap();
+    let there = b.open::<Table<i64, u64>>(Definition::from_config("t", declaration)).await.unwrap();
     let staying: Vec<(i64, u64)> = (0..3_000).map(|number| (number, 0)).collect();
     here.insert_many(staying).await.unwrap();
     let over = Arc::new(AtomicBool::new(false));
@@ -84,7 +84,7 @@ async fn iterates_exactly_once(declaration: Declaration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn iterators_show_what_stays_exactly_once_beside_writers() {
-    iterates_exactly_once(Declaration::last_writer_wins()).await;
+    iterates_exactly_once(TableConfig::last_writer_wins()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,8 +96,8 @@ async fn ordered_iterators_show_what_stays_exactly_once_beside_writers() {
 async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
     let [a, b] = two().await;
     type Key = (i32, String, Option<i8>);
-    let here = a.open::<Table<Key, u32>>(Definition::declared("o", ordered())).await.unwrap();
-    let there = b.open::<Table<Key, u32>>(Definition::declared("o", ordered())).await.unwrap();
+    let here = a.open::<Table<Key, u32>>(Definition::from_config("o", ordered())).await.unwrap();
+    let there = b.open::<Table<Key, u32>>(Definition::from_config("o", ordered())).await.unwrap();
     let mut keys: Vec<Key> = Vec::new();
     for number in [300, -1, 0, 7, i32::MIN, -300, i32::MAX] {
         for text in ["b", "", "a\0", "a", "ab", "a\0b", "é"] {
@@ -127,13 +127,13 @@ async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
 
     let hashed = a.open::<Table<u8, u8>>("hashed").await.unwrap();
     let refused = hashed.range(..).err().unwrap();
-    assert!(matches!(refused, ReadError::NotOrdered(_)), "{refused}");
+    assert!(matches!(refused, ReadError::NotSorted(_)), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_is_read_from_both_ends_at_once() {
     let a = start("a", &[]).await;
-    let table = a.open::<Table<i32, ()>>(Definition::declared("o", ordered())).await.unwrap();
+    let table = a.open::<Table<i32, ()>>(Definition::from_config("o", ordered())).await.unwrap();
     table.insert_many((-500..500).map(|number| (number, ()))).await.unwrap();
     for ends in [[true, false].repeat(500), vec![true; 1_000], vec![false; 1_000]] {
         let mut range = table.range(..).unwrap();
@@ -199,13 +199,13 @@ async fn a_bag_holds_many_objects_a_key() {
     until("the bags are equal", || here.fingerprint() == there.fingerprint()).await;
 
     let error = a
-        .open::<Table<u8, u8>>(Definition::declared("s", here.raw().declaration()))
+        .open::<Table<u8, u8>>(Definition::from_config("s", here.raw().declaration()))
         .await
         .err()
         .unwrap();
     assert!(matches!(error, CreateError::Kind(_, Kind::Bag)), "{error}");
     let error = a
-        .open::<Bag<u8, u8>>(Definition::declared("s", Declaration::last_writer_wins()))
+        .open::<Bag<u8, u8>>(Definition::from_config("s", TableConfig::last_writer_wins()))
         .await
         .err()
         .unwrap();
@@ -216,13 +216,16 @@ async fn a_bag_holds_many_objects_a_key() {
 async fn records_live_as_long_as_they_are_told() {
     let [a, b] = two().await;
     let ttl = Duration::from_secs(100);
-    let declaration = Declaration {
+    let declaration = TableConfig {
         ttl: Some(Duration::from_millis(100_000)),
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
-    let here =
-        a.open::<Table<u8, String>>(Definition::declared("t", declaration.clone())).await.unwrap();
-    let there = b.open::<Table<u8, String>>(Definition::declared("t", declaration)).await.unwrap();
+    let here = a
+        .open::<Table<u8, String>>(Definition::from_config("t", declaration.clone()))
+        .await
+        .unwrap();
+    let there =
+        b.open::<Table<u8, String>>(Definition::from_config("t", declaration)).await.unwrap();
     let about = |left: Option<Duration>, all: Duration| {
         left.is_some_and(|left| left > all / 2 && left <= all)
     };
@@ -313,12 +316,13 @@ impl Serialize for Unwritable {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
-    let table = a.open::<Table<String, u32>>(Definition::declared("t", ordered())).await.unwrap();
+    let table =
+        a.open::<Table<String, u32>>(Definition::from_config("t", ordered())).await.unwrap();
     // Other programs open the table while it is empty, with types whose shape tells nothing.
     let numbers: Table<Option<u8>, u32> =
-        a.open(Definition::declared("t", ordered())).await.unwrap();
+        a.open(Definition::from_config("t", ordered())).await.unwrap();
     let flags: Table<String, Option<bool>> =
-        a.open(Definition::declared("t", ordered())).await.unwrap();
+        a.open(Definition::from_config("t", ordered())).await.unwrap();
     table.insert("b", &7).await.unwrap();
     numbers.insert(&Some(200), &7).await.unwrap();
     flags.insert("a", &Some(true)).await.unwrap();
@@ -336,9 +340,10 @@ async fn a_hide_tables_records_are_iterated_as_a_reader_sees_them() {
     let [a, b] = two().await;
     let policy = Policy::Newest;
     let owner_down = OwnerDown::Hide;
-    let declared = Declaration { policy, owner_down, ..Declaration::default() };
-    let here = a.open::<Table<u8, u8>>(Definition::declared("t", declared.clone())).await.unwrap();
-    let there = b.open::<Table<u8, u8>>(Definition::declared("t", declared)).await.unwrap();
+    let declared = TableConfig { policy, owner_down, ..TableConfig::default() };
+    let here =
+        a.open::<Table<u8, u8>>(Definition::from_config("t", declared.clone())).await.unwrap();
+    let there = b.open::<Table<u8, u8>>(Definition::from_config("t", declared)).await.unwrap();
     here.insert(&1, &1).await.unwrap();
     there.insert(&2, &2).await.unwrap();
     assert_eq!(dump(here.iter()).len(), 2);

@@ -3,7 +3,7 @@
 use crate::common::{PATIENCE, cluster, until};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tombolo::{Ack, Declaration, Definition, OwnerDown, Policy, Table, WriteError};
+use tombolo::{Ack, Definition, OwnerDown, Policy, Table, TableConfig, WriteError};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 enum PayError {
@@ -78,17 +78,17 @@ async fn a_new_record_can_expire_and_its_key_is_free_then() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_update_that_changes_nothing_leaves_the_record_to_its_owner() {
     let (nodes, _) = cluster(2).await;
-    let hiding = Declaration {
+    let hiding = TableConfig {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::last_writer_wins()
+        ..TableConfig::last_writer_wins()
     };
     let here = nodes[0]
-        .open::<Table<u32, u32>>(Definition::declared("online", hiding.clone()))
+        .open::<Table<u32, u32>>(Definition::from_config("online", hiding.clone()))
         .await
         .unwrap();
     nodes[1]
-        .open::<Table<u32, u32>>(Definition::declared("online", hiding))
+        .open::<Table<u32, u32>>(Definition::from_config("online", hiding))
         .await
         .unwrap()
         .insert(&1, &1)

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
-use tombolo::{Cursor, Declaration, Definition, Kind, OwnerDown, ReadError, Table, WatchEvent};
+use tombolo::{Cursor, Definition, Kind, OwnerDown, ReadError, Table, TableConfig, WatchEvent};
 
 /// Builds a copy of a table from the events of a watch.
 struct Follower {
@@ -141,7 +141,7 @@ async fn each_write_gives_a_key_another_version_on_all_nodes() {
 async fn a_conflict_and_its_outcome_are_told() {
     let (nodes, _) = cluster(2).await;
     let policy = "merge_only".parse().unwrap();
-    let tables = declare(&nodes, "x", &Declaration { policy, ..Declaration::default() }).await;
+    let tables = declare(&nodes, "x", &TableConfig { policy, ..TableConfig::default() }).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     tables[0].insert(b"k", b"one", None).unwrap();
@@ -167,7 +167,7 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
     let (nodes, _) = cluster(3).await;
     let policy = "newest".parse().unwrap();
     let owner_down = OwnerDown::Hide;
-    let declaration = Declaration { policy, owner_down, ..Declaration::default() };
+    let declaration = TableConfig { policy, owner_down, ..TableConfig::default() };
     let tables = declare(&nodes, "x", &declaration).await;
     tables[0].insert(b"mine", b"1", None).unwrap();
     tables[1].insert(b"theirs", b"2", None).unwrap();
@@ -195,7 +195,7 @@ async fn a_filter_passes_only_matching_keys() {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let (nodes, _) = cluster(1).await;
         let tables =
-            declare(&nodes, "x", &Declaration { kind, ..Declaration::last_writer_wins() }).await;
+            declare(&nodes, "x", &TableConfig { kind, ..TableConfig::last_writer_wins() }).await;
         let prefix = || Filter::Prefix(b"room/1/".to_vec());
         let from = Bound::Included(b"room/1/b".to_vec());
         let to = Bound::Included(b"z".to_vec());
@@ -229,8 +229,8 @@ async fn a_filter_passes_only_matching_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bag_tells_of_its_objects() {
     let (nodes, _) = cluster(1).await;
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
-    let bag = Declaration { policy: "newest".parse().unwrap(), ..bag };
+    let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
+    let bag = TableConfig { policy: "newest".parse().unwrap(), ..bag };
     let tables = declare(&nodes, "x", &bag).await;
     tables[0].insert_object(b"k", b"one", None).unwrap();
     let mut here = Follower::new(tables[0].watch(Filter::Key(b"k".to_vec())));
@@ -404,7 +404,7 @@ async fn watchers_end_with_the_table_while_all_nodes_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_with_its_node() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let mut left = table.watch(Filter::All);
     let mut waiting = table.watch(Filter::All);
     let waiting = tokio::spawn(async move { while waiting.next().await.is_some() {} });
@@ -415,7 +415,7 @@ async fn a_watch_ends_with_its_node() {
     tokio::time::timeout(Duration::from_secs(30), ends).await.unwrap();
     // A watch alone does not keep a node running.
     let node = builder("n2").start().await.unwrap();
-    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let mut watch = table.watch(Filter::All);
     drop((node, table));
     let ends = async { while watch.next().await.is_some() {} };
@@ -448,10 +448,10 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let node = start("n1", &[]).await;
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
+    let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     type Key = (String, u8, String);
     let table =
-        node.open::<Table<Key, u8>>(Definition::declared("t", ordered.clone())).await.unwrap();
+        node.open::<Table<Key, u8>>(Definition::from_config("t", ordered.clone())).await.unwrap();
     let key = |room: &str, seat, who: &str| (room.to_owned(), seat, who.to_owned());
     let in_hall = [key("hall", 0, "a"), key("hall", 7, ""), key("hall", 7, "b")];
     let others = [key("hal", 7, "a"), key("hall\0", 7, "a"), key("hall2", 7, "a")];
@@ -474,20 +474,20 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     assert_eq!(event, WatchEvent::Delete { key: in_hall[2].clone(), value: 1, expires: None });
 
     let texts =
-        node.open::<Table<String, u8>>(Definition::declared("texts", ordered)).await.unwrap();
+        node.open::<Table<String, u8>>(Definition::from_config("texts", ordered)).await.unwrap();
     for text in ["a", "a/", "a/\0b", "a/b", "a0", "b"] {
         texts.insert(text, &1).await.unwrap();
     }
     assert_eq!(texts.prefix("a/").unwrap().count(), 3);
     assert_eq!(texts.prefix("").unwrap().count(), 6);
     let unordered = node.open::<Table<String, u8>>("unordered").await.unwrap();
-    assert!(matches!(unordered.prefix("a"), Err(ReadError::NotOrdered(_))));
+    assert!(matches!(unordered.prefix("a"), Err(ReadError::NotSorted(_))));
 }
 
 #[tokio::test]
 async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     let node = start("a", &[]).await;
-    let table = node.raw_table_with("typing", Declaration::last_writer_wins()).await.unwrap();
+    let table = node.raw_table_with("typing", TableConfig::last_writer_wins()).await.unwrap();
     let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
     assert_eq!(follower.next().await, WatchEvent::Current);
     let soon = Some(cluster_time() + Duration::from_secs(1));
@@ -509,7 +509,7 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
 async fn a_watch_copies_few_large_values_ahead() {
     let node = start("n1", &[]).await;
     for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
-        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
+        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
         let table = node.raw_table_with(name, declaration).await.unwrap();
         (0..50).for_each(|key| _ = table.insert(&[key], &[0; 100_000], None).unwrap());
         let mut follower = Follower::new(table.watch(Filter::All));

@@ -3,7 +3,7 @@ use crate::common::{
 };
 use std::time::{Duration, Instant};
 use tombolo::raw::cluster_time;
-use tombolo::{Ack, Declaration, Node, Table, WriteError};
+use tombolo::{Ack, Node, Table, TableConfig, WriteError};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_acknowledged_write_is_read_on_every_node() {
@@ -253,7 +253,7 @@ async fn a_writer_that_never_waits_lets_others_of_its_thread_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_declared_on_one_node_appears_on_all() {
     let (nodes, _) = cluster(3).await;
-    nodes[2].raw_table_with("late", Declaration::last_writer_wins()).await.unwrap();
+    nodes[2].raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
     until("it is everywhere", || nodes.iter().all(|node| node.raw_table("late").is_some())).await;
     let late = tables(&nodes, "late").await;
     let receipt = late[0].insert(b"k", b"v", None).unwrap();

@@ -2,7 +2,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use tombolo::Status;
-use tombolo::status::{MemberState, MemberStatus};
+use tombolo::status::{NodeState, NodeStatus};
 
 use super::stage::{Tour, are_equal, default_table, tell};
 use super::story::Op;
@@ -20,9 +20,8 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     let before = tour.cluster.nodes()[victim].status()?.started;
     tour.cluster.node_mut(victim).kill();
     let noticed = tour.wait_until("notice of the death", |views| {
-        let is_victim =
-            |member: &MemberStatus| member.name == name && member.state != MemberState::Up;
-        views.iter().all(|view| view.members.iter().any(is_victim))
+        let is_victim = |member: &NodeStatus| member.name == name && member.state != NodeState::Up;
+        views.iter().all(|view| view.nodes.iter().any(is_victim))
     })?;
     tell(format!("SIGKILL {name}: the others count it as down after {}", measured(noticed)));
 

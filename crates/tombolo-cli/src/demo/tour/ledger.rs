@@ -15,9 +15,9 @@ const BY_HAND: &Case = &CASES[1];
 
 /// Step 7: the conflict ledger, a resolution, and an undo.
 pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
-    tour.wait_until("alarm on every node", |views| undecided(views).all(|count| count == 1))?;
+    tour.wait_until("alarm on every node", |views| unresolved(views).all(|count| count == 1))?;
     tour.wait_until("entry of what the newest value replaced", |views| {
-        let noted = |view| table(view, BY_TIME.table).is_some_and(|it| it.ledger.noted > 0);
+        let noted = |view| table(view, BY_TIME.table).is_some_and(|it| it.conflict_log.noted > 0);
         // A node that syncs after the merge never meets the value that lost.
         views.iter().any(noted)
     })?;
@@ -29,24 +29,26 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     undo(tour)
 }
 
-/// The number of undecided keys on every node, in the table that waits for a decision.
-fn undecided(views: &[Status]) -> impl Iterator<Item = usize> {
+/// The number of unresolved keys on every node, in the table that waits for a decision.
+fn unresolved(views: &[Status]) -> impl Iterator<Item = usize> {
     // A node that lacks the table must not be mistaken for one without conflicts.
-    views.iter().map(|view| table(view, BY_HAND.table).map_or(usize::MAX, |it| it.ledger.undecided))
+    views
+        .iter()
+        .map(|view| table(view, BY_HAND.table).map_or(usize::MAX, |it| it.conflict_log.unresolved))
 }
 
 /// Resolves the conflict with the value that is not shown now, which makes the change visible.
 fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
     let [wanted, _] = BY_HAND.sides;
     let waits =
-        view.undecided.iter().find(|one| one.table == BY_HAND.table && one.key == KEY.as_bytes());
-    let waits = waits.context("the undecided key is not listed")?;
+        view.unresolved.iter().find(|one| one.table == BY_HAND.table && one.key == KEY.as_bytes());
+    let waits = waits.context("the unresolved key is not listed")?;
     let sibling = waits.siblings.iter().find(|one| one.value.as_deref() == Some(wanted.as_bytes()));
     let dot = &sibling.with_context(|| format!("no sibling holds {wanted}"))?.dot;
     let body = json!({ "table": BY_HAND.table, "key": KEY, "take": dot });
     tour.api(0).post("conflicts/resolve", &body).context("resolve")?;
     tour.wait_for_value(BY_HAND.table, KEY, Some(wanted))?;
-    tour.wait_until("end of the alarm", |views| undecided(views).all(|count| count == 0))?;
+    tour.wait_until("end of the alarm", |views| unresolved(views).all(|count| count == 0))?;
     print_line("");
     tell(format!(
         "tombolo resolve {} {KEY} --take {dot}: {wanted} on every node, no alarm any more",

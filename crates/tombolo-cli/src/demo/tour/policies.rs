@@ -52,7 +52,7 @@ pub(super) const CASES: [Case; 4] = [
     },
     Case {
         table: "by-island",
-        policy: "yield_island",
+        policy: "larger_side_wins",
         sides: ["red", "blue"],
         now: "blue",
         why: "the smaller island takes over the other's; of two as large the later in name counts",

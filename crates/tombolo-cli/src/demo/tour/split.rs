@@ -2,7 +2,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 
 use super::stage::{Tour, tell};
 use super::story::Op;
@@ -67,7 +67,7 @@ pub(super) fn sever(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
                 |other: usize| view.links.iter().any(|link| link.peer == views[other].name);
             // One missing node already makes the verdict `split`, so also check that all cross
             // links are down.
-            view.verdict == Verdict::Split && !across.into_iter().any(linked)
+            view.cluster_state == ClusterState::Split && !across.into_iter().any(linked)
         })
     })
 }

@@ -37,7 +37,7 @@ impl Tour<'_> {
 
     /// The indexes of the nodes on each side of the split.
     pub(super) fn sides(&self) -> [std::ops::Range<usize>; 2] {
-        // With an odd number the right side is larger, as the case of `yield_island` expects.
+        // With an odd number the right side is larger, as the case of `larger_side_wins` expects.
         let half = self.count() / 2;
         [0..half, half..self.count()]
     }

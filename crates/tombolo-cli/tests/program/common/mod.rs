@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 use tombolo::Status;
-use tombolo::status::{MemberState, Verdict};
+use tombolo::status::{ClusterState, NodeState};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
@@ -203,12 +203,12 @@ pub fn trio(arguments: &[&str]) -> [Node; 3] {
 
 /// Waits until all nodes are linked to each other and all tables are complete.
 pub fn wait_until_whole(nodes: &[Node]) {
-    let up = |view: &Status| view.members.iter().filter(|it| it.state == MemberState::Up).count();
+    let up = |view: &Status| view.nodes.iter().filter(|it| it.state == NodeState::Up).count();
     wait_until("whole", || {
         nodes.iter().all(|node| {
             let view = node.status();
             view.is_some_and(|it| {
-                it.ready && it.verdict == Verdict::Whole && up(&it) == nodes.len()
+                it.ready && it.cluster_state == ClusterState::Healthy && up(&it) == nodes.len()
             })
         })
     });

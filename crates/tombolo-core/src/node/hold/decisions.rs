@@ -1,4 +1,5 @@
-//! The decisions that bring islands together: those of `yield_island`, and those of an operator.
+//! The decisions that bring islands together: those of `larger_side_wins`, and those of an
+//! operator.
 
 use super::{Held, Holding, Stage};
 use crate::declaration::Policy;
@@ -16,10 +17,10 @@ impl<T: Tables> Holding<'_, T> {
         self.release(peer, id);
     }
 
-    /// Applies the policy `yield_island`. Islands without a conflict merge. Otherwise the island
-    /// with more nodes wins, and on a tie the island whose lowest node name is greater.
+    /// Applies the policy `larger_side_wins`. Islands without a conflict merge. Otherwise the
+    /// island with more nodes wins, and on a tie the island whose lowest node name is greater.
     pub(super) fn yield_or_not(&mut self, peer: Incarnation, id: TableId) {
-        if self.cx.catalog[id].declaration.policy != Policy::YieldIsland {
+        if self.cx.catalog[id].declaration.policy != Policy::LargerSideWins {
             return;
         }
         let Some(Held {
@@ -75,7 +76,7 @@ impl<T: Tables> Holding<'_, T> {
         let table = self.cx.catalog.id_of(name);
         // A table that is being filled cannot be chosen as a side yet.
         if held.is_empty() || !self.cx.catalog[table].writable {
-            return Err(AdminError::NothingHeld(name.into()));
+            return Err(AdminError::NoBlockedMerge(name.into()));
         }
         self.cx.wake(table);
         held.into_iter().for_each(|(peer, id)| self.speak(peer, id));
@@ -85,7 +86,7 @@ impl<T: Tables> Holding<'_, T> {
     fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, AdminError> {
         let table = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let held = self.holds.within(&[table]);
-        if held.is_empty() { Err(AdminError::NothingHeld(name.into())) } else { Ok(held) }
+        if held.is_empty() { Err(AdminError::NoBlockedMerge(name.into())) } else { Ok(held) }
     }
 
     /// Starts or ends a rehearsal. At its end, tables with `merge=auto` join.

@@ -1,8 +1,8 @@
 //! Tables that are created, restored, altered and dropped, here or by a peer.
 
 use super::Node;
-use crate::declaration::{Declaration, DeclarationError, Epochs};
-use crate::error::{AdminError, DeclarationMismatch, DeclareError};
+use crate::declaration::{Epochs, TableConfig, TableConfigError};
+use crate::error::{AdminError, DeclareError, TableConfigMismatch};
 use crate::id::{Incarnation, TableId};
 use crate::members::Member;
 use crate::message::{Dropped, Message};
@@ -27,7 +27,7 @@ impl<T: Tables> Node<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: Declaration,
+        declaration: TableConfig,
     ) -> Result<(TableId, Vec<Effect>), DeclareError> {
         declaration.check()?;
         let id = self.id_of(name);
@@ -51,9 +51,9 @@ impl<T: Tables> Node<T> {
     }
 
     /// The error for a caller whose declaration differs from that of the table `id`.
-    fn refuse(&self, id: TableId, ours: Declaration) -> DeclareError {
+    fn refuse(&self, id: TableId, ours: TableConfig) -> DeclareError {
         let known = &self.cx.catalog[id];
-        DeclareError::Mismatch(Box::new(DeclarationMismatch {
+        DeclareError::Mismatch(Box::new(TableConfigMismatch {
             table: known.name.clone(),
             peer: self.cx.settings.id.name.clone(),
             ours,
@@ -74,7 +74,7 @@ impl<T: Tables> Node<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: Declaration,
+        declaration: TableConfig,
         epochs: Epochs,
         members: &[Member],
     ) -> Result<(TableId, Vec<Effect>), DeclareError> {
@@ -161,7 +161,7 @@ impl<T: Tables> Node<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: Declaration,
+        declaration: TableConfig,
     ) -> Result<Vec<Effect>, AdminError> {
         let id = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let known = &self.cx.catalog[id];
@@ -211,7 +211,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    fn add_table(&mut self, now: Millis, name: &str, declaration: &Declaration, epochs: &Epochs) {
+    fn add_table(&mut self, now: Millis, name: &str, declaration: &TableConfig, epochs: &Epochs) {
         assert!(!declaration.is_strict(), "strict tables belong to the Raft log");
         let id = self.cx.add_table(now, name, declaration, epochs);
         self.replication.add(id);
@@ -231,7 +231,7 @@ impl<T: Tables> Node<T> {
         now: Millis,
         from: Incarnation,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: &Epochs,
     ) {
         let (base, generation) = split_name(name);
@@ -258,7 +258,11 @@ impl<T: Tables> Node<T> {
             return;
         }
         if is_new && self.cx.catalog.len() >= MOST_TABLES {
-            return self.refuse_peer(from, base, DeclarationError::NoRoom { most: MOST_TABLES });
+            return self.refuse_peer(
+                from,
+                base,
+                TableConfigError::TooManyTables { most: MOST_TABLES },
+            );
         }
         if is_new {
             self.add_table(now, base, declaration, epochs);
@@ -283,7 +287,7 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    fn refuse_peer(&mut self, from: Incarnation, table: &str, error: DeclarationError) {
+    fn refuse_peer(&mut self, from: Incarnation, table: &str, error: TableConfigError) {
         let peer = self.cx.links.name(from).into();
         self.cx.effects.notify(Notice::Refused { table: table.into(), peer, error });
     }

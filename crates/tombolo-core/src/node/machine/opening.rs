@@ -158,7 +158,8 @@ impl<T: Tables> Node<T> {
         let state = &self.replication[id];
         let counts = |link: &Link| !(link.is_far && known.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
-            // While a hold is undecided, the peer may turn out to be the one that fills this table.
+            // While a hold is unresolved, the peer may turn out to be the one that fills this
+            // table.
             let has_declared = state.has_peer(peer)
                 // The first write must wait for a peer whose declaration gives way.
                 || known.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)

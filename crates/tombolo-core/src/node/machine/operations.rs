@@ -131,7 +131,7 @@ impl<T: Tables> Node<T> {
         let was_member = self.cx.members.knows_name(name);
         match self.membership.forget(&mut self.cx, &mut self.replication, name) {
             // A node that waits for its cluster may be waiting for a former member.
-            Err(AdminError::NoMember { .. }) if was_member && self.cx.join.is_pending() => {}
+            Err(AdminError::UnknownNode { .. }) if was_member && self.cx.join.is_pending() => {}
             forgotten => forgotten?,
         }
         self.cx.join.give_up(name);

@@ -2,7 +2,7 @@
 
 use super::process::Op;
 use std::time::Duration;
-use tombolo_core::{Declaration, Message, TableId};
+use tombolo_core::{Message, TableConfig, TableId};
 
 /// A message on a lane. One first-in first-out lane each way is one of the orders that two lanes
 /// allow.
@@ -29,8 +29,8 @@ pub fn number(word: &str) -> u64 {
 }
 
 /// The declaration of a table from its words, in any order.
-pub fn declared(words: &[&str]) -> Declaration {
-    let mut declaration = Declaration::last_writer_wins();
+pub fn declared(words: &[&str]) -> TableConfig {
+    let mut declaration = TableConfig::last_writer_wins();
     for word in words {
         let known = "a word of a declaration";
         match word.split_once('=').unwrap_or_else(|| panic!("`{word}` is no NAME=VALUE")) {

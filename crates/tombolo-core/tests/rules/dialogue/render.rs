@@ -353,7 +353,7 @@ impl Names {
             lines.push(format!("  {apart} {}{would}", self.node(held.peer)));
         }
         process.with(id, |table| {
-            for waits in table.undecided(b"", 100) {
+            for waits in table.unresolved(b"", 100) {
                 lines.push(format!("  {} waits for somebody: {}", text(&waits.key), waits.cause));
             }
             let conflicts = table.ledger().iter();

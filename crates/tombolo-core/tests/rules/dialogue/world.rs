@@ -5,8 +5,8 @@ use super::process::{Memory, Op, Process};
 use super::render::{Names, label};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tombolo_core::{
-    Answer, Arrival, Declaration, Effect, Event, ExclusiveWrite, Incarnation, Message, Met, Millis,
-    Node, NodeId, Policy, TableId,
+    Answer, Arrival, Effect, Event, ExclusiveWrite, Incarnation, Message, Met, Millis, Node,
+    NodeId, Policy, TableConfig, TableId,
 };
 
 /// All nodes of a dialogue. Nothing happens in it but by command.
@@ -123,7 +123,7 @@ impl World {
         self.event(name, Event::Discovered { addresses, complete: true });
     }
 
-    fn declare(&mut self, name: &str, table: &str, declaration: Declaration) {
+    fn declare(&mut self, name: &str, table: &str, declaration: TableConfig) {
         self.names.add_table(table);
         let now = self.now;
         match self.node(name).node.create(now, table, declaration) {
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    fn alter(&mut self, name: &str, table: &str, declaration: Declaration) {
+    fn alter(&mut self, name: &str, table: &str, declaration: TableConfig) {
         let now = self.now;
         match self.node(name).node.alter(now, table, declaration) {
             Ok(effects) => self.carry_out(name, effects),

@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 use tombolo::Status;
-use tombolo::status::{Standing, TableStatus};
+use tombolo::status::{NodeConvergence, TableStatus};
 
 /// One event of `/api/v1/status/live`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LiveView {
     /// True if the node allows drills.
-    pub drills: bool,
+    pub fault_injection: bool,
     /// User that the request came from.
     pub user: UserView,
     /// The node's status, without its tables.
@@ -43,7 +43,7 @@ pub struct LiveTable {
     /// Writes of all nodes that this node has taken in. Two events give the rate.
     pub changes: u64,
     /// Members whose table is not known to equal this node's.
-    pub behind: Vec<Standing>,
+    pub behind: Vec<NodeConvergence>,
 }
 
 /// Figures of a node at one moment, for charts.

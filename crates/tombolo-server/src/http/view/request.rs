@@ -186,7 +186,7 @@ pub(in crate::http) struct RehearseQuery {
     pub(in crate::http) on: bool,
 }
 
-/// Parameters of `/api/v1/drills/cut`.
+/// Parameters of `/api/v1/fault-injection/cut`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::http) struct CutQuery {

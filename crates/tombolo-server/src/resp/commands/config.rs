@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use tombolo::{Declaration, Evict};
+use tombolo::{Evict, TableConfig};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Done, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
@@ -258,7 +258,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 /// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
 async fn set_policy(session: &mut Session, evict: Evict) -> Done {
     if session.number.is_none() {
-        let declaration = Declaration { evict, ..session.table.declaration() };
+        let declaration = TableConfig { evict, ..session.table.declaration() };
         let altered = session.shared.node.admin().alter(session.table.name(), declaration);
         altered.await.map_err(OperationError::from)?;
     }

@@ -1,7 +1,7 @@
 //! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
 
 use tombolo::raw::Choice;
-use tombolo::status::{Conflict, KeyEvent, Undecided};
+use tombolo::status::{Conflict, KeyEvent, Unresolved};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};
 
@@ -16,7 +16,7 @@ use crate::time::millis;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(list), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
-        "[TABLE table] [LIMIT count]", "Writes that merges discarded, and undecided conflicts.")
+        "[TABLE table] [LIMIT count]", "Writes that merges discarded, and unresolved conflicts.")
         .listed_in(&[Category::Read]).scope(listed_table)),
     now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
         "All values of a key.").keys(Keys(2, 2, 1))).takes_mib(1),
@@ -51,9 +51,9 @@ async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
     let listing = operate::conflicts(&tables, wanted.limit, session.record_rights()).await;
     reply.map(4);
     reply.field("conflicts").each(&listing.conflicts, conflict);
-    reply.field("undecided").each(&listing.undecided, undecided);
+    reply.field("unresolved").each(&listing.unresolved, unresolved);
     reply.field("conflicts_left_out").unsigned(listing.conflicts_left_out as u64);
-    reply.field("undecided_left_out").unsigned(listing.undecided_left_out as u64);
+    reply.field("unresolved_left_out").unsigned(listing.unresolved_left_out as u64);
     Ok(())
 }
 
@@ -101,14 +101,14 @@ fn conflict(reply: &mut Reply, conflict: &Conflict) {
     reply.field("settled").or_null(conflict.settled.map(millis), Reply::unsigned);
 }
 
-fn undecided(reply: &mut Reply, undecided: &Undecided) {
+fn unresolved(reply: &mut Reply, unresolved: &Unresolved) {
     reply.map(6);
-    reply.field("table").text(&undecided.table);
-    reply.field("key").bulk(&undecided.key);
-    reply.field("key_text").text(&undecided.key_text);
-    reply.field("since").unsigned(millis(undecided.since));
-    reply.field("cause").text(&undecided.cause);
-    reply.field("siblings").each(&undecided.siblings, event);
+    reply.field("table").text(&unresolved.table);
+    reply.field("key").bulk(&unresolved.key);
+    reply.field("key_text").text(&unresolved.key_text);
+    reply.field("since").unsigned(millis(unresolved.since));
+    reply.field("cause").text(&unresolved.cause);
+    reply.field("siblings").each(&unresolved.siblings, event);
 }
 
 fn event(reply: &mut Reply, event: &KeyEvent) {

@@ -171,7 +171,7 @@ fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
 fn persistence(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let is_open = databases(shared).all(|(_, table)| table.is_writable());
     let tables = if is_open { Vec::new() } else { shared.node.status().tables };
-    let loading = tables.iter().any(|table| !table.writable && table.conflict.is_none());
+    let loading = tables.iter().any(|table| !table.writable && table.config_mismatch.is_none());
     write!(text, "loading:{}\r\n", u8::from(loading))?;
     if loading {
         let progress = tables.iter().filter_map(|table| table.progress.as_ref());
@@ -310,13 +310,13 @@ fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let status = shared.node.status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
-    write!(text, "summary:{}\r\n", status.verdict_line)?;
-    write!(text, "members:{}\r\n", status.members.len())?;
+    write!(text, "summary:{}\r\n", status.summary)?;
+    write!(text, "nodes:{}\r\n", status.nodes.len())?;
     for (at, site) in status.sites.iter().enumerate() {
         let name = &site.name;
-        let members = site.members.len();
+        let members = site.nodes.len();
         let lag = site.lag.as_millis();
-        write!(text, "site{at}:name={name},members={members},lag_ms={lag}\r\n")?;
+        write!(text, "site{at}:name={name},nodes={members},lag_ms={lag}\r\n")?;
     }
     status.strict.iter().try_for_each(|group| strict(group, text))?;
     // Write one line per table, so that tools which parse Redis's INFO can show the tables.
@@ -334,11 +334,11 @@ fn strict(group: &StrictStatus, text: &mut String) -> fmt::Result {
     write!(text, "strict_available:{}\r\n", u8::from(group.unavailable.is_none()))?;
     write!(text, "strict_alarms:{}\r\n", group.alarms.len())?;
     write!(text, "strict_leader:{}\r\n", group.leader.as_deref().unwrap_or_default())?;
-    for (at, member) in group.members.iter().enumerate() {
+    for (at, member) in group.nodes.iter().enumerate() {
         let name = &member.name;
         let lag = member.lag.map_or("-1".to_owned(), |lag| lag.to_string());
         let [votes, up] = [member.votes, member.up].map(u8::from);
-        write!(text, "strict_member{at}:name={name},votes={votes},up={up},lag={lag}\r\n")?;
+        write!(text, "strict_node{at}:name={name},votes={votes},up={up},lag={lag}\r\n")?;
     }
     Ok(())
 }

@@ -110,7 +110,7 @@ fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn describe_master(session: &Session, name: &str, master: &Offer, reply: &mut Reply) {
-    let members = session.shared.node.members().len();
+    let members = session.shared.node.nodes().len();
     let more = [
         ("role-reported", "master".to_owned()),
         ("config-epoch", "0".to_owned()),
@@ -177,7 +177,7 @@ pub(super) fn info(session: &Session, sentinel: &Sentinel) -> [(&'static str, St
     let master = sentinel.master().ok();
     let names = if master.is_some() { &sentinel.names[..] } else { &[] };
     let mut masters = format!("sentinel_masters:{}\r\nsentinel_tilt:0\r\n", names.len());
-    let members = session.shared.node.members().len();
+    let members = session.shared.node.nodes().len();
     for ((at, name), master) in names.iter().enumerate().zip(master.iter().cycle()) {
         let Address { host, port } = &master.data;
         let _ = write!(

@@ -2,7 +2,7 @@
 
 use tombolo::Policy;
 use tombolo::status::{
-    HeldStatus, LinkStatus, MemberStatus, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
+    LinkStatus, NodeStatus, PendingMerge, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
@@ -27,12 +27,12 @@ pub(super) const ROWS: &[Row] = &[
         .listed_in(&[Category::Read])),
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
-         [MERGE auto|hold] [TTL milliseconds] \
+         [MERGE auto|manual] [TTL milliseconds] \
          [CONSISTENCY eventual|ordered|zonal|strict] [MAX_MEMORY bytes] [EVICT policy] \
          [ENCODING bytes|typed] [INDEX number]",
         "Creates a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(alter), Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
-        "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
+        "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|manual] [TTL milliseconds|0] \
          [CONSISTENCY eventual|ordered|zonal] [MAX_MEMORY bytes|0] [EVICT policy]",
         "Alters a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(drop), Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
@@ -67,10 +67,10 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.field("cluster").text(&status.cluster);
     reply.field("version").text(&status.version);
     reply.field("address").text(&status.address);
-    reply.field("summary").text(&status.verdict_line);
+    reply.field("summary").text(&status.summary);
     reply.field("leader").text(&status.leader);
     reply.field("rehearsing").boolean(status.rehearsing);
-    reply.field("members").each(&status.members, member);
+    reply.field("nodes").each(&status.nodes, member);
     reply.field("links").each(&status.links, link);
     reply.field("tables").each(&status.tables, table);
     reply.field("strict").or_null(status.strict.as_ref(), strict);
@@ -81,7 +81,7 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 fn site(reply: &mut Reply, site: &SiteStatus) {
     reply.map(3);
     reply.field("name").text(&site.name);
-    reply.field("members").each(&site.members, |reply, name| reply.text(name));
+    reply.field("nodes").each(&site.nodes, |reply, name| reply.text(name));
     reply.field("lag_ms").unsigned(site.lag.as_millis() as u64);
 }
 
@@ -94,7 +94,7 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
     reply.field("survives").or_null(group.survives.map(u64::from), Reply::unsigned);
     reply.field("clock_offset_ms").integer(group.clock_offset_ms);
     reply.field("applied").unsigned(group.applied);
-    reply.field("members").each(&group.members, |reply, member| {
+    reply.field("nodes").each(&group.nodes, |reply, member| {
         reply.map(5);
         reply.field("name").text(&member.name);
         reply.field("zone").or_null(member.zone.as_deref(), Reply::text);
@@ -111,7 +111,7 @@ fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn member(reply: &mut Reply, member: &MemberStatus) {
+fn member(reply: &mut Reply, member: &NodeStatus) {
     reply.map(5);
     reply.field("name").text(&member.name);
     reply.field("address").text(&member.address);
@@ -131,29 +131,29 @@ fn link(reply: &mut Reply, link: &LinkStatus) {
 fn table(reply: &mut Reply, table: &TableStatus) {
     reply.map(15);
     reply.field("name").text(&table.name);
-    reply.field("declaration").text(&table.declaration.to_string());
-    reply.field("epoch").unsigned(table.epoch.into());
+    reply.field("config").text(&table.config.to_string());
+    reply.field("config_version").unsigned(table.config_version.into());
     reply.field("records").unsigned(table.records as u64);
     reply.field("tombstones").unsigned(table.tombstones as u64);
     reply.field("hidden").unsigned(table.hidden);
     reply.field("siblings").unsigned(table.siblings as u64);
-    reply.field("undecided").unsigned(table.ledger.undecided as u64);
+    reply.field("unresolved").unsigned(table.conflict_log.unresolved as u64);
     reply.field("function_missing").boolean(table.missing_function.is_some());
-    reply.field("conflicts").unsigned(table.ledger.kept as u64);
+    reply.field("conflicts").unsigned(table.conflict_log.kept as u64);
     reply.field("fingerprint").text(&format!("{:016x}", table.fingerprint));
     reply.field("writable").boolean(table.writable);
     reply.field("complete").boolean(table.complete);
-    reply.field("held").each(&table.held, held);
+    reply.field("pending_merges").each(&table.pending_merges, held);
     reply.field("guards").unsigned(table.paused.as_ref().map_or(0, |it| it.guards as u64));
 }
 
-fn held(reply: &mut Reply, held: &HeldStatus) {
+fn held(reply: &mut Reply, held: &PendingMerge) {
     reply.map(5);
     reply.field("peer").text(&held.peer);
     reply.field("since").unsigned(millis(held.since));
-    reply.field("apart").boolean(held.apart);
+    reply.field("blocked").boolean(held.blocked);
     reply.field("preview").or_null(held.preview.as_ref(), preview);
-    reply.field("shortage").or_null(held.shortage.as_ref(), |reply, shortage| {
+    reply.field("missing_memory").or_null(held.missing_memory.as_ref(), |reply, shortage| {
         reply.map(2);
         reply.field("node").text(&shortage.node);
         reply.field("bytes").unsigned(shortage.bytes);
@@ -203,8 +203,8 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         reply.text(table.name());
         reply.map(2);
         reply.field("converged").boolean(found.converged);
-        reply.field("members").array(found.members.len());
-        for member in found.members {
+        reply.field("nodes").array(found.nodes.len());
+        for member in found.nodes {
             reply.map(5);
             reply.field("node").text(&member.node);
             reply.field("known").boolean(member.known);
@@ -368,11 +368,11 @@ mod tests {
         let parsed = |line| with_args(line, |args| parse_create(args).unwrap());
         assert_eq!(parsed("tombolo create sessions").name(), "sessions");
         let spec = parsed(
-            "tombolo create a.b index 7 policy LAST_VERSION(/V,per=/Id) kind Bag MERGE hold \
+            "tombolo create a.b index 7 policy LAST_VERSION(/V,per=/Id) kind Bag MERGE manual \
              owner_down HIDE TTL 60000",
         );
         assert_eq!((spec.name(), spec.number()), ("a.b", Some(7)));
-        let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=hold \
+        let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=manual \
              ttl=60000ms";
         assert_eq!(spec.declaration().to_string(), text);
     }

@@ -109,7 +109,7 @@ fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> Done {
 
 /// Returns the number of peers that are sure to have each answered write to a strict table.
 fn rest_of_majority(node: &Node) -> usize {
-    let members = node.status().strict.unwrap_or_default().members;
+    let members = node.status().strict.unwrap_or_default().nodes;
     members.iter().filter(|member| member.votes).count() / 2
 }
 

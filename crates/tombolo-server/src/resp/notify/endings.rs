@@ -188,7 +188,7 @@ impl Endings {
 
 #[cfg(test)]
 mod tests {
-    use tombolo::{Consistency, Declaration, Node};
+    use tombolo::{Consistency, Node, TableConfig};
     use tombolo_data::encoding::Lifetime;
     use tombolo_data::time::millis_at;
 
@@ -197,7 +197,7 @@ mod tests {
     #[tokio::test]
     async fn a_lifetime_that_returns_after_its_collection_was_freed_is_no_event() {
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
-        let declaration = Declaration::database(Consistency::Eventual);
+        let declaration = TableConfig::database(Consistency::Eventual);
         let table = node.raw_table_with("database", declaration).await.unwrap();
         let now = millis_at(table.look(|at| at.now()));
         let subject = Subject { key: b"k", aspect: Aspect::Lifetime };

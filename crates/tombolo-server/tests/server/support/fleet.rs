@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tombolo::status::{StrictStatus, Verdict};
+use tombolo::status::{ClusterState, StrictStatus};
 use tombolo::{FailoverScope, Node};
 use tombolo_server::resp::Settings;
 
@@ -22,7 +22,7 @@ pub struct Fleet {
     /// The setting `expect` of the nodes that start.
     pub expect: Option<usize>,
     /// The bootstrap timeout of the nodes that start, if it is not the default.
-    pub begin_after: Option<Duration>,
+    pub bootstrap_timeout: Option<Duration>,
     /// The failover scope of the nodes that start.
     pub scope: FailoverScope,
     disks: BTreeMap<String, TempDir>,
@@ -39,8 +39,15 @@ impl Fleet {
 
     pub fn scoped(nodes: &str, settings: Settings, scope: FailoverScope) -> Fleet {
         let (running, addresses, disks) = Default::default();
-        let mut fleet =
-            Fleet { running, addresses, settings, expect: None, begin_after: None, scope, disks };
+        let mut fleet = Fleet {
+            running,
+            addresses,
+            settings,
+            expect: None,
+            bootstrap_timeout: None,
+            scope,
+            disks,
+        };
         fleet.start(nodes);
         fleet.until_whole();
         fleet
@@ -57,7 +64,8 @@ impl Fleet {
             let builder = builder.strict_numbers(self.settings.strict_databases.clone());
             let builder = zone.into_iter().fold(builder, |it, zone| it.zone(zone));
             let builder = self.expect.into_iter().fold(builder, |it, nodes| it.expect(nodes));
-            let builder = self.begin_after.into_iter().fold(builder, |it, at| it.begin_after(at));
+            let builder =
+                self.bootstrap_timeout.into_iter().fold(builder, |it, at| it.bootstrap_timeout(at));
             // The HTTP port finds its Redis server by `activity`, so no two nodes may share one.
             let settings = Settings { activity: Arc::default(), ..self.settings.clone() };
             let server = Server::built(builder, settings, true);
@@ -100,7 +108,7 @@ impl Fleet {
         until("the cluster is whole", || {
             self.servers().all(|server| {
                 let status = server.node.status();
-                matches!(status.verdict, Verdict::Whole | Verdict::Alone)
+                matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
                     && status.links.len() + 1 == self.running.len()
             })
         });

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 use tombolo::{Consistency, Node, NodeBuilder};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::{self, Runtime};
@@ -342,7 +342,7 @@ pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
     whole(&servers);
     for server in &servers {
         until("all nodes vote", || {
-            let members = server.node.status().strict.unwrap_or_default().members;
+            let members = server.node.status().strict.unwrap_or_default().nodes;
             let serves = server.connect().call("dbsize").is_number();
             serves && members.iter().filter(|member| member.votes).count() == 3
         });
@@ -364,8 +364,8 @@ pub fn whole(servers: &[Server]) {
     until("the cluster is whole", || {
         servers.iter().all(|server| {
             let status = server.node.status();
-            let here = status.members.iter().filter(|member| !member.linked_to.is_empty());
-            status.verdict == Verdict::Whole && here.count() == servers.len()
+            let here = status.nodes.iter().filter(|member| !member.linked_to.is_empty());
+            status.cluster_state == ClusterState::Healthy && here.count() == servers.len()
         })
     });
 }

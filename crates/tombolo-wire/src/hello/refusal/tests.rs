@@ -115,7 +115,7 @@ fn a_cut_and_a_second_link() {
     says(
         Refusal::Cut,
         "a drill has cut these two nodes from each other: end it with POST \
-         /api/v1/drills/heal on the refusing node",
+         /api/v1/fault-injection/heal on the refusing node",
     );
     says(
         Refusal::AlreadyLinked,

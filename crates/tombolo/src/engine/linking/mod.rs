@@ -142,7 +142,7 @@ impl Engine {
     }
 
     fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
-        let why = link.explain(why, self.links.timeouts().silence_timeout);
+        let why = link.explain(why, self.links.timeouts().node_timeout);
         tracing::info!(peer = link.peer.name, why, "the link is down");
         self.membership.downs().link_ended(
             &link.peer.name,

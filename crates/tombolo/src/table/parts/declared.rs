@@ -5,13 +5,13 @@ use crate::callback::policy::{Judge, has_function};
 use crate::callback::resolve::Functions;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use tombolo_core::{Declaration, Epochs};
+use tombolo_core::{Epochs, TableConfig};
 use tombolo_data::Rules;
 use tombolo_store::Reader;
 
 /// The settings that an alteration changes. Readers take no lock.
 pub(in crate::table) struct Declared {
-    declaration: ArcSwap<Declaration>,
+    declaration: ArcSwap<TableConfig>,
     epochs: ArcSwap<Epochs>,
     rules: ArcSwap<Rules>,
     judge: ArcSwap<Judge>,
@@ -22,7 +22,7 @@ impl Declared {
     /// Declares the table of `records`.
     pub(in crate::table) fn new(
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: &Epochs,
         functions: &Arc<Functions>,
         records: &Reader,
@@ -40,7 +40,7 @@ impl Declared {
     pub(in crate::table) fn alter(
         &self,
         name: &str,
-        declaration: &Declaration,
+        declaration: &TableConfig,
         epochs: Epochs,
         functions: &Arc<Functions>,
         records: &Reader,
@@ -61,7 +61,7 @@ impl Declared {
         self.rules.store(Arc::new(Rules { clock_offset, ..self.rules() }));
     }
 
-    pub(in crate::table) fn declaration(&self) -> Arc<Declaration> {
+    pub(in crate::table) fn declaration(&self) -> Arc<TableConfig> {
         self.declaration.load_full()
     }
 
@@ -87,7 +87,7 @@ impl Declared {
 /// Makes the records show siblings and note uses as the declaration says. Returns their judge.
 fn connect(
     name: &str,
-    declaration: &Declaration,
+    declaration: &TableConfig,
     functions: &Arc<Functions>,
     records: &Reader,
 ) -> Arc<Judge> {
@@ -98,6 +98,6 @@ fn connect(
 }
 
 /// Returns the rules that transactions follow in a table with this declaration.
-pub(in crate::table) fn rules(declaration: &Declaration) -> Rules {
+pub(in crate::table) fn rules(declaration: &TableConfig) -> Rules {
     Rules { has_function: has_function(&declaration.policy), ..Rules::of(declaration) }
 }

@@ -60,11 +60,11 @@ async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else
             && everywhere(&tables, "left", Some("exclusive"))
             && everywhere(&others, "n", Some("12"))
             && nodes.iter().all(|node| siblings(node) == 2)
-            && tables.iter().all(|table| table.undecided(9).len() == 2)
+            && tables.iter().all(|table| table.unresolved(9).len() == 2)
     })
     .await;
     for table in &tables {
-        let open = table.undecided(9);
+        let open = table.unresolved(9);
         let open: Vec<(&[u8], bool)> =
             open.iter().map(|one| (&one.key[..], one.cause.contains("cannot say"))).collect();
         assert_eq!(open, [(&b"keep"[..], false), (&b"panic"[..], true)]);
@@ -72,17 +72,17 @@ async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else
     assert_read(&tables, "keep", Some("right"));
     assert_read(&tables, "panic", Some("right"));
     check_ledgers(&tables);
-    // The next write or delete of a key settles its undecided conflict.
+    // The next write or delete of a key settles its unresolved conflict.
     write(&tables[0], "keep", "decided").await;
     remove(&tables[1], "panic").await;
     rejoin(&nodes, &[&tables, &others]).await;
-    assert!(tables.iter().all(|table| table.undecided(9).is_empty()));
+    assert!(tables.iter().all(|table| table.unresolved(9).is_empty()));
     assert_read(&tables, "keep", Some("decided"));
     assert_read(&tables, "panic", None);
 }
 
-/// Checks that the ledgers list each key with its discarded value, and each undecided key with both
-/// values.
+/// Checks that the ledgers list each key with its discarded value, and each unresolved key with
+/// both values.
 fn check_ledgers(tables: &[RawTable]) {
     let noted: Vec<_> = tables.iter().flat_map(RawTable::conflicts).collect();
     for (key, lost) in [("older", "right"), ("newer", "left"), ("made up", "left")] {
@@ -90,12 +90,12 @@ fn check_ledgers(tables: &[RawTable]) {
         let mut lost_values = about.flat_map(|one| &one.lost).map(|event| event.value.as_deref());
         assert!(lost_values.any(|value| value == Some(lost.as_bytes())), "{key}: {noted:?}");
     }
-    let undecided: BTreeSet<&[u8]> = noted
+    let unresolved: BTreeSet<&[u8]> = noted
         .iter()
-        .filter(|one| one.outcome == Outcome::Undecided)
+        .filter(|one| one.outcome == Outcome::Unresolved)
         .map(|one| &one.key[..])
         .collect();
-    assert_eq!(undecided, [&b"keep"[..], &b"panic"[..]].into());
+    assert_eq!(unresolved, [&b"keep"[..], &b"panic"[..]].into());
     assert!(noted.iter().all(|one| one.key != b"left" && one.key != b"right"));
 }
 
@@ -170,8 +170,8 @@ async fn only_writes_that_did_not_see_each_other_are_in_conflict() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_table_yields_to_the_larger_island_while_the_others_merge() {
     let (nodes, plain) = cluster(3).await;
-    let yields = declare(&nodes, "yields", &declared("yield_island")).await;
-    let peaceful = declare(&nodes, "peaceful", &declared("yield_island")).await;
+    let yields = declare(&nodes, "yields", &declared("larger_side_wins")).await;
+    let peaceful = declare(&nodes, "peaceful", &declared("larger_side_wins")).await;
     let newest = declare(&nodes, "newest", &declared("newest")).await;
     let open = declare(&nodes, "open", &declared("merge_only")).await;
     let all = [&plain, &yields, &peaceful, &newest, &open];
@@ -221,5 +221,5 @@ async fn one_table_yields_to_the_larger_island_while_the_others_merge() {
         write(&tables[0], "after", &number.to_string()).await;
         assert_read(tables, "after", Some(&number.to_string()));
     }
-    assert_eq!(open[1].undecided(9).len(), 1);
+    assert_eq!(open[1].unresolved(9).len(), 1);
 }

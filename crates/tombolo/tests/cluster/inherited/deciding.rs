@@ -6,16 +6,16 @@ use crate::verbs::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use tombolo::{Bag, Declaration, Definition, Kind, Node, Table};
+use tombolo::{Bag, Definition, Kind, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
 /// Keys for which a resolver was called.
 static ASKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-async fn ages(nodes: &[Node], declaration: Declaration) -> Vec<Table<String, u32>> {
+async fn ages(nodes: &[Node], declaration: TableConfig) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
     for node in nodes {
-        let ages = Definition::<Table<String, u32>>::declared("ages", declaration.clone());
+        let ages = Definition::<Table<String, u32>>::from_config("ages", declaration.clone());
         let ages = ages.resolve("highest", |key, ages| {
             ASKED.lock().unwrap().insert(key.clone());
             ages.into_iter().max()
@@ -35,7 +35,7 @@ fn sorted(table: &Table<String, u32>) -> Vec<(String, u32)> {
     records
 }
 
-async fn the_highest_stays(declaration: Declaration) {
+async fn the_highest_stays(declaration: TableConfig) {
     let (nodes, _) = cluster(3).await;
     let ages = ages(&nodes, declaration).await;
     ages[0].insert_many(named(&[("seen", 1), ("gone", 1)])).await.unwrap();
@@ -66,7 +66,7 @@ async fn a_typed_resolver_is_asked_for_the_keys_in_conflict_alone() {
 
 #[apply(simulated)]
 async fn the_keys_of_an_ordered_table_are_read_by_its_typed_resolver() {
-    let declaration = Declaration { kind: Kind::OrderedSet, ..declared("resolve(highest)") };
+    let declaration = TableConfig { kind: Kind::OrderedSet, ..declared("resolve(highest)") };
     the_highest_stays(declaration).await;
 }
 
@@ -110,9 +110,9 @@ async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
 #[apply(simulated)]
 async fn a_bag_with_a_resolver_is_refused() {
     let node = crate::common::start("n1", &[]).await;
-    let bag = Declaration { kind: Kind::Bag, ..declared("resolve(highest)") };
+    let bag = TableConfig { kind: Kind::Bag, ..declared("resolve(highest)") };
     let refused = node
-        .open::<Bag<String, u32>>(Definition::declared("bag", bag))
+        .open::<Bag<String, u32>>(Definition::from_config("bag", bag))
         .await
         .unwrap_err()
         .to_string();

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
 use tombolo::status::{DiscoveryPhase, DownReason, Reach};
-use tombolo::{Declaration, Node, NodeBuilder, NodeEvent};
+use tombolo::{Node, NodeBuilder, NodeEvent, TableConfig};
 use tombolo_world::{apply, simulated};
 
 /// A back-end whose answer, a list of addresses or an error, is set by the test.
@@ -145,7 +145,7 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
     let another = Registry::says(Ok(Vec::new()));
     let mut nodes = Vec::new();
     for (name, registry) in [("n1", &registry), ("n2", &registry), ("n3", &another)] {
-        let node = finding(name, registry).begin_after(Duration::from_secs(1));
+        let node = finding(name, registry).bootstrap_timeout(Duration::from_secs(1));
         nodes.push(node.start().await.unwrap());
     }
     nodes[0].wait_for_ready(PATIENCE).await.unwrap();
@@ -214,12 +214,12 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
     whole(&nodes).await;
     for name in ["one", "two"] {
         // The first node fills the table before the second one declares it.
-        let here = nodes[0].raw_table_with(name, Declaration::last_writer_wins()).await.unwrap();
+        let here = nodes[0].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         for number in 0..100u32 {
             here.insert(&number.to_be_bytes(), b"v", None).unwrap();
         }
-        let there = nodes[1].raw_table_with(name, Declaration::last_writer_wins()).await.unwrap();
-        let again = nodes[1].raw_table_with(name, Declaration::last_writer_wins()).await.unwrap();
+        let there = nodes[1].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
+        let again = nodes[1].raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         equal(&[here, there.clone(), again.clone()]).await;
         write(&again, "k", "w").await;
         assert_read(&[there], "k", Some("w"));
@@ -233,7 +233,7 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
         assert!(status.peer_tables.is_empty());
         let info = node.raw_table("two").unwrap().info();
         assert_eq!((info.records, info.joined.len(), info.paused), (101, 1, None));
-        assert_eq!(info.declaration, Declaration::last_writer_wins());
+        assert_eq!(info.declaration, TableConfig::last_writer_wins());
         assert!(info.bytes > 400 && info.writable);
     }
 }
@@ -257,7 +257,7 @@ async fn a_node_that_is_cut_off_is_unavailable_remembered_and_available_again() 
     })
     .await;
     assert!(nodes[0].other_nodes().is_empty());
-    assert_eq!(nodes[0].members(), ["n1", "n2"], "it has not said goodbye");
+    assert_eq!(nodes[0].nodes(), ["n1", "n2"], "it has not said goodbye");
     until("each remembers the other", || {
         let of = |node: &Node| node.down_history().iter().map(|down| down.node.clone()).collect();
         let both: [Vec<String>; 2] = [of(&nodes[0]), of(&nodes[1])];
@@ -265,7 +265,7 @@ async fn a_node_that_is_cut_off_is_unavailable_remembered_and_available_again() 
     })
     .await;
     let down = nodes[0].down_history().remove(0);
-    assert!(matches!(down.reason, DownReason::Silent { .. }), "{down:?}");
+    assert!(matches!(down.reason, DownReason::Unreachable { .. }), "{down:?}");
     heal_all(&nodes);
     whole(&nodes).await;
     until("both joined again", || {

@@ -53,7 +53,7 @@ pub async fn freezable(name: &str, join: &[&Node]) -> (Node, Freezer) {
     let join: Vec<String> = join.iter().map(|node| node.status().address).collect();
     // With such an interval the node does not notice the freeze, and does not say that it is busy.
     let rarely = Duration::from_secs(600);
-    on_own_runtime(builder(name).join(join).ping_interval(rarely).silence_timeout(2 * rarely)).await
+    on_own_runtime(builder(name).join(join).ping_interval(rarely).node_timeout(2 * rarely)).await
 }
 
 /// Starts a node on a runtime with one thread, as the daemon does.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::File;
 use tombolo::raw::RawTable;
-use tombolo::status::Verdict;
+use tombolo::status::ClusterState;
 use tombolo::{Ack, Node, NodeBuilder};
 use tombolo_world::{apply, simulated};
 
@@ -124,7 +124,7 @@ async fn an_empty_node_that_knows_two_strangers_brings_them_together() {
         assert_read(&tables, "both", Some(stays));
         let open = usize::from(policy == "merge_only");
         until("what differs is open, what is equal is not", || {
-            let open_keys = |table: &RawTable| table.undecided(9).len() == open;
+            let open_keys = |table: &RawTable| table.unresolved(9).len() == open;
             let held = |table: &RawTable| {
                 table.siblings(b"same").len() == 1 && table.siblings(b"both").len() == 1 + open
             };
@@ -141,7 +141,10 @@ async fn a_node_that_is_told_to_join_itself_stays_what_it_was() {
     let table = tables(std::slice::from_ref(&myself), "t").await.pop().unwrap();
     write(&table, "k", "v").await;
     let status = myself.status();
-    assert_eq!((status.verdict, status.links.len(), status.members.len()), (Verdict::Alone, 0, 1));
+    assert_eq!(
+        (status.cluster_state, status.links.len(), status.nodes.len()),
+        (ClusterState::Alone, 0, 1)
+    );
     // Another node with the same two addresses still links with this one.
     let other = builder("n2").join([free.to_string(), free.to_string()]).start().await.unwrap();
     let nodes: [Node; 2] = [myself, other];

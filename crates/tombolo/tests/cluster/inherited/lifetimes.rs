@@ -5,14 +5,14 @@ use crate::common::{PATIENCE, cluster, equal, heal_all, start, until, whole};
 use crate::verbs::dump;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo::{Bag, Declaration, Definition, Node, Table};
+use tombolo::{Bag, Definition, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
-async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u32>> {
+async fn codes(nodes: &[Node], declaration: &TableConfig) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
     for node in nodes {
         tables.push(
-            node.open::<Table<_, _>>(Definition::declared("codes", declaration.clone()))
+            node.open::<Table<_, _>>(Definition::from_config("codes", declaration.clone()))
                 .await
                 .unwrap(),
         );
@@ -24,7 +24,7 @@ async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u
 async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     let (mut nodes, _) = cluster(2).await;
     let declaration =
-        Declaration { ttl: Some(Duration::from_millis(50_000)), ..Declaration::last_writer_wins() };
+        TableConfig { ttl: Some(Duration::from_millis(50_000)), ..TableConfig::last_writer_wins() };
     let made = codes(&nodes, &declaration).await;
     made[0].insert("as declared", &1).await.unwrap();
     made[1].insert("longer", &2).ttl(Duration::from_secs(500)).await.unwrap();
@@ -48,7 +48,7 @@ async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
 #[apply(simulated)]
 async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched() {
     let (nodes, _) = cluster(2).await;
-    let codes = codes(&nodes, &Declaration::last_writer_wins()).await;
+    let codes = codes(&nodes, &TableConfig::last_writer_wins()).await;
     let soon = Duration::from_secs(3);
     codes[0]
         .insert_many([("a", 1), ("b", 2)].map(|(key, n)| (key.to_owned(), n)))

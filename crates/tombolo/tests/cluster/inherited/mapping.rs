@@ -5,7 +5,7 @@ use crate::common::{cluster, equal, heal_all, start, until, whole};
 use crate::verbs::Verbs;
 use crate::verbs::dump;
 use std::collections::BTreeMap;
-use tombolo::{Declaration, Definition, Kind, Node, Table};
+use tombolo::{Definition, Kind, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
 type Key = (Option<String>, Vec<u8>, bool);
@@ -24,11 +24,11 @@ fn keys() -> Vec<Key> {
 }
 
 async fn maps(nodes: &[Node], kind: Kind) -> Vec<Table<Key, u64>> {
-    let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
+    let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
     let mut maps = Vec::new();
     for node in nodes {
         maps.push(
-            node.open::<Table<Key, u64>>(Definition::declared("map", declaration.clone()))
+            node.open::<Table<Key, u64>>(Definition::from_config("map", declaration.clone()))
                 .await
                 .unwrap(),
         );

@@ -4,7 +4,7 @@ use super::{assert_read, declare, declared, rejoin, remove, split, text, write};
 use crate::common::{builder, equal, heal_all, start, until, whole};
 use std::sync::{Arc, Mutex, OnceLock};
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Node, NodeBuilder, OwnerDown};
+use tombolo::{Ack, Node, NodeBuilder, OwnerDown, TableConfig};
 use tombolo_world::{apply, simulated};
 
 /// Calls of a hook: the node that went down, and whether the record `stays` could still be read.
@@ -12,8 +12,8 @@ type Seen = Arc<Mutex<Vec<(String, bool)>>>;
 
 type Late = Arc<OnceLock<RawTable>>;
 
-fn hiding() -> Declaration {
-    Declaration { owner_down: OwnerDown::Hide, ..declared("newest") }
+fn hiding() -> TableConfig {
+    TableConfig { owner_down: OwnerDown::Hide, ..declared("newest") }
 }
 
 fn hidden(node: &Node) -> u64 {

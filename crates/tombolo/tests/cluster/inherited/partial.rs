@@ -4,8 +4,8 @@ use super::{assert_read, declare, declared, everywhere, later, rejoin, remove, s
 use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, start, tables, until, whole};
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::raw::RawTable;
-use tombolo::status::Verdict;
-use tombolo::{Ack, Declaration, Node};
+use tombolo::status::ClusterState;
+use tombolo::{Ack, Node, TableConfig};
 use tombolo_world::{apply, simulated};
 
 fn linked(node: &Node) -> Vec<String> {
@@ -50,7 +50,7 @@ async fn two_pairs_are_joined_through_one_link() {
     })
     .await;
     assert_eq!(linked(&nodes[3]), ["n3"]);
-    assert_eq!(nodes[3].status().verdict, Verdict::Split);
+    assert_eq!(nodes[3].status().cluster_state, ClusterState::Split);
     rejoin(&nodes, &[&tables]).await;
     until("no delete is remembered", || {
         nodes.iter().all(|node| node.status().tables.iter().all(|table| table.tombstones == 0))
@@ -132,14 +132,14 @@ async fn conflicts_of_the_two_ends_of_a_line_are_settled_in_the_middle() {
         settled(newest) && settled(joined) && everywhere(joined, "both", Some("a+b"))
     })
     .await;
-    until("all have the alarm", || open.iter().all(|table| table.undecided(9).len() == 1)).await;
+    until("all have the alarm", || open.iter().all(|table| table.unresolved(9).len() == 1)).await;
     write(&open[2], "both", "decided").await;
-    until("the alarm is over", || open.iter().all(|table| table.undecided(9).is_empty())).await;
+    until("the alarm is over", || open.iter().all(|table| table.unresolved(9).is_empty())).await;
     until("no delete is remembered", || {
         nodes.iter().all(|node| node.status().tables.iter().all(|table| table.tombstones == 0))
     })
     .await;
-    assert_eq!(nodes[2].status().verdict, Verdict::Split);
+    assert_eq!(nodes[2].status().cluster_state, ClusterState::Split);
     rejoin(&nodes, &[newest, joined, open]).await;
     assert_read(open, "both", Some("decided"));
 }
@@ -157,7 +157,7 @@ async fn the_ends_of_a_longer_line_read_the_same() {
     rejoin(&nodes, &[newest, joined, open]).await;
     assert_read(joined, "both", Some("a+b"));
     assert_read(newest, "both", Some(&read));
-    assert!(open.iter().all(|table| table.undecided(9).is_empty()));
+    assert!(open.iter().all(|table| table.unresolved(9).is_empty()));
 }
 
 #[apply(simulated)]
@@ -183,9 +183,12 @@ async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     let acked = shared[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     until("n3 has it too", || everywhere(&shared, "k", Some("v"))).await;
-    assert_eq!((linked(&nodes[2]), nodes[2].status().verdict), (vec!["n2".into()], Verdict::Split));
+    assert_eq!(
+        (linked(&nodes[2]), nodes[2].status().cluster_state),
+        (vec!["n2".into()], ClusterState::Split)
+    );
     // A table that only an end has written also reaches the other end.
-    let late = nodes[2].raw_table_with("late", Declaration::last_writer_wins()).await.unwrap();
+    let late = nodes[2].raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
     write(&late, "k", "v").await;
     until("the table passes the middle", || nodes[0].raw_table("late").is_some()).await;
     let far = nodes[0].raw_table("late").unwrap();

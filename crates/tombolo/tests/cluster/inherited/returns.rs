@@ -4,12 +4,12 @@ use super::freezing::freezable;
 use super::{assert_read, declare, declared, everywhere, rejoin, remove, split, text, write};
 use crate::common::{PATIENCE, cluster, equal, heal_all, start, tables, until, whole};
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Node};
+use tombolo::{Ack, Node, TableConfig};
 use tombolo_world::{apply, simulated};
 
 fn started(node: &Node, name: &str) -> std::time::SystemTime {
     let status = node.status();
-    status.members.iter().find(|member| member.name == name).unwrap().started
+    status.nodes.iter().find(|member| member.name == name).unwrap().started
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,7 +45,7 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
 #[apply(simulated)]
 async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_it() {
     let master = start("master", &[]).await;
-    let table = master.raw_table_with("unique", Declaration::last_writer_wins()).await.unwrap();
+    let table = master.raw_table_with("unique", TableConfig::last_writer_wins()).await.unwrap();
     write(&table, "early", "1").await;
     let mut nodes = vec![master];
     for name in ["one", "two", "three"] {
@@ -129,6 +129,6 @@ async fn nodes_that_write_only_their_own_keys_never_conflict() {
             assert_read(&tables, name, Some(&format!("alone {alone}")));
         }
     }
-    let open = |table: &RawTable| table.undecided(9).len() + table.conflicts().len();
+    let open = |table: &RawTable| table.unresolved(9).len() + table.conflicts().len();
     assert_eq!(tables.iter().map(open).sum::<usize>(), 0);
 }

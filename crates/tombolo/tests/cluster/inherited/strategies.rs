@@ -3,7 +3,7 @@
 use super::{assert_read, declare, declared, later, rejoin, split, write};
 use crate::common::{cluster, until};
 use tombolo::raw::RawTable;
-use tombolo::{Declaration, Kind};
+use tombolo::{Kind, TableConfig};
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
@@ -77,7 +77,7 @@ async fn all_hold(tables: &[RawTable], key: &[u8], expected: &[String]) {
 async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alone() {
     let (nodes, _) = cluster(2).await;
     let policy = declared("last_version(/v,per=/id)");
-    let bags = declare(&nodes, "bags", &Declaration { kind: Kind::Bag, ..policy }).await;
+    let bags = declare(&nodes, "bags", &TableConfig { kind: Kind::Bag, ..policy }).await;
     add(&bags[0], &object("deleted", 1, ""));
     add(&bags[0], &object("old", 1, ""));
     add(&bags[0], "no second key");
@@ -131,7 +131,7 @@ async fn plain_bags_are_united_without_a_word_of_conflicts() {
     let (nodes, _) = cluster(3).await;
     let mut all = Vec::new();
     for policy in ["last_writer_wins", "merge_only", "newest"] {
-        let bag = Declaration { kind: Kind::Bag, ..declared(policy) };
+        let bag = TableConfig { kind: Kind::Bag, ..declared(policy) };
         all.push(declare(&nodes, policy, &bag).await);
     }
     for bags in &all {
@@ -163,7 +163,7 @@ async fn plain_bags_are_united_without_a_word_of_conflicts() {
     rejoin(&nodes, &tables).await;
     for bags in &all {
         all_hold(bags, b"k", &["a", "b", "common", "seen", "touched"].map(Into::into)).await;
-        assert!(bags.iter().all(|bag| bag.undecided(9).is_empty()));
+        assert!(bags.iter().all(|bag| bag.unresolved(9).is_empty()));
     }
     let conflicts = all[1].iter().chain(&all[2]).map(|bag| bag.conflicts().len());
     assert_eq!(conflicts.sum::<usize>(), 0);

@@ -20,7 +20,7 @@ fn wait(table: &RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Wait
 async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
     // With this interval the writers of n1 wait for a frozen peer for as long as a test needs.
     let rarely = Duration::from_secs(30);
-    let first = builder("n1").ping_interval(rarely).silence_timeout(2 * rarely);
+    let first = builder("n1").ping_interval(rarely).node_timeout(2 * rarely);
     let first = first.start().await.unwrap();
     let second = start("n2", &[&first]).await;
     let (third, freezer) = freezable("n3", &[&first]).await;

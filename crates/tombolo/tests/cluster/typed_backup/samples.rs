@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tombolo::{Bag, Compact, Declaration, Definition, Kind, Node, Table};
+use tombolo::{Bag, Compact, Definition, Kind, Node, Table, TableConfig};
 
 /// One variant for each shape of serde's data model, and for each attribute that changes the bytes.
 ///
@@ -252,7 +252,7 @@ impl TableVisitor<'_> {
         V: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
     {
         let definition =
-            Definition::declared(name, Declaration { kind, ..Declaration::last_writer_wins() });
+            Definition::from_config(name, TableConfig { kind, ..TableConfig::last_writer_wins() });
         let table = self.node.open::<Table<K, V>>(definition).await.unwrap();
         if self.action == Action::Write {
             for (key, value) in &records {

@@ -34,7 +34,7 @@ const LONGEST: Duration = Duration::from_secs(32);
 
 /// Number of consecutive answers without another node that prove that there is none. A single
 /// answer is not enough: the list that the back-end reads may be incomplete, with only this node in
-/// it so far. A list that does not even have this node must also last for `begin_after`.
+/// it so far. A list that does not even have this node must also last for `bootstrap_timeout`.
 const EMPTY_ANSWERS: u32 = 3;
 
 /// Shortest pause before a back-end is queried again because a node came up or went down.
@@ -57,8 +57,8 @@ pub(crate) struct DiscoveryState {
     recheck: watch::Sender<u64>,
     /// For each address: the result of dialling it, and true for a refusal that will not pass.
     reached: Mutex<BTreeMap<String, (Reach, bool)>>,
-    /// See [`NodeBuilder::begin_after`](crate::NodeBuilder::begin_after).
-    begin_after: Option<Duration>,
+    /// See [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
+    bootstrap_timeout: Option<Duration>,
 }
 
 /// Everything that the tasks of the discovery know of their node.
@@ -98,8 +98,8 @@ struct State {
 }
 
 impl DiscoveryState {
-    pub(in crate::engine) fn new(begin_after: Option<Duration>) -> DiscoveryState {
-        DiscoveryState { begin_after, ..DiscoveryState::default() }
+    pub(in crate::engine) fn new(bootstrap_timeout: Option<Duration>) -> DiscoveryState {
+        DiscoveryState { bootstrap_timeout, ..DiscoveryState::default() }
     }
 
     /// Starts the queries. `report` hands their results to the node machine.
@@ -127,8 +127,8 @@ impl DiscoveryState {
         spawn(&Arc::new(search), backends);
     }
 
-    pub(crate) fn begin_after(&self) -> Option<Duration> {
-        self.begin_after
+    pub(crate) fn bootstrap_timeout(&self) -> Option<Duration> {
+        self.bootstrap_timeout
     }
 
     /// Returns the addresses of a name. There are none if it was never found, or is an IP address
@@ -340,7 +340,7 @@ fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
             }
             let is_over = |after: Duration| state.empty_since.elapsed() >= after;
             let waited =
-                !found.addresses.is_empty() || search.state.begin_after.is_some_and(is_over);
+                !found.addresses.is_empty() || search.state.bootstrap_timeout.is_some_and(is_over);
             // A back-end that fails after its first answer does not hold up the node any more.
             state.answered |= others || state.empty_answers >= EMPTY_ANSWERS && waited;
         }

@@ -121,7 +121,7 @@ impl Links {
 
     /// Notes that the messages of a link are late, because one of its nodes is busy.
     pub(in crate::engine) fn excuse(&self, link: &Link) {
-        self.mesh.excuse(link, self.timeouts.silence_timeout);
+        self.mesh.excuse(link, self.timeouts.node_timeout);
     }
 
     /// Tells the subscribers that a process has ended, and publishes no more.

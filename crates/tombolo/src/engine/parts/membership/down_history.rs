@@ -66,7 +66,7 @@ impl DownHistory {
             DownCause::Silent => {
                 let known = history.links.get(node).map(|(why, _)| why.clone());
                 let link = known.unwrap_or_else(|| "it was never linked with this node".to_owned());
-                DownReason::Silent { link }
+                DownReason::Unreachable { link }
             }
         };
         // A member that this node never saw up gets an uptime of zero.

@@ -8,7 +8,7 @@ use crate::table::RawTable;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_core::Incarnation;
-use tombolo_status::{Freshness, MemberFreshness};
+use tombolo_status::{Freshness, NodeFreshness};
 
 /// Milliseconds for which peers are pinged often after the program asked for the age of the data.
 const WATCHED: u64 = 10_000;
@@ -93,13 +93,13 @@ impl Membership {
         let members = peers.into_iter().zip(ages).map(|(peer, age)| {
             let fresh = peer.fresh.map(|fresh| now.saturating_sub(fresh));
             let age = fresh.and_then(|fresh| age.map(|age| age.max(fresh)));
-            MemberFreshness {
+            NodeFreshness {
                 node: peer.name,
                 reachable: peer.reachable,
                 age: age.map(Duration::from_millis),
             }
         });
-        Freshness { members: members.collect() }
+        Freshness { nodes: members.collect() }
     }
 
     fn peers(&self, driver: &Driver, links: &Links) -> Vec<Peer> {

@@ -218,7 +218,7 @@ impl Membership {
             // A node that has stopped no longer tells its failure detector that links end.
             present.clear();
         } else if self.was_cut_off.load(Relaxed) {
-            let peers = self.watch_freshness(driver, links, &tables.synced()).members;
+            let peers = self.watch_freshness(driver, links, &tables.synced()).nodes;
             let synced = peers.iter().filter(|peer| peer.reachable && peer.age.is_some());
             present.retain(|name| synced.clone().any(|peer| peer.node == *name));
         }

@@ -64,9 +64,9 @@ fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &Resolvable, lead
     // The key may have changed while the policy was deciding. The table then ignores the
     // verdict.
     match verdict {
-        Verdict::Undecided(cause) => {
+        Verdict::Unresolved(cause) => {
             if table.with(|machine| machine.alarm(resolvable, now(), &cause)) {
-                tracing::warn!(table = table.name(), %key, cause, "a conflict is undecided");
+                tracing::warn!(table = table.name(), %key, cause, "a conflict is unresolved");
                 let name = table.name().to_owned();
                 let key = resolvable.key.to_vec();
                 callbacks.tell(NodeEvent::Conflict { table: name, key, cause });

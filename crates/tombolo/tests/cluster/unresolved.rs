@@ -6,7 +6,7 @@ use crate::verbs::Verbs;
 use parking_lot::RwLock;
 use std::time::Duration;
 use tombolo::admin::AdminError;
-use tombolo::{Consistency, Declaration, Definition, Node, Table, WriteError};
+use tombolo::{Consistency, Definition, Node, Table, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
 
 /// Each bit of a value is an item.
@@ -39,10 +39,10 @@ async fn beside_a_daemon() -> Vec<Node> {
     nodes
 }
 
-async fn open(nodes: &[Node], declaration: Declaration) -> Vec<Carts> {
+async fn open(nodes: &[Node], declaration: TableConfig) -> Vec<Carts> {
     let mut tables = Vec::new();
     for node in nodes {
-        let carts = Definition::<Carts>::declared("carts", declaration.clone());
+        let carts = Definition::<Carts>::from_config("carts", declaration.clone());
         let with_function = match &*declaration.policy.to_string() {
             _ if node.name() == "n1" => carts,
             "resolve(union)" => carts.resolve("union", union),
@@ -88,7 +88,7 @@ async fn dependent_writes(carts: &Carts) -> [Result<Option<u8>, WriteError>; 6] 
 
 async fn writes_need_the_function(policy: &str, older: u8, consistency: Consistency) {
     let nodes = beside_a_daemon().await;
-    let tables = open(&nodes, Declaration { consistency, ..declared(policy) }).await;
+    let tables = open(&nodes, TableConfig { consistency, ..declared(policy) }).await;
     // No outcome is written while a member is down.
     let absent = start("n4", &[&nodes[0]]).await;
     until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
@@ -96,7 +96,7 @@ async fn writes_need_the_function(policy: &str, older: u8, consistency: Consiste
     conflict(&nodes, &tables, 9, older).await;
     all_have_siblings(&nodes, 9).await;
 
-    assert_eq!(dependent_writes(&tables[0]).await, [const { Err(WriteError::Undecided) }; 6]);
+    assert_eq!(dependent_writes(&tables[0]).await, [const { Err(WriteError::Unresolved) }; 6]);
     assert!(matches!(nodes[0].admin().choose_side("carts"), Err(AdminError::Siblings(_))));
     assert_eq!(dependent_writes(&tables[1]).await, [const { Ok(Some(3)) }; 6]);
     tables[0].remove(&8).await.unwrap();
@@ -116,11 +116,11 @@ async fn a_write_builds_on_the_decided_value_or_is_refused() {
 async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
         let nodes = beside_a_daemon().await;
-        let tables = open(&nodes, Declaration { consistency, ..declared("merge_only") }).await;
+        let tables = open(&nodes, TableConfig { consistency, ..declared("merge_only") }).await;
         conflict(&nodes, &tables, 9, 1).await;
         all_have_siblings(&nodes, 9).await;
         for table in &tables {
-            assert_eq!(dependent_writes(table).await, [const { Err(WriteError::Undecided) }; 6]);
+            assert_eq!(dependent_writes(table).await, [const { Err(WriteError::Unresolved) }; 6]);
         }
         tables[1].insert(&0, &3).await.unwrap();
         all_have_siblings(&nodes, 8).await;
@@ -136,7 +136,7 @@ async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
     conflict(&nodes, &tables, 1_000, 1).await;
     until("the resolver hangs", || !nodes[1].status().long_tasks.is_empty()).await;
     for key in [PANICS, HANGS] {
-        assert_eq!(tables[1].take(&key).await, Err(WriteError::Undecided));
+        assert_eq!(tables[1].take(&key).await, Err(WriteError::Unresolved));
         assert_eq!(tables[1].get(&2), Ok(Some(3)));
     }
     all_have_siblings(&nodes, 2).await;

@@ -3,7 +3,7 @@
 use crate::conflicts::declared;
 use crate::support::{Client, Server, cut, heal, until, whole};
 use std::collections::BTreeSet;
-use tombolo::{Declaration, Policy};
+use tombolo::{Policy, TableConfig};
 use tombolo_platform::task::block_on;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Command, words};
@@ -20,7 +20,7 @@ const BLIND: &str = "del delex mset psetex restore set setex unlink";
 fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
     let (servers, mut clients) = declared(&format!("policy newest consistency {consistency}"));
     // As a Rust program would, which has left since. A daemon refuses such a policy.
-    let change = |it| Declaration { policy: Policy::Resolve("r".into()), ..it };
+    let change = |it| TableConfig { policy: Policy::Resolve("r".into()), ..it };
     block_on(servers[0].node.admin().alter_with("t", change)).unwrap();
     cut(&servers);
     for (value, client) in clients.iter_mut().enumerate() {
@@ -38,7 +38,7 @@ fn has_both(server: &Server, key: usize) -> bool {
 }
 
 #[apply(simulated)]
-fn only_commands_that_ignore_the_value_replace_undecided_siblings() {
+fn only_commands_that_ignore_the_value_replace_unresolved_siblings() {
     let table = CommandTable::new([]);
     let lines: Vec<_> = CORPUS.lines().filter(|it| it.starts_with(char::is_alphabetic)).collect();
     for consistency in ["eventual", "ordered"] {
@@ -61,7 +61,7 @@ fn only_commands_that_ignore_the_value_replace_undecided_siblings() {
 }
 
 #[apply(simulated)]
-fn an_undecided_key_fails_its_transaction_and_nothing_else_of_a_pipeline() {
+fn an_unresolved_key_fails_its_transaction_and_nothing_else_of_a_pipeline() {
     let (servers, clients) = in_conflict("ordered", 1);
     for mut client in clients {
         for refused in [
