@@ -1,7 +1,7 @@
 //! Prefetching of memory.
 //!
 //! This needs `unsafe`, because a prefetch is a processor instruction that safe Rust does not
-//! offer. `docs/reference/performance.md` shows what it gains.
+//! offer. `docs/internals/performance.md` shows what it gains.
 
 #![allow(unsafe_code, reason = "see above; it reads and writes nothing")]
 
