@@ -127,37 +127,43 @@ pub struct Done {
     pub missing: Vec<String>,
 }
 
-/// Refusal of an atomic request. Nothing was changed.
+/// The reason why the leader refused an atomic operation, a transaction or a procedure such as a
+/// script. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
     /// Neither the leader nor this node has a procedure of this name.
-    #[error("neither the leader nor this node can run the procedure; set it on every node")]
+    #[error("neither the leader nor this node can run the procedure; register it on every node")]
     NoProcedure,
     /// The procedure ended with a panic, and its message is in the leader's log.
-    #[error("the procedure panicked at the leader, whose log has the message")]
+    #[error("the procedure panicked on the leader; the leader's log has the panic message")]
     Panicked,
-    /// The procedure ran several times, and each time other writers changed a key that it had read.
+    /// Other writers changed the keys that the operation had read, on every attempt. It is safe to
+    /// retry.
     #[error("other writers changed the same keys at every attempt; try again")]
     Contended,
     /// A key that the request depends on has changed.
     #[error("a key that the request depends on has changed")]
     Changed,
-    /// The leader or this node has no memory for the writes.
-    #[error("the memory is full; delete records, or give every node more memory")]
+    /// The leader or this node does not have enough free memory for the writes.
+    #[error("the memory is full; delete keys, or give every node more memory")]
     Memory,
-    /// The procedure made no progress for so long that the leader gave it up. Or it was long, and
-    /// did not begin, because four others still hang in its table.
-    #[error("the procedure hung at the leader, which has given it up; nothing was written")]
+    /// The leader cancelled the procedure, because it had made no progress for too long. Or the
+    /// leader did not start a long procedure, because four others still hang in the same table.
+    #[error("the procedure made no progress on the leader, and was cancelled; nothing was written")]
     Overdue,
-    /// The call takes more memory than the leader can give to one client.
-    #[error("the call takes more memory than a node can give to one client; split it")]
+    /// The request needs more memory than the leader allows for one client. Split it into smaller
+    /// requests.
+    #[error(
+        "the call needs more memory than a node allows for one client; split it into smaller calls"
+    )]
     TooLarge,
-    /// The procedure reads a key with concurrent values, which the application's resolver has to
-    /// merge first. Only the calling node does that, and it lacks the procedure.
+    /// The procedure reads a key with an unresolved conflict, which the application's conflict
+    /// function must merge first. So the procedure must run on the calling node, but it is not
+    /// registered there.
     #[error(
         "the procedure reads a key with an unresolved conflict, so it must run on this node; \
-         nothing was written; set the procedure on every node"
+         nothing was written; register the procedure on every node"
     )]
     UnresolvedConflict,
 }
@@ -175,7 +181,8 @@ impl Refused {
         Refused::UnresolvedConflict,
     ];
 
-    /// Returns the place in [`Refused::ALL`], by which the leader of a strict table names it.
+    /// Returns the index of this variant in [`Refused::ALL`]. The leader of a strict table sends
+    /// this number in its reply.
     pub fn number(&self) -> usize {
         match self {
             Refused::NoProcedure => 0,

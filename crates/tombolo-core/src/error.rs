@@ -5,34 +5,35 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A table is already declared differently, on this node or another. The requested declaration was
-/// not made.
+/// A table already exists with a different configuration, on this node or another. The requested
+/// configuration was not applied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "table {table:?} is declared {theirs} on {peer} and {ours} here; {}",
+    "configuration mismatch: table {table:?} has {theirs} on {peer} and {ours} here; {}",
     self.remedy()
 )]
 pub struct TableConfigMismatch {
     /// The table's name.
     pub table: String,
-    /// Name of the node whose declaration differs.
+    /// The name of the node whose configuration differs.
     pub peer: String,
-    /// The declaration on this node.
+    /// The configuration on this node.
     pub ours: TableConfig,
-    /// The declaration on the other node.
+    /// The configuration on the other node.
     pub theirs: TableConfig,
 }
 
 impl TableConfigMismatch {
     fn remedy(&self) -> &'static str {
         if self.theirs.can_become(&self.ours) {
-            "declare it the same way on both, or alter it (node.admin().alter, tombolo alter)"
+            "use the same configuration on both nodes, or alter the table (`node.admin().alter` \
+             in Rust, or `tombolo alter`)"
         } else if self.theirs.encoding != self.ours.encoding {
-            "one has Rust values, and the other has bytes as Redis clients write them: open it as \
-             it was created (Definition::plain for bytes, ENCODING typed for Rust values), or give \
-             it another name"
+            "one table stores typed Rust values, and the other stores bytes as Redis clients \
+             write them: open the table as it was created (Definition::plain for bytes, ENCODING \
+             typed for Rust values), or use another table name"
         } else {
-            "declare it the same way on both, or give it another name"
+            "use the same configuration on both nodes, or use another table name"
         }
     }
 }
@@ -51,8 +52,8 @@ pub enum DeclareError {
     Dropped(String),
     /// The node has reached its limit of tables.
     #[error(
-        "there is no room for the table {0:?}: a cluster has at most {most} tables; drop a table, \
-         or keep the records in one that is there",
+        "cannot create the table {0:?}: a cluster has at most {most} tables; drop a table, or \
+         store the keys in an existing table",
         most = DeclareError::MOST
     )]
     TooMany(String),
@@ -67,50 +68,57 @@ impl DeclareError {
 /// on every new link.
 pub(crate) const MOST_DROPPED: usize = 100_000;
 
-/// Error of an administrative operation. Nothing was changed.
+/// An error from an administrative operation. Nothing was changed, unless the variant says
+/// otherwise.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
     /// There is no such table.
     #[error("there is no table {0:?}; create it")]
     NoTable(String),
-    /// The chosen side has concurrent values of its own under this key, which a function decides.
+    /// The chosen side has an unresolved conflict of its own on this key, and choosing the side
+    /// would keep only the newest value. Resolve the key first.
     #[error(
-        "key {0:?} has concurrent values on this side, of which only the newest would stay; write \
+        "key {0:?} has concurrent values on this side, and only the newest would be kept; write \
          or resolve the key first, or approve the merge"
     )]
     Siblings(String),
-    /// No other member has this name.
+    /// No other node has this name.
     #[error(
-        "no member is called {name:?}, or it is forgotten already; there is {}",
-        if .known.is_empty() { "no other".into() } else { .known.join(", ") }
+        "no node is called {name:?}, or it is forgotten already; other nodes: {}",
+        if .known.is_empty() { "none".into() } else { .known.join(", ") }
     )]
     UnknownNode {
-        /// The name that was asked for.
+        /// The name that was given.
         name: String,
-        /// Names of other members.
+        /// Names of other nodes.
         known: Vec<String>,
     },
-    /// The member to forget is this node.
-    #[error("{0:?} is this node; stop it, and it leaves the cluster")]
-    OneSelf(String),
-    /// The member to forget is up, and would be a member again at once.
-    #[error("{0:?} is up; stop it, and it leaves the cluster")]
-    Up(String),
-    /// The table to merge is not held apart from any node.
-    #[error("table {0:?} is not kept apart from any linked node")]
-    NoBlockedMerge(String),
-    /// The limit of dropped names is reached. The name of every dropped table is remembered for
-    /// ever.
+    /// The named node is this node, which cannot forget itself.
     #[error(
-        "tables of {MOST_DROPPED} names were dropped, and no more are remembered; delete the \
-         records of {0:?} instead, and use the same names again"
+        "{0:?} is this node, which cannot forget itself; a node leaves the cluster when you stop it"
+    )]
+    OneSelf(String),
+    /// The node is up, so it cannot be forgotten: it would rejoin at once.
+    #[error(
+        "{0:?} is up, and a running node cannot be forgotten; a node leaves the cluster when you \
+         stop it"
+    )]
+    Up(String),
+    /// The table has no blocked merge with any connected node.
+    #[error("table {0:?} has no blocked merge with any linked node")]
+    NoBlockedMerge(String),
+    /// Too many tables with different names have been dropped. The cluster remembers every dropped
+    /// name permanently, and has reached its limit.
+    #[error(
+        "the cluster remembers at most {MOST_DROPPED} names of dropped tables, and has reached \
+         that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
     )]
     TooMany(String),
-    /// The new declaration is invalid.
+    /// The new table configuration is invalid.
     #[error(transparent)]
     Invalid(#[from] TableConfigError),
-    /// The kind of the records cannot be altered.
+    /// The kind of a table cannot be altered.
     #[error(
         "table {table:?} is kind={ours}, which cannot be altered; \
          create another table with kind={wanted} and move the records"
@@ -124,35 +132,37 @@ pub enum AdminError {
         wanted: Kind,
     },
     /// The encoding cannot be altered, because the records would not fit it.
-    #[error("the encoding of table {0:?} cannot be altered; create another and move the records")]
+    #[error(
+        "the encoding of table {0:?} cannot be altered; create another table and move the records"
+    )]
     Encoding(String),
-    /// A table cannot become strict, or cease to be.
+    /// A table cannot be altered to or from `strict`.
     #[error(
         "table {0:?} cannot be altered from or to consistency=strict; copy it into a new table"
     )]
     Strict(String),
-    /// The second key of a bag cannot be altered, because the bag's objects are stored under that
+    /// The secondary key of a bag cannot be altered, because the bag's values are stored under that
     /// key.
     #[error(
-        "the second key of the bag {0:?} cannot be altered, because its objects are kept by it; \
-         create another table and move the records"
+        "the secondary key of the bag {0:?} cannot be altered, because its values are stored by \
+         that key; create another table and move the records"
     )]
     Per(String),
 
-    /// The policy names a field that cannot exist. The node machine does not know fields, so its
-    /// caller checks them.
+    /// The policy names a field whose path is invalid.
     #[error("{0}")]
     Field(String),
-    /// The table has collections, which could not be read under the new declaration.
+    /// The table contains collections, which could not be read with the new configuration.
     #[error(
         "table {0:?} has hashes, sets, sorted sets, lists or counters, which need policy=newest \
          without ttl or owner_down=hide; delete them first, or create another table"
     )]
     Collections(String),
-    /// The table has leases of clients, whose hidden records would be shown.
-    #[error("table {0:?} has leases, which need owner_down=hide; revoke them, or let them end")]
+    /// The table has leases, which require `owner_down=hide`. Revoke them, or wait until they end.
+    #[error("table {0:?} has leases, which need owner_down=hide; revoke them, or let them expire")]
     Leases(String),
-    /// `owner_down=hide` would hide records at once, and delete those of restarted nodes for good.
+    /// The table has records whose owners are down or have restarted. Changing to `owner_down=hide`
+    /// would hide these records at once, and permanently delete those of restarted nodes.
     #[error(
         "owner_down=hide would lose {records} of the records of table {table:?}, because the nodes \
          that wrote them are down or have restarted; write these records again or delete them \
@@ -165,24 +175,27 @@ pub enum AdminError {
         records: u64,
     },
     /// The table has reached the limit of 255 alterations.
-    #[error("table {0:?} was altered 255 times, which is the most; create another")]
+    #[error("table {0:?} was altered 255 times, which is the limit; create another table")]
     TooOften(String),
-    /// The change needs the log of the strict tables, and this node has no majority. The text has
-    /// the reason and the remedy. The change will not be made later either.
+    /// The change needs a majority of the voters of the strict tables, and this node cannot reach
+    /// one. The message says why, and how to fix it. The change will not take effect later.
     #[error("{0}")]
     NoMajority(String),
-    /// The change was sent to the named leader of the strict tables, which has not answered. Unlike
-    /// after other errors, the change may have been made, or may still be.
-    #[error("{0} has not answered, so the change may have been made; look, and repeat it if not")]
+    /// The change was sent to the named leader of the strict tables, which did not reply. The
+    /// change may or may not take effect. Check the table before you retry.
+    #[error(
+        "no reply from {0}; the change may or may not take effect; check the table, and repeat \
+         the change if necessary"
+    )]
     Uncertain(String),
-    /// The state of the cluster does not allow the end of an upgrade, a removal, or a recovery. The
-    /// text has the reason and the remedy.
+    /// The cluster's current state does not allow finishing the upgrade, removing the node, or
+    /// recovering. The message says why, and what to do.
     #[error("{0}")]
     Cluster(String),
 }
 
 impl TableConfig {
-    /// Checks that an alteration to `wanted` keeps what the records of `table` depend on.
+    /// Checks that `table` can be altered from this configuration to `wanted`.
     ///
     /// # Errors
     ///

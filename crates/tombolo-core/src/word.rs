@@ -2,7 +2,8 @@
 
 use alloc::string::String;
 
-/// Error for a word that names no value of its type. The text lists the words that are allowed.
+/// An error from parsing a string as an enum, such as a consistency mode. The message lists the
+/// allowed values.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{word:?} is not a {what}: {known}")]
 pub struct UnknownWord {

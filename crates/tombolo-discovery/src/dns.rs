@@ -5,15 +5,15 @@ use tokio::runtime::Handle;
 
 use crate::{Discovery, DiscoveryError, Found, Problem, srv};
 
-/// A name in the DNS that stands for all nodes, such as that of a headless service.
+/// Finds the nodes by a DNS name, such as that of a headless service in Kubernetes.
 ///
 /// - `HOST:PORT` is looked up by the operating system: every IPv4 and IPv6 address of the host is a
 ///   node at that port.
 /// - A name without a port, such as `_tombolo._tcp.example.org`, is looked up as SRV records, which
 ///   name a host and a port for each node.
 ///
-/// The name is looked up again at every call. A name without records is a problem and not an error:
-/// the first node may start before its record exists.
+/// The name is looked up again at every call. A name without records is reported as a `Problem`,
+/// and not as an error: the first node may start before its record exists.
 ///
 /// [`Discovery::nodes`] must be called on a thread of a tokio runtime that may block, as a node
 /// does.
@@ -23,7 +23,7 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Creates a back-end for `name`.
+    /// Creates a backend for `name`.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned() }
     }
@@ -39,7 +39,7 @@ impl Dns {
     }
 
     fn failed(&self, error: impl std::fmt::Display) -> DiscoveryError {
-        DiscoveryError::Other(format!("{} cannot be looked up: {error}", self.name).into())
+        DiscoveryError::Other(format!("the DNS lookup of {} failed: {error}", self.name).into())
     }
 }
 
@@ -57,7 +57,7 @@ impl Discovery for Dns {
         nodes.sort_unstable();
         let mut found = Found::default();
         if is_service && nodes.is_empty() {
-            let text = format!("{} has no SRV record yet. It is looked up again", self.name);
+            let text = format!("{} has no SRV record yet; the lookup will be repeated", self.name);
             found.problems.push(Problem::Other(text));
         }
         for node in nodes {

@@ -2,8 +2,8 @@ use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
-/// Error of a back-end that cannot answer. Its state is as before the call, and it can be asked
-/// again.
+/// An error from a backend that cannot return addresses now. The backend's state is unchanged, so
+/// the call can be repeated.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiscoveryError {
@@ -17,20 +17,22 @@ pub enum DiscoveryError {
         source: io::Error,
     },
     /// The path leads to something other than a file, such as a directory or a pipe.
-    #[error("{} is not a regular file. Name a file with one HOST:PORT a line", path.display())]
+    #[error("{} is not a regular file. Give the path of a file with one HOST:PORT on each \
+             line", path.display())]
     NotAFile {
         /// Path that was given.
         path: PathBuf,
     },
     /// The file is too large for a list of nodes. Nothing of it was used.
-    #[error("{} is larger than {limit} bytes. Is it a list of HOST:PORT?", path.display())]
+    #[error("{} is larger than {limit} bytes. Give the path of a file with one HOST:PORT on each \
+             line", path.display())]
     TooLarge {
         /// Path of the file.
         path: PathBuf,
         /// Largest size that is read, in bytes.
         limit: u64,
     },
-    /// An error of a back-end outside this crate.
+    /// An error of a backend outside this crate.
     #[error(transparent)]
     Other(Box<dyn Error + Send + Sync>),
 }

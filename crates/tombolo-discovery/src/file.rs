@@ -42,7 +42,7 @@ struct Reading {
 }
 
 impl File {
-    /// Creates a back-end that reads the file at `path`. The file need not exist yet.
+    /// Creates a backend that reads the file at `path`. The file need not exist yet.
     pub fn new(path: impl AsRef<Path>) -> Self {
         Self { path: path.as_ref().to_owned(), last: None }
     }

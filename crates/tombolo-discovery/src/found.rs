@@ -2,13 +2,14 @@ use std::path::PathBuf;
 
 use crate::AddressError;
 
-/// Answer of a back-end: valid addresses, and the problems with the rest of the source.
+/// The result of a discovery request: the valid addresses, and any problems with the rest of the
+/// source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// The addresses, `HOST:PORT`, without duplicates, in the order of the source.
     pub addresses: Vec<String>,
-    /// Problems that the operator should know of. A problem that lasts is in every answer and
-    /// compares equal, so that a caller can log it only once.
+    /// Problems that the operator should know about. A lasting problem appears in every result and
+    /// compares equal each time, so a caller can log it only once.
     pub problems: Vec<Problem>,
 }
 
@@ -28,23 +29,24 @@ impl Found {
     }
 }
 
-/// Identity of the local node, for back-ends with which nodes register themselves.
+/// Identity of the local node, for backends with which nodes register themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registration {
     /// Name of the node, unique in its cluster.
     pub name: String,
-    /// Address that other nodes dial, `HOST:PORT`.
+    /// The address at which other nodes connect to this node, as `HOST:PORT`.
     pub address: String,
     /// Names of the cluster, the preferred one first. There are several while the name changes.
     pub clusters: Vec<String>,
 }
 
-/// A problem with a part of a source. The rest of the answer is valid.
+/// A problem with one part of a source, such as an invalid line in a file. The rest of the result
+/// is valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Problem {
     /// The file does not exist. This is not an error: every call looks for it again.
-    #[error("{} is not there yet. It is read as soon as it is", path.display())]
+    #[error("{} does not exist yet. It will be read as soon as it exists", path.display())]
     NotThereYet {
         /// Path of the file.
         path: PathBuf,
@@ -90,7 +92,7 @@ mod tests {
         );
         assert_eq!(
             Problem::NotThereYet { path }.to_string(),
-            "nodes.txt is not there yet. It is read as soon as it is"
+            "nodes.txt does not exist yet. It will be read as soon as it exists"
         );
     }
 }

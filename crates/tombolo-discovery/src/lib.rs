@@ -1,9 +1,9 @@
 //! Discovery: finding the addresses of the other nodes of a cluster.
 //!
-//! A [`Discovery`] back-end returns the addresses that are worth dialling. It need not know which
-//! nodes are up, which belong to the cluster, or which address is that of the asking node: dialling
-//! shows that. An address that disappears from an answer is no longer dialled, but an existing link
-//! stays.
+//! A [`Discovery`] backend returns the addresses that a node should try to connect to. It need not
+//! know which nodes are up, which belong to the cluster, or which address is that of the node
+//! itself, because the node finds that out when it connects. An address that disappears from the
+//! list is no longer tried, but an existing connection stays open.
 //!
 //! This crate uses no other crate of Tombolo. It starts no threads and logs nothing: it returns all
 //! problems, and the driver in the crate `tombolo` handles them.
@@ -12,25 +12,25 @@
 //!
 //! | phase | [`Discovery::nodes`] is called |
 //! |---|---|
-//! | start-up | every second, until an answer holds another node's address |
+//! | start-up | every second, until the result contains another node's address |
 //! | regular | every 5 seconds, and at once when a node comes up or goes down |
-//! | after an error | every second, until an answer comes |
+//! | after an error | every second, until a call succeeds |
 //! | after a panic | after 1, 2, 4 and at most 32 seconds, beginning with `init` |
 //!
 //! [`Discovery::init`] is called once, before the first `nodes`. If it fails, it is called again as
-//! often as in the start-up phase. All calls of a back-end are made one after the other, on a
-//! thread where it may block: it can read files, resolve names or query a database. If it blocks or
-//! panics, only its own answer is late or missing. The node's status then names the back-end, and
+//! often as in the start-up phase. All calls of a backend are made one after the other, on a thread
+//! where it may block: it can read files, resolve names or query a database. If it blocks or
+//! panics, only its own result is late or missing. The node's status then names the backend, and
 //! the node continues with the addresses it had found before.
 //!
-//! # Back-ends
+//! # Backends
 //!
 //! - [`Static`]: a list that never changes.
 //! - [`File`]: a file with one address per line, which may change, and may be created later.
 //! - `Dns`: a name in the DNS that stands for all nodes (feature `dns`).
 //! - `Postgres`: a table in a PostgreSQL database, where the nodes register themselves (feature
 //!   `postgres`).
-//! - [`parse`] creates a back-end from a configured text, such as `file:/etc/tombolo/nodes`.
+//! - [`parse`] creates a backend from a string, such as `file:/etc/tombolo/nodes`.
 //!
 //! ```
 //! use tombolo_discovery::{Discovery, Static};
@@ -65,9 +65,10 @@ pub use postgres::Postgres;
 pub use spec::{SpecError, parse};
 pub use static_list::Static;
 
-/// A source of addresses. The documentation of the crate says when each method is called.
+/// A source of the addresses of other nodes. Implement this trait to add your own backend. The
+/// [overview](crate) says when each method is called.
 pub trait Discovery: Send + 'static {
-    /// Returns the name of the back-end for the node's status and log. Default: the name of its
+    /// Returns the name of the backend for the node's status and log. Default: the name of its
     /// type.
     fn name(&self) -> String {
         let name = std::any::type_name::<Self>();
@@ -75,15 +76,15 @@ pub trait Discovery: Send + 'static {
         name.rsplit("::").next().unwrap_or(name).to_owned()
     }
 
-    /// Tells the back-end which node it works for. Called once, before everything else. Default:
+    /// Tells the backend which node it works for. Called once, before everything else. Default:
     /// does nothing.
     fn register(&mut self, _node: &Registration) {}
 
-    /// Prepares the back-end, for example by connecting to a database. Default: does nothing.
+    /// Prepares the backend, for example by connecting to a database. Default: does nothing.
     ///
     /// # Errors
     ///
-    /// [`DiscoveryError`] if the back-end cannot answer yet. The call is then repeated, so another
+    /// [`DiscoveryError`] if the backend is not ready yet. The call is then repeated, so another
     /// `init` must be able to succeed.
     fn init(&mut self) -> Result<(), DiscoveryError> {
         Ok(())
@@ -97,7 +98,7 @@ pub trait Discovery: Send + 'static {
     /// # Errors
     ///
     /// [`DiscoveryError`] if the source cannot be read at all. The caller then continues with the
-    /// addresses of the last successful answer.
+    /// addresses of the last successful call.
     fn nodes(&mut self) -> Result<Found, DiscoveryError>;
 }
 

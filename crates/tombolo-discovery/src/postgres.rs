@@ -63,7 +63,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Creates a back-end for a database, given as in PostgreSQL's own programs:
+    /// Creates a backend for a database, given as in PostgreSQL's own programs:
     /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`.
     ///
     /// # Errors
@@ -154,7 +154,7 @@ impl Discovery for Postgres {
         let runtime = Handle::try_current().map_err(|error| self.failure(&error.to_string()))?;
         let asked = runtime.block_on(async { timeout(PATIENCE, self.ask()).await });
         asked.unwrap_or_else(|_| {
-            Err(self.failure(&format!("no answer in {} s", PATIENCE.as_secs())))
+            Err(self.failure(&format!("no reply within {} s", PATIENCE.as_secs())))
         })
     }
 }

@@ -2,9 +2,9 @@ use std::path::Path;
 
 use crate::{Discovery, File};
 
-/// Creates a back-end from its description:
+/// Creates a backend from its description:
 ///
-/// | description | back-end |
+/// | description | backend |
 /// |---|---|
 /// | `file:PATH` | a [`File`] |
 /// | `dns:HOST:PORT`, `dns:SERVICE` | a `Dns` name; needs the feature `dns` |
@@ -38,24 +38,24 @@ pub fn parse(spec: &str) -> Result<Box<dyn Discovery>, SpecError> {
     }
 }
 
-/// Error for an invalid description of a back-end. The text does not contain the description, which
+/// Error for an invalid description of a backend. The text does not contain the description, which
 /// may hold a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpecError {
-    /// The description does not begin with a known type of back-end.
+    /// The description does not begin with a known type of backend.
     #[error(
-        "this is no kind of discovery. Accepted are file:PATH, dns:HOST:PORT, dns:SERVICE and \
+        "unknown kind of discovery. Use file:PATH, dns:HOST:PORT, dns:SERVICE or \
          postgres://USER:PASSWORD@HOST/DATABASE"
     )]
     UnknownKind,
     /// The path after `file:` is missing.
-    #[error("a path is missing. Write file:PATH, a file with one HOST:PORT a line")]
+    #[error("a path is missing. Write file:PATH, where the file has one HOST:PORT on each line")]
     NoPath,
     /// The text after `dns:` cannot be a name.
     #[error(
-        "`{name}` is no name in the DNS. Write dns:HOST:PORT for its addresses, or dns:SERVICE for \
-         SRV records, such as dns:_tombolo._tcp.example.org"
+        "`{name}` is not a valid DNS name. Write dns:HOST:PORT to use the addresses of a host, or \
+         dns:SERVICE to use SRV records, such as dns:_tombolo._tcp.example.org"
     )]
     WrongName {
         /// The text after `dns:`.

@@ -7,7 +7,7 @@ pub struct Static {
 }
 
 impl Static {
-    /// Creates a back-end that always returns `addresses`, without duplicates. The list may be
+    /// Creates a backend that always returns `addresses`, without duplicates. The list may be
     /// empty.
     ///
     /// # Errors

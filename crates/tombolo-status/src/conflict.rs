@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 use tombolo_core::Outcome;
 
-/// One entry of the conflict ledger: a merge that discarded something, or could not decide.
+/// An entry of the conflict log: a merge that discarded a value, or that left a conflict
+/// unresolved.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Conflict {
     /// Identifier of the conflict, equal on all nodes that recorded it: 16 hexadecimal digits.
@@ -18,23 +19,24 @@ pub struct Conflict {
     /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
-    /// The key for display. In a bag, this is the key with its object.
+    /// The key, formatted for display. In a bag, this includes the value.
     pub key_text: String,
     /// Policy of the table when the conflict was recorded.
     pub policy: String,
-    /// Outcome of the merge.
+    /// How the conflict was resolved.
     #[serde(with = "json::word")]
     pub outcome: Outcome,
-    /// The write that the key holds as a result; `None` if it holds nothing, or is unresolved.
+    /// The write that won. `None` if the key no longer exists, or if the conflict is unresolved.
     pub kept: Option<KeyEvent>,
-    /// The writes that were discarded. If the conflict is unresolved, all siblings.
+    /// The writes that were discarded. If the conflict is unresolved, all conflicting writes.
     pub lost: Vec<KeyEvent>,
-    /// Time at which an unresolved conflict was decided.
+    /// The time at which a conflict that was unresolved at first was resolved.
     #[serde(default, with = "json::maybe_time")]
     pub settled: Option<SystemTime>,
 }
 
-/// A key with siblings that no policy decides, so that an operator has to.
+/// A key with an unresolved conflict. It keeps all conflicting values until a client or an operator
+/// resolves it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Unresolved {
     /// Name of the table.
@@ -42,22 +44,22 @@ pub struct Unresolved {
     /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
-    /// The key for display. In a bag, this is the key with its object.
+    /// The key, formatted for display. In a bag, this includes the value.
     pub key_text: String,
     /// Time at which the conflict was recorded.
     #[serde(with = "json::time")]
     pub since: SystemTime,
-    /// Reason why the policy does not decide.
+    /// Why the conflict policy did not pick a value.
     pub cause: String,
-    /// The siblings of the key, newest last.
+    /// The conflicting values of the key, newest last.
     pub siblings: Vec<KeyEvent>,
 }
 
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeyEvent {
-    /// Name of the write, `NODE:SEQUENCE@PROCESS`. If the writing process is gone, it is
-    /// `PROCESS:SEQUENCE`.
+    /// The unique id of the write, as `NODE:SEQUENCE@PROCESS`. If the process that made the write
+    /// is no longer known, it is `PROCESS:SEQUENCE`.
     pub dot: String,
     /// Time of the write, by the hybrid logical clock.
     #[serde(with = "json::time")]
@@ -71,6 +73,6 @@ pub struct KeyEvent {
     /// Time at which the record expires.
     #[serde(default, with = "json::maybe_time")]
     pub expires: Option<SystemTime>,
-    /// True if this write is itself the outcome of a conflict.
+    /// True if this write was itself made to resolve a conflict.
     pub outcome: bool,
 }

@@ -7,28 +7,29 @@ use std::time::SystemTime;
 /// State of the discovery of other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiscoveryStatus {
-    /// True if every back-end answered its last request without an error.
+    /// True if the last request to every backend succeeded.
     pub works: bool,
-    /// Addresses that the back-ends have found.
+    /// Addresses that the backends have found.
     pub addresses: Vec<String>,
-    /// Number of nodes that the settings name: `expect`, or else the addresses of `join`.
+    /// The number of nodes that the settings lead this node to expect: the value of `expect`, or
+    /// else the number of `join` addresses.
     pub expected: usize,
     /// Errors of the last requests, if any.
     pub error: Option<String>,
     /// Result of contacting each address.
     pub nodes: Vec<DiscoveredStatus>,
-    /// State of each back-end.
+    /// State of each backend.
     pub backends: Vec<BackendStatus>,
 }
 
-/// An address that discovery found, with the result of dialling it.
+/// An address that discovery found, with the result of connecting to it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DiscoveredStatus {
     /// The address, `HOST:PORT`.
     pub address: String,
     /// If the host is a DNS name, one of the addresses that it resolves to. Each has its own entry.
     pub resolved: Option<String>,
-    /// Result of dialling the address.
+    /// The result of connecting to a discovered address.
     #[serde(flatten)]
     pub reach: Reach,
 }
@@ -40,19 +41,20 @@ impl DiscoveredStatus {
     }
 }
 
-/// Result of dialling an address.
+/// The result of connecting to a discovered address.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "reach", content = "detail", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reach {
-    /// The address was not dialled yet.
+    /// No connection has been attempted yet.
     #[serde(with = "json::empty")]
     Unknown,
-    /// The address leads to the named node, which is linked. This node itself counts as linked.
+    /// The named node is at this address, and is connected. This node itself counts as connected.
     Linked(String),
-    /// The address leads to the named node, which is not linked now.
+    /// The named node is at this address, but is not connected now.
     Node(String),
-    /// A node is at the address, but one side refuses the link. Contains the reason.
+    /// A node is at this address, but one of the two nodes rejects the connection. Contains the
+    /// reason.
     Refused(String),
     /// The program at the address does not speak Tombolo's protocol. Contains what it sent.
     NotTombolo(String),
@@ -60,41 +62,41 @@ pub enum Reach {
     Nobody(String),
 }
 
-/// State of a discovery back-end.
+/// State of a discovery backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackendStatus {
-    /// Name of the back-end: `Discovery::name`.
+    /// Name of the backend: `Discovery::name`.
     pub name: String,
-    /// Phase of the back-end, which determines the interval between requests.
+    /// Phase of the backend, which determines the interval between requests.
     pub phase: DiscoveryPhase,
-    /// Time of the back-end's last answer.
+    /// The time of the backend's last reply.
     #[serde(default, with = "json::maybe_time")]
     pub answered: Option<SystemTime>,
     /// Start time of the running request, if there is one. While a request blocks, no other is
     /// made.
     #[serde(default, with = "json::maybe_time")]
     pub asked: Option<SystemTime>,
-    /// Error of the back-end's last request, if that failed, panicked or hangs.
+    /// Error of the backend's last request, if that failed, panicked or hangs.
     pub error: Option<String>,
     /// Time of the first failure in the current series; `None` if the last request succeeded.
     #[serde(default, with = "json::maybe_time")]
     pub failing_since: Option<SystemTime>,
-    /// Addresses in the back-end's last answer.
+    /// The addresses in the backend's last reply.
     pub addresses: Vec<String>,
 }
 
-/// Phase of a discovery back-end.
+/// Phase of a discovery backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum DiscoveryPhase {
-    /// The back-end has found no other node's address yet, and is asked every second.
+    /// The backend has not found another node's address yet, and is polled every second.
     StartUp,
-    /// The back-end has found an address, and is asked every five seconds and whenever a node comes
-    /// or goes.
+    /// The backend has found an address. It is polled every five seconds, and whenever a node goes
+    /// up or down.
     Regular,
-    /// The last request failed. The back-end is asked again after a second; after panics, after 1,
-    /// 2, 4 and at most 32 seconds.
+    /// The last request failed. It is retried after one second. After a panic, the delay doubles
+    /// from 1 s up to 32 s.
     Retrying,
 }
 

@@ -5,18 +5,19 @@ use std::fmt;
 use std::str::FromStr;
 use tombolo_core::UnknownWord;
 
-/// The group of nodes within which a majority is counted, and a master is chosen for the clients.
+/// The group of nodes within which a majority is counted, and within which one master is chosen for
+/// clients that want a single address.
 ///
-/// The scope decides `Node::lacks_majority`, `/ready?majority`, `/ready?master` and the answers of
-/// a Sentinel. All nodes of a cluster should have the same scope.
+/// The scope affects `Node::lacks_majority`, the HTTP routes `/ready?majority` and `/ready?master`,
+/// and the replies to Sentinel commands. Use the same scope on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FailoverScope {
     /// The cluster has one master. At most one side of a network partition keeps its clients.
     #[default]
     Cluster,
-    /// Each site has its own master, and keeps its clients while it is cut off from the other
-    /// sites. Two sites can then give out the same lock, unless the lock is in a strict table.
+    /// Each site has its own master, and keeps its clients while it cannot reach the other sites.
+    /// Two sites can then grant the same lock, unless the lock is in a strict table.
     Site,
 }
 

@@ -7,42 +7,43 @@ use std::fmt;
 use std::time::Duration;
 use tombolo_core::some_of;
 
-/// Upper bounds on the age of the local copy of a table, or of all tables.
+/// Upper bounds on how stale the local copy of a table, or of all tables, may be.
 ///
-/// This node pings every peer on the data connection, and the peer queues the answer behind its
-/// ops. So when the answer arrives, everything that the peer wrote before the ping has arrived too.
-/// The age of the ping therefore bounds the age of the data. In a healthy cluster the bound is at
-/// most about 250 ms while the program queries it, and 1.3 s after 10 s without a query. In an idle
-/// cluster of more than nine nodes, the very first query can find it at many seconds. As text it
-/// reads like `every reachable member heard within 140 ms; n7 silent for 12 s`.
+/// This node pings every peer over the connection that carries the data, and the peer queues its
+/// reply behind its writes. So when the reply arrives, this node has everything that the peer wrote
+/// before the ping. The age of that ping is therefore a bound on the age of the data.
+///
+/// In a healthy cluster, the bound is at most about 250 ms while the application keeps querying it,
+/// and 1.3 s after 10 s without a query. In an idle cluster of more than nine nodes, the first
+/// query can return many seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {
-    /// Bound for every other member that has not said goodbye.
+    /// The bound for each other node, except nodes that have shut down cleanly.
     pub nodes: Vec<NodeFreshness>,
 }
 
-/// Upper bound on the age of the data that this node has from one member.
+/// An upper bound on how stale this node's copy of another node's writes may be.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeFreshness {
-    /// Name of the member.
+    /// Name of the node.
     pub node: String,
-    /// True if the member is linked, so that its writes arrive.
+    /// True if the node is connected, so that its writes arrive.
     pub reachable: bool,
-    /// Time for which this node may have missed writes of the member. `None` if that is unknown: a
-    /// sync with it is in progress, the table is paused or held apart, or this process was never
-    /// linked with it.
+    /// For how long this node may have missed writes of that node. `None` if this is unknown: a
+    /// sync with the node is in progress, the table is paused, its merge is blocked, or this
+    /// process has never been connected to the node.
     #[serde(rename = "age_ms", with = "json::maybe_millis")]
     pub age: Option<Duration>,
 }
 
 impl Freshness {
-    /// Greatest age of the copy with regard to all members, linked or not; `None` if unknown.
+    /// Returns the largest bound among all nodes, connected or not, or `None` if it is unknown.
     pub fn age(&self) -> Option<Duration> {
         self.oldest(|_| true)
     }
 
-    /// Greatest age of the copy with regard to linked members; `None` if unknown. In a network
-    /// split the others may be writing, too.
+    /// Returns the largest bound among the connected nodes, or `None` if it is unknown. This
+    /// ignores writes on the other side of a network partition.
     pub fn reachable(&self) -> Option<Duration> {
         self.oldest(|member| member.reachable)
     }
@@ -71,17 +72,17 @@ impl fmt::Display for Freshness {
         let reachable = self.nodes.iter().filter(|member| member.reachable);
         let mut parts = Vec::new();
         if reachable.clone().next().is_none() {
-            parts.push("no other member is reachable".to_owned());
+            parts.push("this node reaches no other node".to_owned());
         }
         if let Some(age) = reachable.clone().filter_map(|member| member.age).max() {
-            parts.push(format!("every reachable member heard within {}", span(age)));
+            parts.push(format!("the data from all reachable nodes is at most {} old", span(age)));
         }
         let unsynced = reachable.filter(|member| member.age.is_none());
-        parts.extend(unsynced.map(|member| format!("{} is not yet synced with", member.node)));
+        parts.extend(unsynced.map(|member| format!("still syncing with {}", member.node)));
         let unreachable = self.nodes.iter().filter(|member| !member.reachable);
         let describe = |member: &NodeFreshness| match member.age {
-            Some(age) => format!("{} silent for {}", member.node, span(age)),
-            None => format!("{} was never linked", member.node),
+            Some(age) => format!("the data from {} is {} old", member.node, span(age)),
+            None => format!("no data from {} yet", member.node),
         };
         let silent: Vec<String> = unreachable.map(describe).collect();
         if !silent.is_empty() {
@@ -116,7 +117,8 @@ mod tests {
             member("n7", false, Some(12_300)),
         ];
         let freshness = Freshness { nodes };
-        let text = "every reachable member heard within 40 ms; n7 silent for 12 s";
+        let text = "the data from all reachable nodes is at most 40 ms old; the data from n7 is 12 \
+                    s old";
         assert_eq!(freshness.to_string(), text);
         assert_eq!(freshness.reachable(), Some(Duration::from_millis(40)));
         assert_eq!(freshness.age(), Some(Duration::from_millis(12_300)));
@@ -128,7 +130,7 @@ mod tests {
         let freshness = Freshness { nodes };
         assert_eq!(
             freshness.to_string(),
-            "every reachable member heard within 40 ms; n3 is not yet synced with"
+            "the data from all reachable nodes is at most 40 ms old; still syncing with n3"
         );
         assert_eq!(freshness.reachable(), None);
         assert_eq!(freshness.age(), None);

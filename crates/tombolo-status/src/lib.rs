@@ -1,8 +1,11 @@
-//! Reports of a node, as plain data: its [`Status`] with all parts, and its [`Conflict`]s.
+//! The types in which a Tombolo node reports its state: [`Status`] and its parts, and [`Conflict`].
 //!
-//! The crate `tombolo` fills these types, and exports this crate as `tombolo::status`. They also
-//! define the JSON of the HTTP interface, so a tool can read that without depending on a node. In
-//! JSON, a `SystemTime` is a number of milliseconds since the Unix epoch.
+//! The crate `tombolo` exports this crate as `tombolo::status`. The types also define the JSON of
+//! the HTTP API, so a tool can parse that JSON without depending on `tombolo`. In JSON, a
+//! `SystemTime` is a number of milliseconds since the Unix epoch.
+//!
+//! Two nodes are *linked* while they have a connection over which they replicate. A *peer* is
+//! another node, and a *sync* sends a peer the records that it lacks.
 //!
 //! Any release may add fields to the structs. So end a pattern with `..`, and a literal with
 //! `..Default::default()`.

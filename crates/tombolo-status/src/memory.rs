@@ -5,19 +5,20 @@ use serde::{Deserialize, Serialize};
 /// Memory of a node, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MemoryStatus {
-    /// Bytes of the data: the records of all tables, and the rest of the process without `clients`
-    /// if its allocator is `CountedSystem`.
+    /// The bytes that count towards the limit: the records of all tables. If the global allocator
+    /// is `CountedSystem`, this also includes the rest of the process's memory, except `clients`.
     pub used: u64,
     /// Memory limit in bytes, at which writes that need more memory are refused. `None` without a
     /// limit.
     pub limit: Option<u64>,
     /// Number of records that this node has evicted.
     pub evicted: u64,
-    /// Bytes that clients make the node hold: requests, replies, transactions, subscriptions.
+    /// The bytes in use for clients: their requests, replies, transactions and subscriptions.
     pub clients: u64,
-    /// Bytes that clients may hold even if the data is at the limit. `None` without a limit.
+    /// The bytes that clients may use even when the data has reached the limit. `None` if there is
+    /// no limit.
     pub reserved_for_clients: Option<u64>,
-    /// Number of clients that were refused or disconnected because they held too much.
+    /// The number of clients that were refused or disconnected, because they used too much memory.
     pub evicted_clients: u64,
 }
 

@@ -17,8 +17,8 @@ use tombolo_core::{Evidence, NodeState};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
-/// Times are by the node's clock: compare them with `now`. The HTTP interface answers
-/// `/api/v1/status` with this type as JSON, where a time is in milliseconds since the Unix epoch.
+/// Times are by the node's clock: compare them with `now`. The HTTP route `/api/v1/status` returns
+/// this type as JSON, where a time is in milliseconds since the Unix epoch.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// Name of the node.
@@ -27,76 +27,79 @@ pub struct Status {
     pub cluster: String,
     /// Cluster names that the node accepts: more than one while a new name is rolled out.
     pub cluster_names: Vec<String>,
-    /// Number of secrets that the node accepts; 1 also if it has none. More than one while a change
-    /// of the secret rolls out.
+    /// The number of cluster secrets that the node accepts. It is more than 1 while the secret is
+    /// being changed, and is 1 if the node has no secret.
     pub secrets: usize,
     /// Version of Tombolo.
     pub version: String,
-    /// Level of the cluster: the version of the protocol that this node writes. An upgrade is
-    /// unfinished while the `protocol_max` of a member is higher.
+    /// The version of the protocol between nodes that this node writes. A rolling upgrade is
+    /// unfinished while any node has a higher `protocol_max`.
     pub protocol_version: u16,
     /// Address that the node advertises to other nodes.
     pub address: String,
     /// Start time of the process.
     #[serde(with = "json::time")]
     pub started: SystemTime,
-    /// Time of this status, by the clock that `since` and `last_heard` are read from.
+    /// The time at which this status was taken. Compare times such as `since` and `last_seen` with
+    /// it.
     #[serde(with = "json::time")]
     pub now: SystemTime,
     /// State of the cluster, as this node sees it.
     pub cluster_state: ClusterState,
-    /// The verdict as readable text, with the nodes and tables that it concerns.
+    /// A sentence that explains `cluster_state`, and names the nodes and tables concerned.
     pub summary: String,
     /// True if the node is ready: `missing` is empty.
     pub ready: bool,
     /// Reasons why the node is not ready. See
     /// `Node::wait_for_ready`.
     pub missing: Vec<String>,
-    /// The reason why clients should go to another node, as `/ready?majority` gives it. `None` if
-    /// the node is ready and has a majority.
+    /// Why clients should use another node, as reported by `/ready?majority`. `None` if this node
+    /// is ready and has a majority. Without a majority, the node still accepts writes to tables
+    /// that are not strict.
     pub not_serving: Option<String>,
     /// The group of nodes within which this node counts its majority.
     pub failover_scope: FailoverScope,
-    /// All members, this node first.
+    /// All nodes, this node first.
     pub nodes: Vec<NodeStatus>,
-    /// The sites, by name. Empty unless this node has a zone, and knows several sites.
+    /// The sites, sorted by name. Empty unless this node has a zone, and knows several sites.
     pub sites: Vec<SiteStatus>,
-    /// Links of this node that are up.
+    /// This node's open connections to other nodes.
     pub links: Vec<LinkStatus>,
-    /// Tables of this node, by name.
+    /// The tables of this node, sorted by name.
     pub tables: Vec<TableStatus>,
     /// State of the discovery of other nodes.
     pub discovery: DiscoveryStatus,
-    /// Newest refused links, whichever side refused, oldest first.
+    /// The most recent connections that this node or the other node rejected, oldest first.
     pub refusals: Vec<Refusal>,
-    /// Members that a drill cuts this node off from.
+    /// The nodes that this node is disconnected from by fault injection.
     pub cuts: Vec<String>,
-    /// True while a drill keeps all tables from merging with islands that return.
+    /// True while all merges are blocked so that they can be previewed. See `Admin::rehearse`.
     pub rehearsing: bool,
-    /// Node that writes the outcomes of conflicts in this node's island.
+    /// The default leader on this node's side of the cluster, which writes the resolutions of
+    /// conflicts. See `Node::leader`.
     pub leader: String,
     /// Clocks of this node's machine and of those of the linked nodes.
     pub clocks: Vec<ClockStatus>,
-    /// Other members that are linked and have every table that this node has.
+    /// The other nodes that are linked, and have every table that this node has.
     pub available: Vec<String>,
-    /// Other members that are not linked, and have not said goodbye.
+    /// The other nodes that are not connected, except those that have shut down cleanly.
     pub unavailable: Vec<String>,
-    /// Available members with which every table is synced.
+    /// The nodes in `available` with which every table is synced.
     pub joined: Vec<String>,
     /// Linked nodes whose tables differ from this node's.
     pub peer_tables: Vec<PeerTables>,
-    /// Age of the newest data that this node has from each member.
+    /// Upper bounds on how stale this node's copy of each other node's writes may be.
     pub freshness: Freshness,
     /// The Raft group of the strict tables. `None` while the cluster has had no such table.
     pub strict: Option<crate::StrictStatus>,
     /// Peers that are slow or whose links keep breaking, each with the reason.
     pub paths: Vec<PathStatus>,
-    /// Newest entries of the down history, oldest first.
+    /// The most recent times that a node went down, oldest first.
     pub downs: Vec<NodeDown>,
-    /// Calls of the program's hooks, resolvers and discovery back-ends that have run for over a
-    /// second.
+    /// Calls of the application's hooks, conflict functions and discovery backends that have been
+    /// running for more than a second.
     pub long_tasks: Vec<LongTask>,
-    /// Functions of the program that failed, each listed once with a count.
+    /// The application's callbacks that have panicked or hung, each listed once with a count.
     pub faults: Vec<FaultStatus>,
     /// Snapshots on disk, if the node keeps any.
     pub snapshots: Option<SnapshotStatus>,
@@ -104,35 +107,41 @@ pub struct Status {
     pub memory: MemoryStatus,
     /// Certificates that the node presents to peers and clients.
     pub certificates: Vec<CertificateStatus>,
-    /// Risks of the cluster's set-up. The HTTP interface adds those of the clients' commands.
+    /// Settings that work now, but can lose data or availability later. The HTTP API adds the risks
+    /// that arise from the commands that clients use.
     pub risks: Vec<crate::Risk>,
 }
 
-/// State of a cluster.
+/// The state of the cluster, as one node sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ClusterState {
-    /// This node has not joined a cluster yet, nor begun one, and serves at most its strict tables.
+    /// This node has neither joined nor bootstrapped a cluster yet. It serves at most its strict
+    /// tables.
     #[default]
     Joining,
-    /// No other member is known.
+    /// No other node is known.
     Alone,
-    /// Every member is linked with every other and filled, and every table is complete here.
+    /// All nodes reach each other and have finished their initial sync, and every table is complete
+    /// on this node.
     Healthy,
-    /// Every member is linked with every other; some table is still being synced.
+    /// All nodes reach each other, and a sync is in progress.
     Converging,
-    /// Every member is linked with every other, but some table is held apart from another island's
-    /// copy. Either both islands wrote to it and its declaration requires a manual merge, or their
-    /// declarations are incompatible.
+    /// All nodes reach each other, but a table cannot be merged. For example, both sides of a
+    /// network partition wrote to a table that requires a manual merge, or two nodes have
+    /// incompatible configurations for it.
     MergeBlocked,
-    /// A call hangs on this node. The node has given it up. Unless the table is strict, the node
-    /// leads it only while no other node can.
+    /// A call, such as a script, has stopped making progress on this node, and the node has
+    /// cancelled it. Unless the table is strict, this node leads the table only while no other node
+    /// can.
     Stuck,
-    /// All running members are linked with each other, but some members ended without a goodbye.
-    /// These remain members until they come back or are forgotten.
+    /// Some nodes are down, and their processes are known to have ended without a clean shutdown.
+    /// All running nodes reach each other. The nodes that are down remain in the cluster until they
+    /// return or are forgotten.
     Degraded,
-    /// Some members cannot reach each other, or are silent and may be alive on the other side.
+    /// There may be a network partition: some nodes cannot reach each other, or a node is down and
+    /// may still be running.
     Split,
 }
 
@@ -143,43 +152,44 @@ impl fmt::Display for ClusterState {
     }
 }
 
-/// A site: the members whose zones have the same first part.
+/// A site: the nodes whose zones have the same first part, such as `eu/a` and `eu/b`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SiteStatus {
-    /// Name of the site. It is empty for the members without a zone.
+    /// Name of the site. It is empty for the nodes without a zone.
     pub name: String,
-    /// Names of the members, as far as this node has been linked with them.
+    /// The names of the site's nodes that this node has ever been connected to.
     pub nodes: Vec<String>,
-    /// Time for which this node has had a write that no member of the site has reported: 0 for
-    /// its own. Strict tables do not count. While clients write, it is a round trip or more.
+    /// How far the site is behind: for how long this node has had a write that no node of the site
+    /// has confirmed. It is 0 for this node's own site, and at least one round trip while clients
+    /// write. Strict tables do not count.
     #[serde(with = "json::millis", rename = "lag_ms")]
     pub lag: Duration,
 }
 
-/// A member of the cluster.
+/// A node of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Name of the member.
+    /// Name of the node.
     pub name: String,
-    /// Address that the member advertises.
+    /// Address that the node advertises.
     pub address: String,
-    /// State of the member, as this node sees it.
+    /// State of the node, as this node sees it.
     #[serde(with = "json::word")]
     pub state: NodeState,
-    /// Time at which the member entered its current state.
+    /// Time at which the node entered its current state.
     #[serde(with = "json::time")]
     pub since: SystemTime,
-    /// Start time of the member's process.
+    /// Start time of the node's process.
     #[serde(with = "json::time")]
     pub started: SystemTime,
-    /// Evidence on whether the member's process is alive, if it is not linked with this node.
+    /// If the node is not connected, the evidence on whether its process is still running.
     #[serde(with = "json::word")]
     pub evidence: Evidence,
-    /// Names of the nodes that the member reports links to.
+    /// The names of the nodes that the node reports being connected to.
     pub linked_to: Vec<String>,
     /// True for the node that made this status.
     pub is_self: bool,
-    /// Release of Tombolo that the member runs, or ran last. `None` until this node hears of it.
+    /// The release of Tombolo that the node runs, or ran last. `None` if that is not known yet.
     pub release: Option<String>,
     /// Lowest version of the protocol that this release speaks.
     pub protocol_min: Option<u16>,
@@ -187,7 +197,7 @@ pub struct NodeStatus {
     pub protocol_max: Option<u16>,
 }
 
-/// A link that is up.
+/// An open connection to another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LinkStatus {
     /// Name of the peer.
@@ -202,7 +212,7 @@ pub struct LinkStatus {
     pub old_cluster_name: bool,
     /// True if everything on the link is encrypted.
     pub encrypted: bool,
-    /// Ops sent or queued that the peer has not acknowledged.
+    /// The number of operations that were sent or queued, and that the peer has not acknowledged.
     pub lag_ops: u64,
     /// Bytes queued for the peer.
     pub lag_bytes: u64,
@@ -216,9 +226,9 @@ pub struct LinkStatus {
     pub bytes_in: u64,
     /// Bytes sent.
     pub bytes_out: u64,
-    /// Ops received.
+    /// The number of replicated operations received.
     pub ops_in: u64,
-    /// Ops sent.
+    /// The number of replicated operations sent.
     pub ops_out: u64,
     /// Number of times that the send queue overflowed and was dropped. The peer recovers by a sync.
     pub overflows: u64,
@@ -228,22 +238,23 @@ pub struct LinkStatus {
     pub memory_limit: Option<u64>,
 }
 
-/// A certificate that a node presents, or the authority against which it verifies those of others.
+/// A TLS certificate that a node presents, or the certificate of the CA against which it verifies
+/// others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// Audience of the certificate: `nodes` or `clients`.
+    /// The connections that the certificate is used for: `nodes` or `clients`.
     pub shown_to: String,
     /// File of the certificate.
     #[serde(with = "json::path")]
     pub file: PathBuf,
-    /// True if this is the certificate of the authority.
+    /// True if this is the certificate of the CA.
     pub is_ca: bool,
     /// Earliest expiry time among the certificates in the file.
     #[serde(with = "json::time")]
     pub expires: SystemTime,
 }
 
-/// A link that was refused.
+/// A connection between two nodes that one of them rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Refusal {
     /// Time of the refusal.
@@ -251,7 +262,7 @@ pub struct Refusal {
     pub at: SystemTime,
     /// Address of the other side.
     pub peer: String,
-    /// Reason for the refusal, and the remedy.
+    /// Reason for the refusal, and how to fix it.
     pub reason: String,
 }
 
@@ -272,13 +283,13 @@ pub struct ClockStatus {
 pub struct PeerTables {
     /// Name of the linked node.
     pub node: String,
-    /// Tables of this node that the linked node has not declared, or not yet.
+    /// The tables of this node that the linked node does not have, or not yet.
     pub missing: Vec<String>,
     /// Tables of the linked node that this node cannot create, because it runs another version of
     /// Tombolo.
     pub unknown: Vec<String>,
-    /// Tables that the two nodes declare differently.
-    pub conflicts: Vec<String>,
+    /// The tables that have different configurations on the two nodes.
+    pub mismatched: Vec<String>,
 }
 
 /// A peer that is slow, or whose links keep breaking.
@@ -286,49 +297,49 @@ pub struct PeerTables {
 pub struct PathStatus {
     /// Name of the peer.
     pub peer: String,
-    /// Description of the problem, and the remedy.
+    /// Description of the problem, and how to fix it.
     pub problem: String,
 }
 
-/// An entry of the down history.
+/// A record of one time that a node went down.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeDown {
-    /// Name of the member that went down.
+    /// Name of the node that went down.
     pub node: String,
-    /// Time at which the member went down.
+    /// Time at which the node went down.
     #[serde(with = "json::time")]
     pub at: SystemTime,
-    /// Reason why the member went down.
+    /// Reason why the node went down.
     #[serde(with = "json::word")]
     pub reason: DownReason,
-    /// Time for which the member had been up.
+    /// Time for which the node had been up.
     #[serde(rename = "up_ms", with = "json::millis")]
     pub up_for: Duration,
 }
 
-/// Reason why a member went down.
+/// Reason why a node went down.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DownReason {
-    /// The member said goodbye.
+    /// The node shut down cleanly.
     Left,
-    /// The link to the member was lost, and no other node can reach it.
+    /// The link to the node was lost, and no other node can reach it.
     Unreachable {
         /// The fault that was found with the link.
         link: String,
     },
-    /// A newer process of the member's name took its place.
+    /// The node restarted: a newer process with the same name replaced it.
     Superseded,
 }
 
-const LEFT: &str = "it said goodbye";
-const SUPERSEDED: &str = "a newer process of its name took its place";
+const LEFT: &str = "it shut down cleanly";
+const SUPERSEDED: &str = "a newer process with the same name replaced it";
 
 impl fmt::Display for DownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DownReason::Left => f.write_str(LEFT),
-            DownReason::Unreachable { link } => write!(f, "it is not heard any more ({link})"),
+            DownReason::Unreachable { link } => write!(f, "it cannot be reached ({link})"),
             DownReason::Superseded => f.write_str(SUPERSEDED),
         }
     }
@@ -339,7 +350,7 @@ impl FromStr for DownReason {
 
     /// Parses the output of `Display`. Any other text is taken as the fault of a link.
     fn from_str(text: &str) -> Result<DownReason, Self::Err> {
-        let silent = text.strip_prefix("it is not heard any more (");
+        let silent = text.strip_prefix("it cannot be reached (");
         let link = silent.and_then(|rest| rest.strip_suffix(')')).unwrap_or(text);
         Ok(match text {
             LEFT => DownReason::Left,
@@ -352,7 +363,7 @@ impl FromStr for DownReason {
 /// A call of a user callback that has run for over a second.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LongTask {
-    /// Name of the function: a hook, a resolver or a discovery back-end.
+    /// The name of the callback: a hook, a conflict function or a discovery backend.
     pub what: String,
     /// Table that the callback was called for, if any.
     pub table: Option<String>,

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A set-up that works now, and can lose data or service later.
+/// A set-up that works now, but can lose data or availability later, such as a cluster without data
+/// directories.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Risk {
     /// Name of the kind of risk, for programs: `no_data_dir`, for example.
     pub name: String,
-    /// The finding and the loss that it can cause, in whole sentences.
+    /// A description of the risk, and of what it can lose.
     pub danger: String,
-    /// The change that removes the risk, in whole sentences.
+    /// A description of how to remove the risk.
     pub remedy: String,
 }

@@ -6,33 +6,39 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig};
 
-/// Declaration and state of one table.
+/// The configuration and state of one table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TableStatus {
     /// Name of the table.
     pub name: String,
-    /// Declaration of the table. In JSON its fields are flattened into the table's status.
+    /// The database number with which Redis clients select the table, as in `SELECT 4`. `None` if
+    /// the table has no number. Only the server reports this, over HTTP and the Redis port: the
+    /// status that a Rust application gets from its own node always has `None`.
+    pub database: Option<u8>,
+    /// The table's configuration. In JSON, its fields are flattened into the table's status.
     #[serde(flatten, with = "DeclarationFields")]
     pub config: TableConfig,
-    /// Number of alterations of the declaration.
+    /// How often the configuration has been altered.
     pub config_version: u8,
     /// Number of keys that hold a value.
     pub records: usize,
     /// Bytes of all keys and values, plus about 40 for each record.
     pub bytes: usize,
-    /// Deletes and expired records that are kept until every member has seen them.
+    /// The number of tombstones: markers of deleted and expired records, which are kept until every
+    /// node has seen them.
     pub tombstones: usize,
     /// Records that have expired and were removed, since this node started.
     pub expired: u64,
     /// Checksum of the live records. Equal tables have equal fingerprints.
     #[serde(with = "json::hex")]
     pub fingerprint: u64,
-    /// Version vector: for each member the number of writes taken in without a gap.
+    /// The version vector: for each node, how many of its writes this node has applied without a
+    /// gap.
     #[serde(with = "json::seen")]
     pub seen: Vec<(String, u64)>,
-    /// True if the table takes writes.
+    /// True if the table accepts writes.
     pub writable: bool,
-    /// True if the table is synced with every linked node, and has the same leader.
+    /// True if the table is synced with every linked node, and they all follow the same leader.
     pub complete: bool,
     /// True while readers on this node may see parts of transactions. See
     /// `Node::catching_up`.
@@ -43,21 +49,22 @@ pub struct TableStatus {
     pub unacknowledged: u64,
     /// Writes and deletes made through this node.
     pub writes: u64,
-    /// Both declarations, if a linked node declares the table differently.
+    /// Set if a linked node has a different configuration for this table. The message shows both.
     pub config_mismatch: Option<String>,
-    /// The alarm for a conflict function that has been missing for some seconds: a text that names
-    /// the function and the remedy. No value is lost meanwhile, but conflicts stay unresolved.
+    /// Set if the table's conflict function has been missing for several seconds. The message names
+    /// the function, and says how to add it. No value is lost meanwhile, but conflicts stay
+    /// unresolved.
     pub missing_function: Option<String>,
     /// Records that are hidden because their owner is down.
     pub hidden: u64,
     /// Keys that hold several concurrent values.
     pub siblings: usize,
-    /// For each budget that was exceeded since this node started, the number of items that the
-    /// table has given up although an absent node could need them.
+    /// For each memory budget that was exceeded since this node started, the number of items, such
+    /// as tombstones, that were discarded although a node that is down might still need them.
     pub budget_exceeded: BTreeMap<String, u64>,
-    /// Size of the conflict ledger.
+    /// Size of the conflict log.
     pub conflict_log: ConflictLogStatus,
-    /// Progress of the syncs that are bringing records, if there are any.
+    /// The progress of the syncs in which the table is receiving records.
     pub progress: Option<ProgressStatus>,
     /// Result of the last sync that changed anything, for each node.
     pub syncs: Vec<SyncStatus>,
@@ -65,7 +72,7 @@ pub struct TableStatus {
     pub pending_merges: Vec<PendingMerge>,
     /// Linked nodes that have the table, too.
     pub other_nodes: Vec<String>,
-    /// Linked nodes that declare the table differently. Not part of the JSON.
+    /// The linked nodes that have a different configuration for this table. Not part of the JSON.
     #[serde(skip)]
     pub conflicts_with: Vec<String>,
     /// Pause of the table on this node, if there is one.
@@ -105,7 +112,7 @@ pub struct PauseStatus {
     pub guards: usize,
 }
 
-/// Progress of the syncs that are bringing records to a table.
+/// The progress of the syncs in which the table is receiving records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProgressStatus {
     /// Records announced by all peers that are sending.
@@ -132,26 +139,28 @@ pub struct SyncStatus {
     pub at: SystemTime,
     /// Records that the node sent.
     pub brought: u64,
-    /// Values that were removed here because the node had seen that they were deleted or replaced.
+    /// The number of values that this node removed, because the peer knew that they had been
+    /// deleted or overwritten.
     pub removed: u64,
     /// Number of keys that are in conflict because of the sync.
     pub conflicts: u64,
 }
 
-/// A linked node with which a table is not merged yet, because both sides may have written it
-/// during a network split, or because memory is lacking.
+/// A linked node with which a table is not merged yet, because both sides of a network partition
+/// may have written to it, or because there is not enough memory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingMerge {
     /// Name of the node.
     pub peer: String,
-    /// Time since which the table is held apart from that node's copy.
+    /// The time since which the merge has been pending.
     #[serde(with = "json::time")]
     pub since: SystemTime,
-    /// True once it is certain that the two sides were separate islands.
+    /// True once it is certain that the two nodes were on different sides of a partition, so that
+    /// the merge is blocked.
     pub blocked: bool,
     /// Preview of the merge, once it has been computed.
     pub preview: Option<PreviewStatus>,
-    /// The memory that the merge lacks. It then begins by itself once there is room.
+    /// Set if the merge is waiting for free memory. It starts automatically once there is enough.
     pub missing_memory: Option<MissingMemory>,
 }
 
@@ -160,7 +169,7 @@ pub struct PendingMerge {
 pub struct MissingMemory {
     /// Name of the node: this one, or the peer.
     pub node: String,
-    /// Bytes by which its `max-memory` is too low, at least.
+    /// The minimum number of bytes by which that node's memory limit is too low.
     pub bytes: u64,
 }
 
@@ -179,52 +188,52 @@ pub struct PreviewStatus {
     pub deletes: u64,
     /// Keys that both sides wrote: the policy decides.
     pub conflicts: u64,
-    /// First few of the keys to be added, of those to be deleted, and of those in conflict. In JSON
-    /// these are the fields `added`, `deleted` and `conflicting`.
+    /// A sample of the keys that would be added, of those that would be deleted, and of those in
+    /// conflict, in this order. In JSON these are the fields `added`, `deleted` and `conflicting`.
     #[serde(flatten, with = "json::preview_keys")]
     pub keys: [Vec<Vec<u8>>; 3],
 }
 
-/// Size of a table's conflict ledger.
+/// Size of a table's conflict log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConflictLogStatus {
     /// Conflicts recorded since the node started.
     pub noted: u64,
-    /// Conflicts still held.
+    /// The number of entries that are in the log now.
     pub kept: usize,
-    /// Conflicts dropped to make room for newer ones.
+    /// The number of entries that were dropped because the log was full.
     pub dropped: u64,
-    /// Bytes used by the conflicts held.
+    /// The size of the log's entries, in bytes.
     pub bytes: usize,
-    /// Size limit of the ledger, in bytes.
+    /// The size limit of the log, in bytes.
     pub limit: usize,
-    /// Keys that wait for a decision.
+    /// The number of keys with an unresolved conflict.
     pub unresolved: usize,
 }
 
-/// Comparison of a table between all members.
+/// A comparison of one table between this node and all other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Convergence {
-    /// True if every other member has reported the same version vector and fingerprint as this node
+    /// True if every other node has reported the same version vector and fingerprint as this node
     /// has.
     pub converged: bool,
-    /// Comparison with each other member, by its last report. Reports come ten times a second and
-    /// show one moment of the member, so a table that is being written is hardly ever converged.
+    /// The comparison with each other node, based on its last report. Nodes report ten times per
+    /// second, so a table that is being written rarely shows as converged.
     pub nodes: Vec<NodeConvergence>,
 }
 
-/// Comparison of one member's table with this node's.
+/// Comparison of one node's table with this node's.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeConvergence {
-    /// Name of the member.
+    /// Name of the node.
     pub node: String,
-    /// True if the member has reported on this table.
+    /// True if the node has reported on this table.
     pub known: bool,
-    /// Writes that this node has and the member lacks.
+    /// The number of writes that this node has, and the other node lacks.
     pub lacks: u64,
-    /// Writes that the member has and this node lacks.
+    /// The number of writes that the other node has, and this node lacks.
     pub ahead: u64,
     /// True if both nodes have seen the same writes, yet hold different keys, values or expiries.
-    /// This happens briefly when one has swept an expired record before the other.
+    /// This happens briefly when one has removed an expired record before the other.
     pub differs: bool,
 }

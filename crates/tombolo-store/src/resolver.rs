@@ -12,11 +12,11 @@ pub struct Sibling<'a> {
     pub written: SystemTime,
     /// Expiry time of the value.
     pub expires: Option<SystemTime>,
-    /// True if the sibling is itself the outcome of a conflict.
+    /// True if the sibling was itself written to resolve a conflict.
     pub outcome: bool,
 }
 
-/// The answer of a resolver to a conflict.
+/// The result of a [`Resolver`] for one conflict.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Resolution {
     /// A value that replaces all siblings. The value expires with the last sibling, or never if one
@@ -28,10 +28,11 @@ pub enum Resolution {
     KeepBoth,
 }
 
-/// Resolves concurrent writes of a key, for tables declared `resolve(NAME)`.
+/// A conflict function on stored bytes, for tables with the policy `resolve(NAME)`. It computes one
+/// value from the *siblings* of a key, which are the values that were written concurrently.
 ///
 /// Any function of a key and its siblings is a resolver. [`Resolver::resolve`] is called on every
-/// node, by readers and before the leader writes the outcome, with the same siblings in the same
+/// node, by readers and before the leader writes the result, with the same siblings in the same
 /// order (the newest last). It must be a pure function of its arguments, so that every node shows
 /// the same value. A resolver that panics or is not deterministic loses no data: all siblings stay,
 /// the newest is read, and an alarm says what is wrong. A resolver should be fast, because reads of

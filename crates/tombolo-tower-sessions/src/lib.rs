@@ -11,10 +11,12 @@ use tower_sessions_core::session_store::{Error, Result};
 /// The shortest time for which a logout is stored.
 const LOGOUT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
 
-/// Sessions in a replicated table. Each vanishes at its expiry, so none has to be deleted for that.
+/// A session store that keeps its sessions in a replicated table. Sessions expire automatically, so
+/// you need no cleanup task.
 ///
-/// Both sides of a network partition go on serving. Of their saves and logouts of one session, the
-/// latest wins. The [crate's documentation](crate#logouts) explains what that means for a logout.
+/// In a network partition, both sides keep serving. If both save or delete the same session, the
+/// latest write wins. The [crate's documentation](crate#logouts) explains what that means for a
+/// logout.
 #[derive(Clone, Debug)]
 pub struct Store(Table<Id, Record>);
 

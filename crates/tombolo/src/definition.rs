@@ -44,15 +44,17 @@ const fn typed(kind: Kind) -> TableConfig {
     }
 }
 
-/// The name, the types and the rules of a table, for [`Node::open`]. `H` is the [`Handle`].
+/// The name, types and settings of a table, to pass to [`Node::open`]. `H` is the handle that you
+/// get back: a [`Table`], a [`Bag`] or a [`Database`].
 ///
-/// Write it once, as a constant, and open it on every node. A name alone is a definition with the
-/// defaults: one value for each key, and the policy [`Policy::Newest`].
+/// Write the definition once, as a constant, and open it on every node. You can also pass just a
+/// name, which stands for a definition with the defaults: one value for each key, and the conflict
+/// policy [`Policy::Newest`].
 ///
-/// The defaults apply only to a new table. An existing table must have the settings that the
-/// definition names, and keeps all its others, such as its policy or its time to live. A table that
-/// a Redis client created is opened as by [`Definition::plain`], so both can read what the other
-/// writes.
+/// The defaults apply only when the table is created. If the table already exists, it must match
+/// the settings that the definition sets explicitly, and it keeps all its other settings, such as
+/// its policy or TTL. A table that a Redis client created is opened as if with
+/// [`Definition::plain`], so Rust code and Redis clients can read each other's writes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -75,7 +77,7 @@ const fn typed(kind: Kind) -> TableConfig {
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "a definition does nothing before it is opened"]
+#[must_use = "a definition does nothing until it is opened"]
 pub struct Definition<'a, H: Handle> {
     name: &'a str,
     declaration: TableConfig,
@@ -165,21 +167,23 @@ impl<'a, H: Handle, N: AsRef<str> + ?Sized> From<&'a N> for Definition<'a, H> {
 }
 
 impl<'a, H: Handle> Definition<'a, H> {
-    /// Defines the table `name`, with the defaults of its handle.
+    /// Creates a definition for the table `name`, with the default settings for the handle type
+    /// `H`.
     pub const fn new(name: &'a str) -> Self {
         Definition { name, declaration: H::USUAL, named: NamedSettings::NONE, function: None }
     }
 
-    /// Defines a table by a declaration, such as one from a file. An existing table must have all
-    /// of its settings. Its encoding is ignored.
+    /// Creates a definition from a complete table configuration, for example one that you read from
+    /// a file. An existing table must match all of its settings. The field `encoding` is ignored.
     pub fn from_config(name: &'a str, declaration: TableConfig) -> Self {
         let declaration = TableConfig { encoding: H::USUAL.encoding, ..declaration };
         let named = NamedSettings { all: true, ..NamedSettings::NONE };
         Definition { name, declaration, named, function: None }
     }
 
-    /// Returns the declaration that a new table gets, as [`alter`](crate::admin::Admin::alter)
-    /// takes it. It has the defaults for all settings that the definition does not name.
+    /// Returns the configuration that a new table would get, with the defaults for all settings
+    /// that the definition does not set. You can pass it to
+    /// [`Admin::alter`](crate::admin::Admin::alter).
     pub fn config(&self) -> TableConfig {
         let policy = match self.function {
             None => self.declaration.policy.clone(),
@@ -191,8 +195,10 @@ impl<'a, H: Handle> Definition<'a, H> {
         TableConfig { policy, ..self.declaration.clone() }
     }
 
-    /// Sets the rule for concurrent writes of one key. Without this, a new table gets
-    /// [`Policy::Newest`], and an existing one is opened with the policy that it has.
+    /// Sets the conflict policy, which decides which value survives if several nodes write one key
+    /// concurrently.
+    ///
+    /// Default: [`Policy::Newest`] for a new table. An existing table keeps its policy.
     pub const fn policy(mut self, policy: Policy) -> Self {
         // A constant cannot drop a value. The usual policies own no memory.
         std::mem::forget(std::mem::replace(&mut self.declaration.policy, policy));
@@ -201,11 +207,15 @@ impl<'a, H: Handle> Definition<'a, H> {
         self
     }
 
-    /// Sets the policy `resolve(NAME)`. `resolve` gets a key and its concurrent values, the newest
-    /// last. It returns the value that replaces them, or `None` to delete the key.
+    /// Resolves conflicts with your own function. This sets the policy `resolve(NAME)`, where
+    /// `NAME` is `name`.
     ///
-    /// Every node calls it, so its result must depend on nothing but its arguments. If it panics,
-    /// or a value is of another type, all values stay, and [`Table::unresolved`] lists the key.
+    /// `resolve` gets a key and its conflicting values, newest last. It returns the value that
+    /// replaces them, or `None` to delete the key.
+    ///
+    /// Every node calls the function, so its result must depend only on its arguments. If it
+    /// panics, or if a value cannot be decoded, all values are kept, and [`Table::unresolved`]
+    /// lists the key.
     #[expect(clippy::type_complexity, reason = "a name would hide the signature from the reader")]
     pub const fn resolve(
         mut self,
@@ -217,47 +227,60 @@ impl<'a, H: Handle> Definition<'a, H> {
         self
     }
 
-    /// Sets the policy `last_version(NAME)`: of concurrent values, the one stays for which
-    /// `version` returns the most.
+    /// Resolves conflicts by a version that you compute from each value, such as a revision number.
+    /// The value for which `version` returns the greatest result wins. This sets the policy
+    /// `last_version(NAME)`, where `NAME` is `name`.
     pub const fn version(mut self, name: &'a str, version: fn(&H::Value) -> Version) -> Self {
         self.function = Some((name, Function::Version(version)));
         self.named.policy = true;
         self
     }
 
-    /// Keeps the records of a [`Table`] in the order of their keys, for [`Table::range`].
+    /// Keeps the records of a [`Table`] sorted by key, which [`Table::range`] and [`Table::prefix`]
+    /// require. This sets [`Kind::OrderedSet`], and is unrelated to the consistency mode `ordered`.
     pub const fn sorted(mut self) -> Self {
         self.declaration.kind = Kind::OrderedSet;
         self
     }
 
-    /// Stores keys and values as Redis clients write them, so that these can share the table: text
-    /// and bytes as they are, and all else as JSON. A sorted table is then in the order of these
-    /// bytes.
+    /// Stores keys and values in the format of Redis clients, so that they can share the table.
+    /// Strings and bytes are stored unchanged, and all other types as JSON. A sorted table is then
+    /// sorted by these bytes.
     ///
-    /// Name it whenever Redis clients use the table. Otherwise the table is typed if this program
-    /// creates it first, and Redis clients are refused.
+    /// Call this whenever Redis clients use the table. Otherwise, if your application creates the
+    /// table first, it stores Rust values in a binary format, and Redis clients cannot use it.
     pub const fn plain(mut self) -> Self {
         self.declaration.encoding = Encoding::Bytes;
         self
     }
 
-    /// Sets the visibility of records whose owner is down. [`OwnerDown::Hide`] does not go with
-    /// [`Policy::LastWriterWins`].
+    /// Sets whether records stay visible while the node that wrote them is down.
+    /// [Leases](crate::Lease) require [`OwnerDown::Hide`].
+    ///
+    /// [`OwnerDown::Hide`] cannot be combined with [`Policy::LastWriterWins`], [`Policy::Ignore`]
+    /// or [`Policy::LargerSideWins`].
+    ///
+    /// Default: [`OwnerDown::Keep`].
     pub const fn owner_down(mut self, owner_down: OwnerDown) -> Self {
         self.declaration.owner_down = owner_down;
         self.named.owner_down = true;
         self
     }
 
-    /// Sets the time to live of records that are written without one, in whole milliseconds.
+    /// Sets the default TTL, for records that are written without their own. It must be a whole
+    /// number of milliseconds.
+    ///
+    /// Default: records do not expire.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.declaration.ttl = Some(ttl);
         self
     }
 
-    /// Sets the order of writes. Without this, a new [`Database`] is ordered, and an existing one
-    /// is opened with the consistency that it has.
+    /// Sets the consistency mode, which decides which node executes a write, and what happens in a
+    /// network partition.
+    ///
+    /// Default: [`Consistency::Eventual`] for a new [`Table`] or [`Bag`], and
+    /// [`Consistency::Ordered`] for a new [`Database`]. An existing table keeps its mode.
     pub const fn consistency(mut self, consistency: Consistency) -> Self {
         self.declaration.consistency = consistency;
         self.named.consistency = true;
@@ -302,7 +325,7 @@ fn resolved<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
     }
 }
 
-/// A [`Table`], a [`Bag`] or a [`Database`]: what [`Node::open`] returns.
+/// The types that [`Node::open`] can return: [`Table`], [`Bag`] and [`Database`].
 pub trait Handle: Opens {}
 
 impl<H: Opens> Handle for H {}
@@ -337,8 +360,8 @@ fn wrong_types(raw: &RawTable, cause: &DecodeError) -> CreateError {
         return CreateError::Types(cause.to_string());
     }
     CreateError::Types(format!(
-        "{cause}; the table has bytes as Redis clients write them, so String takes any text, \
-         Vec<u8> takes any bytes, and all other types need JSON"
+        "{cause}; the table stores plain bytes, as Redis clients write them: read text as String \
+         and any bytes as Vec<u8>; all other types must be stored as JSON"
     ))
 }
 
@@ -408,12 +431,14 @@ impl Opens for Database {
 }
 
 impl Node {
-    /// Opens a table, a bag or a database by its [`Definition`] or its name, and waits until it
-    /// takes writes. If the cluster does not have it, creates it on every node.
+    /// Opens a [`Table`], a [`Bag`] or a [`Database`] by its name or its [`Definition`], and waits
+    /// until it accepts writes. If the table does not exist, it is created on every node.
     ///
-    /// If two nodes create it differently at the same time, one declaration holds on every node,
-    /// and the other caller gets [`CreateError::Mismatch`] if it has named a setting that differs.
-    /// A program whose new version defines a table differently alters it once:
+    /// If two nodes create the same table with different settings at the same time, one
+    /// configuration wins on all nodes. The other caller gets [`CreateError::Mismatch`] if it
+    /// explicitly set a setting that differs.
+    ///
+    /// If a new version of your application changes a definition, alter the existing table once:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -434,14 +459,16 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`CreateError`]: the cluster declares the table differently, the definition is not valid,
-    /// the node is shut out of its cluster, or it stopped. [`CreateError::Types`] if none of the
-    /// first 64 records has the types of the definition, or if this node has opened the table with
-    /// another kind of type, such as numbers for text. Another version of a struct is no error.
+    /// - [`CreateError::Mismatch`] if the table exists with a different configuration.
+    /// - [`CreateError::Types`] if none of the table's first 64 records can be decoded with the
+    ///   given types, or if this node has already opened the table with an incompatible type, such
+    ///   as a number instead of a string. A different version of a struct is not an error.
+    /// - Another [`CreateError`] if the definition is invalid, the node cannot join its cluster, or
+    ///   the node has stopped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call may have created the table. The next call opens it.
+    /// If the future is dropped, the table may already have been created. The next call opens it.
     pub async fn open<'a, H: Handle>(
         &self,
         definition: impl Into<Definition<'a, H>>,

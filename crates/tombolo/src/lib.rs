@@ -65,21 +65,24 @@ pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{Bag, Batch, BeginsWith, Ref, Table, Transaction, Write};
 pub use watch::{Cursor, DatabaseWatch, TableWatch, WatchEvent};
 
-/// Administrative operations and their error; see [`Node::admin`].
+/// Administrative operations, such as altering a table or removing a node. See [`Node::admin`].
 pub mod admin {
     pub use crate::node::admin::Admin;
     pub use tombolo_core::AdminError;
 }
 
-/// Conflicts: values that were written concurrently, and functions that settle them.
+/// Types for resolving conflicts. A conflict arises when nodes concurrently write different values
+/// to one key, for example on two sides of a network partition.
 ///
-/// [`Table::resolve`] resolves them, and [`Table::conflicts`] lists what was discarded.
+/// [`Table::resolve`] resolves a conflict by hand, and [`Table::conflicts`] lists the values that
+/// merges have discarded.
 pub mod conflict {
     pub use crate::callback::resolve::{Resolution, Resolver, Sibling, Version};
     pub use crate::table::conflict::ResolveError;
 }
 
-/// Help for the tests of programs.
+/// A cluster inside one process, for testing your application against network partitions and
+/// crashes.
 pub mod testing {
     pub use crate::test_cluster::Cluster;
 }

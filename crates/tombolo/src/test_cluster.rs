@@ -14,8 +14,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
 
-/// Real nodes on the loopback interface, which a test can split, heal, crash and restart.
-/// `cluster[0]` is the node `n0`. Its methods panic where a test should fail.
+/// A cluster of real nodes inside one process, for tests. You can partition and heal the network,
+/// and crash and restart nodes.
+///
+/// The nodes listen on the loopback interface. `cluster[0]` is the node named `n0`. The methods
+/// panic instead of returning errors, so that the test fails.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -63,17 +66,18 @@ impl Cluster {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call stops the nodes.
+    /// A cancelled call stops the nodes.
     pub async fn start(count: usize) -> Cluster {
         Cluster::start_with(count, |_, builder| builder).await
     }
 
-    /// Does the same as [`Cluster::start`]. `configure` gets the index and the settings of each
-    /// node that starts or restarts, and can add a data directory or hooks.
+    /// Like [`Cluster::start`], but lets you change each node's settings, for example to add a data
+    /// directory or hooks. `configure` gets the node's index and its builder, at every start and
+    /// restart.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call stops the nodes.
+    /// A cancelled call stops the nodes.
     pub async fn start_with(
         count: usize,
         configure: impl Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync + 'static,
@@ -89,12 +93,13 @@ impl Cluster {
         cluster
     }
 
-    /// Cuts the nodes with these indexes off from all others, and [settles](Cluster::settle).
-    /// A further call splits the sides again.
+    /// Creates a network partition between the nodes whose indexes are in `side` and all other
+    /// nodes, and waits until the cluster has [settled](Cluster::settle). Call it again to create
+    /// further partitions.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call has made its cuts.
+    /// If the future is dropped, the partition stays in place.
     pub async fn split(&mut self, side: &[usize]) {
         let unused = self.sides.iter().max().map_or(0, |last| last + 1);
         for index in side {
@@ -107,47 +112,52 @@ impl Cluster {
         self.settle().await;
     }
 
-    /// Ends all splits, and [settles](Cluster::settle).
+    /// Heals all partitions, and waits until the cluster has [settled](Cluster::settle).
     ///
     /// # Cancel safety
     ///
-    /// A dropped call has ended the splits.
+    /// If the future is dropped, the partitions are still healed.
     pub async fn heal(&mut self) {
         self.sides.fill(0);
         self.running().for_each(|(_, node)| node.admin().heal());
         self.settle().await;
     }
 
-    /// Stops a node at once, without a goodbye or a last snapshot, and [settles](Cluster::settle).
-    /// Writes through its tables fail from then on.
+    /// Simulates a crash: stops a node at once, without notifying its peers or writing a last
+    /// snapshot. Then waits until the cluster has [settled](Cluster::settle). Writes through the
+    /// node's table handles fail from now on.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call has stopped the node.
+    /// If the future is dropped, the node is still stopped.
     pub async fn crash(&mut self, index: usize) {
         self[index].engine().stop(StopReason::Left);
         self.nodes[index] = None;
         self.settle().await;
     }
 
-    /// Starts a new process in place of a crashed node, and [heals](Cluster::heal). Open its tables
-    /// again. With a data directory, drop the old ones before.
+    /// Restarts a crashed node, and [heals](Cluster::heal) all partitions. Open the node's tables
+    /// again afterwards. If the node has a data directory, drop its old table handles before the
+    /// call.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call may leave the node crashed.
+    /// A cancelled call may leave the node crashed.
     pub async fn restart(&mut self, index: usize) {
         assert!(self.nodes[index].is_none(), "n{index} has not crashed");
         self.nodes[index] = Some(self.launch(index).await);
         self.heal().await;
     }
 
-    /// Waits until each node counts exactly those of its side as up, and has the same tables and
-    /// records as they. Panics after a minute, as while a table is held or is written all the time.
+    /// Waits until the cluster is stable: each node reports exactly the nodes of its own side as
+    /// up, and has the same tables and records as they do.
+    ///
+    /// Panics after one minute. This happens, for example, if a merge is blocked, or if a table is
+    /// written continuously.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn settle(&self) {
         let begun = Instant::now();
         while let Some(why) = self.unsettled() {

@@ -13,13 +13,13 @@ use alloc::vec::Vec;
 /// The way in which a conflict ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Outcome {
-    /// The later of two concurrent events won, and the other was discarded.
+    /// The later of two concurrent writes won, and the other was discarded.
     Discarded,
-    /// The policy's outcome, or the value of the winning island, replaced the siblings.
+    /// The policy's result, or the value of the winning side, replaced the conflicting values.
     Collapsed,
-    /// The policy leaves the decision to a person, so all siblings are kept.
+    /// The policy did not pick a value, so all conflicting values are kept.
     Unresolved,
-    /// The winning island overrode a delete, and so restored the value.
+    /// The winning side of a partition overrode a delete, and so restored the value.
     Overruled,
 }
 

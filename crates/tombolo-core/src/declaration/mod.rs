@@ -11,31 +11,34 @@ use alloc::string::ToString;
 use core::fmt;
 use core::time::Duration;
 
-/// The declaration of a table, the same on all nodes. If two nodes declare a table concurrently,
-/// the same declaration wins everywhere.
+/// The configuration of a table, which is the same on all nodes. If two nodes create a table with
+/// different configurations at the same time, the same one wins everywhere.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct TableConfig {
-    /// The shape of the table.
+    /// How the table stores its keys: unsorted, sorted, or as a bag. Default: [`Kind::Set`].
     pub kind: Kind,
-    /// The rule for concurrent writes of one key.
+    /// The conflict policy, which decides between concurrent writes of one key. Default:
+    /// [`Policy::Newest`].
     pub policy: Policy,
-    /// The visibility of records whose owner is down.
+    /// Whether records stay visible while the node that wrote them is down. Default:
+    /// [`OwnerDown::Keep`].
     pub owner_down: OwnerDown,
-    /// The rule for islands that meet again after a network split.
+    /// Whether the sides of a network partition merge automatically. Default: [`Merge::Auto`].
     pub merge: Merge,
-    /// Time to live of records that are written without an expiry, in whole milliseconds. `None`:
-    /// they do not expire.
+    /// The TTL of records that are written without their own, in whole milliseconds. With `None`,
+    /// the default, they do not expire.
     pub ttl: Option<Duration>,
 
-    /// The node that executes a write: the one that was asked, or the leader.
+    /// The consistency mode, which decides which node executes a write. Default:
+    /// [`Consistency::Eventual`].
     pub consistency: Consistency,
-    /// Memory limit of the records on one node, in bytes. Writes that would exceed the limit are
-    /// refused, or make room by eviction.
+    /// The memory limit for the table's records on each node, in bytes. At the limit, writes are
+    /// refused, or keys are evicted as `evict` specifies. Default: no limit.
     pub max_memory: Option<u64>,
-    /// The eviction policy, which applies when the table or a node's memory is full.
+    /// The eviction policy, which applies when the table or the node reaches its memory limit.
+    /// Default: [`Evict::NoEviction`].
     pub evict: Evict,
-    /// The form of keys and values. It cannot be altered. The calls that open a table of Rust types
-    /// set it by themselves.
+    /// The format of keys and values. It cannot be altered. `Node::open` sets it automatically.
     pub encoding: Encoding,
 }
 
@@ -56,71 +59,80 @@ impl Default for TableConfig {
     }
 }
 
-/// The shape of a table.
+/// How a table stores its keys. A kind is not a Redis data type.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Kind {
-    /// One record per key, unordered.
+    /// One value for each key. The keys are not sorted. This is the default.
     #[default]
     Set,
-    /// One record per key, in the order of the keys' bytes.
+    /// One value for each key. The keys are sorted by their bytes, which allows range and prefix
+    /// reads. This is unrelated to [`Consistency::Ordered`].
     OrderedSet,
     /// Any number of distinct values per key: a set of key-value pairs.
     Bag,
 }
 
-/// The form of a table's keys and values.
+/// The format of a table's keys and values.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Encoding {
-    /// Any bytes, as Redis clients and databases write them.
+    /// Arbitrary bytes, as Redis clients and the type `Database` write them.
     #[default]
     Bytes,
-    /// Rust values. Tools show and take them as JSON, and other bytes are refused.
+    /// Serialized Rust values. The command line and the HTTP API show and accept them as JSON.
+    /// Other bytes are refused.
     Typed,
 }
 
-/// The visibility of a node's records while that node is down.
+/// Whether records stay visible while their owner is down.
 ///
-/// A record belongs to the node that asked for the last write of its value. It does not matter
-/// which node carried the write out: `insert_new`, `update` and counters run on the leader, for
-/// the node that asked. A change of the expiry alone keeps the owner, and so does a conflict that
-/// is resolved, or undone, in favour of a value whose owner is up. A restore leaves the records of
-/// a table with [`OwnerDown::Hide`] alone, because a backup does not name their owners.
+/// The owner of a record is the node on which its value was last written. For example, if node B
+/// calls `update`, and the leader A executes it, B owns the record.
+///
+/// A TTL update does not change the owner. Neither does resolving or undoing a conflict in favour
+/// of a value whose owner is up. A restore skips the records of a table with [`OwnerDown::Hide`],
+/// because a backup does not record their owners.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum OwnerDown {
-    /// Records stay visible while their owner is down.
+    /// Records stay visible while their owner is down. This is the default.
     #[default]
     Keep,
-    /// Records are hidden until their owner is up again. They are removed when the owner's node
-    /// restarts.
+    /// Records are hidden while their owner is down, and are removed when it restarts. Use this for
+    /// data that is valid only while its node runs, such as presence.
     Hide,
 }
 
-/// The rule for islands that meet again after a network split.
+/// Whether the sides of a network partition merge a table automatically when the partition heals.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Merge {
-    /// The islands merge as soon as they meet.
+    /// The sides merge as soon as they reconnect. This is the default.
     #[default]
     Auto,
-    /// The islands join when an operator has approved it.
+    /// If both sides wrote to the table, the merge is blocked until an operator approves it.
+    /// Meanwhile each side keeps serving its own data.
     Manual,
 }
 
-/// The order of a table's writes. Unless it is strict, every island of a split goes on writing,
-/// and the islands merge by the policy.
+/// The consistency mode of a table: which node executes a write, and what happens in a network
+/// partition.
+///
+/// In all modes except `Strict`, every side of a partition keeps accepting writes, and the sides
+/// are merged afterwards by the table's conflict [`Policy`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Consistency {
-    /// The node that is asked executes a write. Only atomic operations go to the island's leader.
+    /// Each node executes its own writes, and concurrent writes are merged. Only atomic operations
+    /// and transactions are forwarded to the leader.
     #[default]
     Eventual,
-    /// The island's leader executes every write, so that the writes have one serial order while the
-    /// cluster is whole.
+    /// One leader executes all writes, so they have one order, as on a single Redis server. Other
+    /// nodes forward their writes to the leader. In a partition, each side has its own leader.
     Ordered,
-    /// Each site has a leader, which executes its writes as in an `ordered` table, and waits only
-    /// for the nodes of that site. The sites merge all the time, as islands do after a split. In a
-    /// cluster of one site this is the same as `ordered`.
+    /// Like `Ordered`, but with one leader in each site, which is usually a region or a data
+    /// centre. Writes wait only for the nodes of their own site, and the sites merge each other's
+    /// writes continuously. With only one site, this is the same as `Ordered`.
     Zonal,
-    /// The writes are linearizable, and on the disks of a majority. In a split the majority goes
-    /// on, and the other nodes refuse. Needs data directories, and the crate's feature `strict`.
+    /// A write succeeds once a majority of the voters has it on disk, using Raft. Writes are
+    /// linearizable. In a partition, only the side with a majority accepts writes. Requires data
+    /// directories, and the feature `strict` of the crate `tombolo`.
     Strict,
 }
 
@@ -162,76 +174,88 @@ impl Evict {
     }
 }
 
-/// Error for an invalid declaration. Nothing was declared.
+/// The reason why a table configuration is invalid. No table was created or altered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TableConfigError {
-    /// Under last-writer-wins, a newer record would remove another owner's record and then vanish
-    /// with its own owner.
+    /// `last_writer_wins` cannot be combined with `owner_down=hide`. A newer record would overwrite
+    /// another node's record, and then disappear when its own owner goes down.
     #[error(
-        "policy=last_writer_wins and owner_down=hide do not go together: a record that was \
-         overwritten would be lost when its writer goes down; declare policy=newest, which reads \
-         the same"
+        "policy=last_writer_wins cannot be combined with owner_down=hide: an overwritten record \
+         would be lost when the node that overwrote it goes down; use policy=newest, which \
+         returns the same values"
     )]
     LastWriterWinsHides,
-    /// The winning island would have to rewrite the records of other nodes, and would become their
-    /// owner.
+    /// `ignore` and `larger_side_wins` cannot be combined with `owner_down=hide`. The winning side
+    /// would rewrite the records of other nodes, and so become their owner.
     #[error(
-        "policy={0} and owner_down=hide do not go together: choosing a side writes records anew, \
-         so they would get another owner; declare policy=newest or owner_down=keep"
+        "policy={0} cannot be combined with owner_down=hide: choosing a side rewrites records, so \
+         they would get another owner; use policy=newest or owner_down=keep"
     )]
     SideHides(Policy),
-    /// The policy names a second key (`per`), but the table is not a bag.
-    #[error("policy={0} names a second key, which only kind=bag has; leave `per` out")]
+    /// The policy names a secondary key (`per`), but the table is not a bag.
+    #[error("policy={0} names a secondary key, which only kind=bag has; leave `per` out")]
     PerWithoutBag(Policy),
-    /// A name in the policy is empty, too long, or has characters that would not parse back.
+    /// A name in the policy is empty, is longer than 200 bytes, or contains spaces, commas,
+    /// brackets or `=`.
     #[error(
-        "policy={0}: the names in a policy are 1 to 200 bytes without blanks, commas, brackets \
-         and ="
+        "policy={0}: the names in a policy must have 1 to 200 bytes, without spaces, commas, \
+         brackets or ="
     )]
     Words(Policy),
-    /// The time to live is 0, so no record would ever be visible.
-    #[error("a ttl of 0 would end every record at once; leave it out for records that stay")]
-    NoTime,
-    /// The time to live is not a whole number of milliseconds, the unit in which nodes exchange it.
-    #[error("a ttl has whole milliseconds, not {0:?}")]
-    Ttl(Duration),
-    /// A bag cannot be ordered: the leader executes no writes of bags.
+    /// The TTL is 0, so no record would ever be visible.
     #[error(
-        "kind=bag and consistency={0} do not go together: the objects of a bag are written \
-         by the node that is asked; declare consistency=eventual"
+        "a ttl of 0 would expire every key immediately; leave the ttl out for keys that do not \
+         expire"
+    )]
+    NoTime,
+    /// The TTL is not a whole number of milliseconds, the unit in which nodes exchange it.
+    #[error("a ttl must be a whole number of milliseconds, not {0:?}")]
+    Ttl(Duration),
+    /// A bag must be `eventual`, because its writes cannot be forwarded to a leader.
+    #[error(
+        "kind=bag cannot be combined with consistency={0}: a bag is always written by the node \
+         that receives the request; use consistency=eventual"
     )]
     BagOrdered(Consistency),
-    /// The objects of a bag never differ under one key, so no resolver would be called.
+    /// A bag cannot have a conflict function. The values of both sides are always kept, so the
+    /// function would never be called.
     #[error(
-        "kind=bag and policy={0} do not go together: the objects of both sides are united, and \
-         no resolver is called; declare policy=newest, or last_version(FIELD,per=FIELD), or keep \
-         the objects as one value of a set"
+        "kind=bag cannot be combined with policy={0}: a merge keeps the values of both sides, and \
+         calls no conflict function; use policy=newest or last_version(FIELD,per=FIELD), or store \
+         all values of a key as one value in a table with kind=set"
     )]
     BagResolves(Policy),
 
-    /// The sites of a zonal table always have writes that the others lack.
+    /// A zonal table cannot have `merge=manual`, or the policy `ignore` or `larger_side_wins`. Each
+    /// site always has writes that the others lack, so the merge would be blocked whenever the
+    /// sites connect.
     #[error(
-        "consistency=zonal does not go with merge=manual, policy=ignore or \
-         policy=larger_side_wins: the sites would be held apart whenever they link; \
-         declare merge=auto and another policy"
+        "consistency=zonal cannot be combined with merge=manual, policy=ignore or \
+         policy=larger_side_wins: the merge would be blocked whenever the sites link; use \
+         merge=auto and another policy"
     )]
     ZonalManualMerge,
-    /// A strict table has one order and no conflicts, and loses no record.
+    /// A strict table cannot have the named setting, because it has no conflicts and never discards
+    /// records.
     #[error(
-        "consistency=strict does not go with {0}: such a table has one order and no conflicts, \
-         and loses no record; leave {0} out"
+        "consistency=strict cannot be combined with {0}: a strict table has one order of writes \
+         and no conflicts, and never loses a record; leave {0} out"
     )]
     Strict(&'static str),
     /// The memory limit is 0, so no record would fit.
-    #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
+    #[error("a max_memory of 0 would not allow any record; leave it out for no limit")]
     NoMemory,
-    /// A bag cannot evict: a key would lose some of its objects and keep the others.
-    #[error("kind=bag and evict={0} do not go together: a part of a key's objects would be lost")]
+    /// A bag cannot have an eviction policy, because a key would lose some of its values and keep
+    /// the others.
+    #[error(
+        "kind=bag cannot be combined with evict={0}: eviction would remove only some of a key's \
+         values"
+    )]
     BagEvicts(Evict),
 
-    /// A peer declares more tables than a cluster can have.
-    #[error("there is no room for more than {most} tables")]
+    /// A peer has more tables than a cluster allows.
+    #[error("a cluster can have at most {most} tables")]
     TooManyTables {
         /// Maximum number of tables.
         most: usize,
@@ -239,19 +263,18 @@ pub enum TableConfigError {
 }
 
 impl TableConfig {
-    /// Returns the declaration of a new database: a table that
-    /// [takes collections](TableConfig::takes_collections).
+    /// Returns the configuration of a new database, which is a table that [accepts
+    /// collections](TableConfig::takes_collections).
     pub fn database(consistency: Consistency) -> TableConfig {
         TableConfig { consistency, ..TableConfig::default() }
     }
 
-    /// Returns the default declaration with the policy `last_writer_wins`, under which a delete
-    /// leaves a tombstone and beats every earlier write.
+    /// Returns the default configuration, but with the policy [`Policy::LastWriterWins`].
     pub fn last_writer_wins() -> TableConfig {
         TableConfig { policy: Policy::LastWriterWins, ..TableConfig::default() }
     }
 
-    /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
+    /// Returns true if hashes, sets, sorted sets, lists and counters can be created in the table.
     pub fn takes_collections(&self) -> bool {
         self.shows_collections() && self.ttl.is_none()
     }
@@ -281,7 +304,8 @@ impl TableConfig {
         self.consistency == Consistency::Zonal
     }
 
-    /// Returns true if a leader with leases executes every write: in an island, or in a site.
+    /// Returns true if the table is `ordered` or `zonal`, so that a leader with a leader lease
+    /// executes its writes.
     pub fn is_leased(&self) -> bool {
         matches!(self.consistency, Consistency::Ordered | Consistency::Zonal)
     }
@@ -298,7 +322,7 @@ impl TableConfig {
         settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
     }
 
-    /// Checks that the declaration is valid.
+    /// Checks that the configuration is valid.
     pub fn check(&self) -> Result<(), TableConfigError> {
         if let Some(setting) = self.unfit_for_log().filter(|_| self.is_strict()) {
             return Err(TableConfigError::Strict(setting));
@@ -345,8 +369,8 @@ impl TableConfig {
         Ok(())
     }
 
-    /// True if this declaration can be altered to `other`: kind, encoding and second key stay the
-    /// same, and both are strict or neither.
+    /// Returns true if a table with this configuration can be altered to `other`. The kind, the
+    /// encoding and the secondary key must stay the same, and both must be strict or neither.
     pub fn can_become(&self, other: &TableConfig) -> bool {
         self.kind == other.kind
             && self.is_strict() == other.is_strict()
@@ -354,12 +378,13 @@ impl TableConfig {
             && self.policy.per() == other.policy.per()
     }
 
-    /// Returns the time to live in milliseconds.
+    /// Returns the TTL in milliseconds.
     pub fn ttl_millis(&self) -> Option<u64> {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }
 
-    /// Returns true if two islands that both wrote are kept apart until an operator decides.
+    /// Returns true if the table's merge is blocked until an operator decides, when both sides of a
+    /// network partition wrote to it.
     pub fn holds(&self) -> bool {
         self.merge == Merge::Manual
             || matches!(self.policy, Policy::Ignore | Policy::LargerSideWins)
@@ -393,10 +418,10 @@ impl fmt::Display for TableConfig {
 
 words!(Kind, "kind",
     Kind::Set => "set", Kind::OrderedSet => "ordered_set", Kind::Bag => "bag");
-words!(Encoding, "choice for encoding", Encoding::Bytes => "bytes", Encoding::Typed => "typed");
-words!(OwnerDown, "choice for owner_down",
+words!(Encoding, "value for encoding", Encoding::Bytes => "bytes", Encoding::Typed => "typed");
+words!(OwnerDown, "value for owner_down",
     OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
-words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Manual => "manual" | "hold");
+words!(Merge, "value for merge", Merge::Auto => "auto", Merge::Manual => "manual" | "hold");
 words!(Consistency, "consistency",
     Consistency::Eventual => "eventual", Consistency::Ordered => "ordered",
     Consistency::Zonal => "zonal", Consistency::Strict => "strict");

@@ -5,49 +5,57 @@ use alloc::string::{String, ToString};
 use core::fmt;
 use core::str::FromStr;
 
-/// The rule for concurrent writes of one key. A write whose writer saw the other one wins under
-/// every policy.
+/// A table's conflict policy: which value survives if one key is written concurrently.
 ///
-/// All policies except `last_writer_wins` keep concurrent values as siblings. The policy says which
-/// sibling is read, and which value replaces the siblings once they are stable.
+/// Two writes are concurrent if each was made without knowledge of the other, for example on two
+/// sides of a network partition. The policy applies only to such writes. A write that is made after
+/// its node has received another write always replaces that write, regardless of the clocks.
+///
+/// All policies except `LastWriterWins` first keep the conflicting values, which are called
+/// *siblings*. The policy decides which value readers see, and which value replaces the siblings
+/// once all nodes have them.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum Policy {
-    /// The latest write or delete wins, by the writer's clock. Every node breaks a tie in the same
-    /// way.
+    /// The write or delete with the latest timestamp wins. All nodes break a tie in the same way.
     LastWriterWins,
-    /// The value that was written last, by the writer's clock, is read and stays. A delete removes
-    /// only what its writer saw. This is the default.
+    /// The value with the latest timestamp wins. A delete removes only the values that its node had
+    /// seen, so a concurrent write survives it. This is the default.
     #[default]
     Newest,
-    /// Differing values are all kept and the newest is read, with an alarm until a client writes
-    /// the key.
+    /// All conflicting values are kept, and readers see the newest. The node reports an unresolved
+    /// conflict until a client writes or resolves the key.
     MergeOnly,
-    /// The value whose version field is greatest is read and stays.
+    /// The value with the greatest version field wins.
     LastVersion(Versioned),
-    /// The value whose field `modified` is greatest is read and stays.
+    /// The value with the greatest field `modified` wins.
     LastModified {
-        /// In a bag: the field that tells objects of one key apart.
+        /// For a bag, the secondary key: the field that identifies a value among the values of one
+        /// key. Without it, a value is identified by its entire content.
         per: Option<String>,
     },
-    /// A user-defined resolver decides, which is registered under this name.
+    /// A Rust conflict function computes the value. Contains the name under which the application
+    /// has registered the function.
     Resolve(String),
-    /// Islands that both wrote the table stay apart until an operator chooses a side.
+    /// If both sides of a partition wrote to the table, the merge is blocked until an operator
+    /// chooses one side's data.
     Ignore,
-    /// If islands that meet have a conflict, the smaller one takes the other's content.
+    /// If the sides of a partition conflict on any key, the smaller side takes the larger side's
+    /// copy of the table. Otherwise the writes of both sides are kept.
     LargerSideWins,
-    /// A function in Lua decides, which the daemons run. The text is `NAME@DIGEST`: the name of the
-    /// function, and the digest of its library.
+    /// A Lua conflict function computes the value. Only servers (`tombolo serve`) can run it.
+    /// Contains `NAME@DIGEST`: the function's name, and the digest of its library.
     Lua(String),
 }
 
 /// The version field that a policy compares to find the later value.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Versioned {
-    /// The field: a JSON pointer (`/version`), a path into MessagePack (`msgpack:/version`), or
-    /// the name of a function that the program registered.
+    /// The field: a JSON pointer (`/version`), a path into MessagePack (`msgpack:/version`), or the
+    /// name of a function that the application has registered.
     pub field: String,
-    /// In a bag: the field that tells objects of one key apart.
+    /// For a bag, the secondary key: the field that identifies a value among the values of one key.
+    /// Without it, a value is identified by its entire content.
     pub per: Option<String>,
 }
 
@@ -88,19 +96,19 @@ impl Policy {
         Policy::Lua(String::new()),
     ];
 
-    /// The name, wire number and description of the policy, shared by protocol, parser and
-    /// messages.
+    /// Returns the policy's name, its number in the protocol between nodes, and its description.
     #[rustfmt::skip]
     pub fn facts(&self) -> PolicyFacts {
         let (number, word, outcome) = match self {
-            Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete stays"),
-            Policy::Newest => (2, "newest", "the newest value stays"),
-            Policy::MergeOnly => (3, "merge_only", "all values stay until somebody decides"),
-            Policy::LastVersion(_) => (4, "last_version", "the greatest version stays"),
-            Policy::LastModified { .. } => (5, "last_modified", "the greatest version stays"),
+            Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete wins"),
+            Policy::Newest => (2, "newest", "the newest value wins"),
+            Policy::MergeOnly => (3, "merge_only", "all values are kept until the conflict is \
+                resolved"),
+            Policy::LastVersion(_) => (4, "last_version", "the greatest version wins"),
+            Policy::LastModified { .. } => (5, "last_modified", "the greatest version wins"),
             Policy::Resolve(_) => (6, "resolve", "the resolver decides"),
-            Policy::Ignore => (7, "ignore", "somebody has to choose a side"),
-            Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value stays"),
+            Policy::Ignore => (7, "ignore", "an operator has to choose a side"),
+            Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value wins"),
             Policy::Lua(_) => (9, "lua", "the function decides"),
         };
         PolicyFacts { word, number, outcome }
@@ -136,7 +144,7 @@ impl Policy {
         }
     }
 
-    /// Returns true if a key holds one event, and older ones are removed.
+    /// Returns true if the policy keeps only the latest write of a key, and no siblings.
     pub fn is_last_writer_wins(&self) -> bool {
         *self == Policy::LastWriterWins
     }
@@ -150,13 +158,14 @@ impl Policy {
         }
     }
 
-    /// The digest of the library's text, if the policy is `lua(NAME@DIGEST)`.
+    /// The digest of the Lua library's source, if the policy is `lua(NAME@DIGEST)`.
     pub fn lua_digest(&self) -> Option<&str> {
         let Policy::Lua(function) = self else { return None };
         function.split_once('@').map(|(_, digest)| digest)
     }
 
-    /// In a bag: the field that tells objects of one key apart, instead of their whole content.
+    /// For a bag, the secondary key: the field that identifies a value among the values of one key.
+    /// Without it, a value is identified by its entire content.
     pub fn per(&self) -> Option<&str> {
         match self {
             Policy::LastVersion(Versioned { per, .. }) | Policy::LastModified { per } => {
@@ -225,7 +234,7 @@ fn known() -> String {
         }
         policy.with(arguments).to_string()
     });
-    written.join(", ") + "; with a second key in a bag: last_version(NAME,per=NAME)"
+    written.join(", ") + "; with a secondary key in a bag: last_version(NAME,per=NAME)"
 }
 
 /// Returns true if `word` is a valid argument in the text of a policy.

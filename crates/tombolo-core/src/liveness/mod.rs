@@ -127,22 +127,22 @@ impl PeerState {
     }
 }
 
-/// The state of a member, as the status and the node events report it.
+/// The state of a node, as the status and the node events report it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeState {
-    /// This node reaches the member directly or through other nodes, or did so a moment ago.
+    /// This node reaches the node directly or through other nodes, or did so a moment ago.
     Up,
-    /// No path of links leads from this node to the member.
+    /// This node cannot reach the node. It may have crashed, or be behind a network partition.
     Down,
-    /// The member said goodbye.
+    /// The node shut down cleanly.
     Left,
 }
 
-words!(NodeState, "state of a member",
+words!(NodeState, "node state",
     NodeState::Up => "up", NodeState::Down => "down", NodeState::Left => "left");
 
 impl NodeState {
-    /// Returns true if a member in this state is down, and `evidence` does not suggest that its
+    /// Returns true if a node in this state is down, and `evidence` does not suggest that its
     /// process still runs. The status then reports an outage, not a network partition.
     ///
     /// This is only a presumption for operators. Decisions use [`Liveness::has_ended`].
@@ -154,7 +154,7 @@ impl NodeState {
 /// Cause of a member being down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DownCause {
-    /// The member said goodbye.
+    /// The node shut down cleanly.
     Left,
     /// The link was lost, and no node hears the member.
     Silent,
@@ -168,13 +168,13 @@ pub enum DownCause {
 pub enum Evidence {
     /// There is no evidence: the process is linked, or never was.
     None,
-    /// The link timed out: the process may be alive on the other side of a network split.
+    /// The connection timed out. The process may still be running behind a network partition.
     Timeout,
     /// The process closed its connections. The operating system does that when a process ends.
     Closed,
-    /// Nobody listens at the member's address, or another node does.
+    /// Nothing listens at the node's address, or a different node does.
     Refused,
-    /// A process answers at the member's address, but no link comes up.
+    /// A process accepts connections at the node's address, but no link is established.
     Answered,
 }
 

@@ -88,17 +88,19 @@ fn count(bytes: usize) {
     REST[MINE.get()].0.fetch_add(bytes, Relaxed);
 }
 
-/// A wrapper of the system's allocator that counts the allocated bytes.
+/// A global allocator that wraps the system allocator, and counts the allocated bytes.
 ///
-/// The memory limit of a node covers the whole program if the program declares this type as its
-/// `#[global_allocator]`.
+/// By default, a node's memory limit covers only its tables. If you make this type your
+/// `#[global_allocator]`, the limit covers the memory of the entire process.
 #[derive(Clone, Copy, Debug)]
 pub struct CountedSystem;
 
 impl CountedSystem {
-    /// Keeps the free memory that the system's allocator holds back small beside a limit of `limit`
-    /// bytes, in a program with `threads` busy threads. It concerns the whole process, and makes
-    /// blocks of more than a 256th of the limit, or of more than 4 MiB, slower to allocate.
+    /// Tunes the system allocator so that it retains little freed memory, relative to a memory
+    /// limit of `limit` bytes. `threads` is the number of busy threads.
+    ///
+    /// This affects the entire process. It slows down allocations that are larger than 1/256 of the
+    /// limit, or larger than 4 MiB.
     pub fn fit(limit: u64, threads: usize) {
         let arenas = 2 * threads.min(256) as i32 + 1;
         // Each arena keeps twice this size of free memory at its end, which no trim returns.

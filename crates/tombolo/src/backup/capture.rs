@@ -12,29 +12,33 @@ use tombolo_store::Capture;
 #[cfg(feature = "raw")]
 use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
-/// Reason why there is no backup.
+/// An error that prevents or ends a backup.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// A table is incomplete on this node, and its backup would look like a complete one.
+    /// A table has not finished syncing on this node, so the backup would silently lack data. Wait,
+    /// or back up another node.
     #[error(
-        "the node is not ready: table {table:?} is not complete yet; wait, or ask another node"
+        "the node is not ready: table {table:?} is still syncing; wait, or back up from another \
+         node"
     )]
     NotReady {
         /// Name of the table.
         table: String,
     },
-    /// The node has just started, and may lack tables of its cluster. The text has the reason.
-    #[error("the backup could lack tables: {0}")]
+    /// The node has just started, and may not know all tables of its cluster yet. The message says
+    /// why.
+    #[error("no backup was made, because it could miss tables: {0}")]
     TablesUnknown(String),
-    /// A table is [catching up](Node::catching_up) on this node, and may hold parts of
-    /// transactions.
-    #[error("table {table:?} is catching up on this node; wait, or ask another node")]
+    /// A table is [catching up](Node::catching_up) on this node, so it may contain part of a
+    /// transaction. Wait, or back up another node.
+    #[error("table {table:?} is catching up on this node; wait, or back up from another node")]
     CatchingUp {
         /// Name of the table.
         table: String,
     },
-    /// A strict table may lack acknowledged writes on this node, as it does without a majority.
+    /// This node cannot confirm that it has all acknowledged writes of a strict table, for example
+    /// because it cannot reach a majority.
     #[error(
         "the strict table {table:?} cannot be backed up: {error}; other tables can be backed up \
          one by one"
@@ -42,13 +46,14 @@ pub enum BackupError {
     Unconfirmed {
         /// Name of the table.
         table: String,
-        /// Reason why the node cannot tell that it has every write.
+        /// Why the confirmation failed.
         error: Box<WriteError>,
     },
-    /// The values that writers have replaced took too much memory while they waited to be saved.
+    /// The backup was cancelled, because the table changed faster than the backup was read. The
+    /// overwritten values, which the node must keep until they are saved, took too much memory.
     #[error(
-        "a backup was given up: table {table:?} changed faster than the backup was read; read it \
-         faster, or at a quieter time"
+        "the backup was cancelled, because table {table:?} changed faster than the backup was \
+         read; retry over a faster connection, or when there are fewer writes"
     )]
     TooSlow {
         /// Name of the table.

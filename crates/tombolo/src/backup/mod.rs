@@ -1,11 +1,14 @@
-//! Backups: the keys of tables at one moment in a file, which a restore applies as new writes.
+//! Backup and restore.
 //!
-//! A backup has no dots and no stamps, so it can be restored into any cluster at any time.
+//! A backup is a file with the keys of one or all tables at one moment. Create it with
+//! [`Node::backup`](crate::Node::backup). [`Node::restore`](crate::Node::restore) applies its keys
+//! as new writes. A backup contains no replication metadata, so you can restore it into any cluster
+//! at any time.
 //!
-//! A backup of a table with a conflict function in Lua also has the text of that function.
+//! If a table has a conflict function in Lua, the backup includes the function's source.
 //!
-//! A restore creates a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), but neither writes
-//! nor deletes its records: see [`RestoreOptions::adopt_owned`].
+//! For a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), a restore creates the table, but
+//! neither writes nor deletes its records; see [`RestoreOptions::adopt_owned`].
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

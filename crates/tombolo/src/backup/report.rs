@@ -9,14 +9,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The tables of the backup, then those that an exact restore has emptied.
+    /// The result for each table in the backup, followed by the tables that an exact restore has
+    /// emptied.
     pub tables: Vec<RestoredTable>,
-    /// Names of the members that were down, and get the data when they return. All others have it.
+    /// The names of the nodes that were down. They get the data when they return. All other nodes
+    /// already have it.
     pub down: Vec<String>,
 }
 
-/// Result of a restore, or of its dry run, for one table. A collection counts as one key, and so
-/// does each object of a bag.
+/// The result of a restore or dry run for one table. In the counts, a collection is one key, and
+/// each value of a bag is one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RestoredTable {
@@ -24,48 +26,53 @@ pub struct RestoredTable {
     pub name: String,
     /// True if the table did not exist and was created.
     pub created: bool,
-    /// Keys that the table lacked.
+    /// The number of keys that did not exist, and were added.
     pub added: u64,
-    /// Keys that the table held with another type, value or expiry.
+    /// The number of keys that were overwritten, because their type, value or expiry differed from
+    /// the backup.
     pub changed: u64,
-    /// Keys that the table already held with the same type, value and expiry.
+    /// The number of keys that already had the same type, value and expiry as in the backup.
     pub same: u64,
-    /// Keys left out because they expired after the backup was made.
+    /// The number of keys that were skipped, because they have expired since the backup was made.
     pub expired: u64,
-    /// Keys that an exact restore deleted, because the backup lacks them.
+    /// The number of keys that an exact restore deleted, because they are not in the backup.
     pub deleted: u64,
-    /// Records left out because they belonged to a lease or a node: see
+    /// The number of records that were skipped, because they belonged to a lease or a node: see
     /// [`RestoreOptions::adopt_owned`](super::RestoreOptions::adopt_owned).
     #[serde(default)]
     pub owned: u64,
-    /// The database numbers that the backup has for the table, in a restore of one table. They are
-    /// for Redis clients: a daemon assigns them, and [`Node::restore`](crate::Node::restore) does
-    /// not.
+    /// The table's database numbers in the backup, if only one table is restored. Redis clients use
+    /// these numbers in `SELECT`. The server assigns them when it restores a backup, but
+    /// [`Node::restore`](crate::Node::restore) does not.
     #[serde(default)]
     pub numbers: Vec<u8>,
-    /// Reason why the table was skipped: it is declared differently here.
+    /// Set if the table was skipped, because it exists with an incompatible configuration. Contains
+    /// the reason.
     pub refused: Option<String>,
-    /// Both policies, if the table has another one than in the backup. The table keeps its own.
+    /// Set if the table's conflict policy differs from the one in the backup. The message names
+    /// both. The table keeps its own policy.
     pub kept_policy: Option<String>,
-    /// A text with the remedy, if the cluster still lacks the table's conflict function.
+    /// Set if the cluster still lacks the table's conflict function. The message says how to add
+    /// it.
     pub missing_function: Option<String>,
-    /// True if `missing_function` is about a Lua text, which somebody has to load. A Rust function
-    /// comes with its program, which may start after the restore.
+    /// True if the missing function is a Lua function, which you have to load. A Rust function
+    /// comes with its application, which may start after the restore.
     #[serde(default)]
     pub lacks_lua_text: bool,
 }
 
-/// Error that ended a restore. Keys before the error may have been restored, unless it was a dry
-/// run. The restore can be repeated: it finds these keys unchanged.
+/// An error that ended a restore. Some keys may already have been restored, unless it was a dry
+/// run. It is safe to repeat the restore.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The backup cannot be read. Every key is restored whole or untouched, and none was deleted.
+    /// The backup file cannot be read. Each key is either completely restored or unchanged, and no
+    /// key was deleted.
     #[error("the backup cannot be used: {0}")]
     Damage(#[from] Damage),
-    /// The node has just started, and may lack tables of its cluster. The text has the reason. No
-    /// key was deleted.
-    #[error("the restore could overlook tables: {0}")]
+    /// The node has just started, and may not know all tables of its cluster yet. The message says
+    /// why. No key was deleted.
+    #[error("nothing was restored, because this node may not know all tables yet: {0}")]
     TablesUnknown(String),
     /// A table cannot be created.
     #[error("table {table:?} cannot be created: {error}")]
@@ -75,7 +82,8 @@ pub enum RestoreError {
         /// Reason why the table could not be created.
         error: CreateError,
     },
-    /// A table cannot be written. One large collection may hold only some of its saved members.
+    /// A write to a table failed. One large collection may contain only some of its elements from
+    /// the backup.
     #[error("table {table:?} is restored only in part: {error}; then run the restore again")]
     Write {
         /// Name of the table.
@@ -83,9 +91,12 @@ pub enum RestoreError {
         /// Reason why the write failed.
         error: Box<WriteError>,
     },
-    /// The backup has a key that begins with the bytes `FF 54 FF`, and the table reserves such keys
-    /// for collections. The saved table did not: it had another policy than `newest`, or it had
-    /// fragments in release 0.3.0 or earlier. The policy `last_writer_wins` reserves no keys.
+    /// The backup has a key that starts with the bytes `FF 54 FF`, and the target table reserves
+    /// such keys for collections. Change the table's policy to `last_writer_wins`, which reserves
+    /// no keys, and repeat the restore.
+    ///
+    /// A backup can have such keys if its table had a policy other than `newest`, or had fragments
+    /// in release 0.3.0 or earlier.
     #[error(
         "table {table:?} is restored only in part: a key begins with the bytes FF 54 FF, which the \
          policy newest reserves for collections. Run `tombolo alter {table} --policy \
@@ -95,15 +106,16 @@ pub enum RestoreError {
         /// Name of the table.
         table: String,
     },
-    /// An earlier call of [`feed`](super::Restore::feed) failed or was dropped. No key was deleted.
-    /// One large collection may hold only some of its saved members.
+    /// An earlier call of [`feed`](super::Restore::feed) failed or was cancelled. No key was
+    /// deleted. One large collection may contain only some of its elements from the backup.
     #[error("the restore was interrupted, and is done only in part; run it again")]
     Interrupted,
-    /// Everything is restored on this node, but a linked node cannot get it, because the merge of a
-    /// table with that node waits for an operator.
+    /// All keys were restored on this node, but a connected node cannot receive them, because the
+    /// table has a blocked merge with that node.
     #[error(
-        "everything was written, but {node} does not get table {table:?} while their merge is \
-         blocked; `tombolo preview` shows why. Unblock the merge, and run the restore again"
+        "everything was restored on this node, but {node} does not get table {table:?} while \
+         their merge is blocked; `tombolo preview` shows why. Unblock the merge, and run the \
+         restore again"
     )]
     MergeBlocked {
         /// Name of the table.

@@ -37,17 +37,20 @@ const CONFIRMED_WITHIN: Duration = Duration::from_secs(30);
 /// Time between two looks at what the peers have confirmed.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
-/// The scope of a restore. By default it restores all tables of the backup, and deletes nothing.
+/// Options for [`Node::restore`]. By default, a restore writes all tables of the backup, and
+/// deletes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RestoreOptions {
-    /// The only table to restore.
+    /// Restore only the table with this name. `None` restores all tables.
     pub only: Option<String>,
-    /// Tables to leave as they are, unless `only` names one of them.
+    /// The names of tables to skip. A table that `only` names is restored even if it is listed
+    /// here.
     pub protected: Vec<String>,
-    /// True to write nothing, and to report what a restore would do.
+    /// If true, nothing is written, and the result reports what a restore would do.
     pub dry_run: bool,
-    /// True to delete the keys that the backup lacks, or that have expired in it. With a backup of
-    /// all tables, that empties the tables that it lacks. It takes about 30 bytes for each key.
+    /// If true, the restore also deletes the keys that are not in the backup, or that have expired
+    /// in it. With a backup of all tables, this empties the tables that are not in the backup. It
+    /// needs about 30 bytes of memory for each key.
     pub exact: bool,
     /// True to restore the records of tables with [`OwnerDown::Hide`] too. They then belong to the
     /// restoring node, and stay until that node restarts.
@@ -59,12 +62,15 @@ pub struct RestoreOptions {
     pub adopt_owned: bool,
 }
 
-/// A restore of a backup; from [`Node::restore`].
+/// A restore in progress, from [`Node::restore`]. Pass it the bytes of the backup file with
+/// [`Restore::feed`], and then call [`Restore::finish`].
 ///
-/// Each key that is missing or differs gets the saved type, value and expiry by new writes, which
-/// reach every node. That replaces whatever was written after the backup. Readers see a key change
-/// in one step, except that a collection of more than 1,024 members or 64 KiB fills in several. The
-/// restore holds the saved form of one such collection in memory.
+/// Each key that is missing or differs is rewritten with its type, value and expiry from the
+/// backup. These are ordinary writes, which replicate to every node, and overwrite any changes to
+/// those keys since the backup.
+///
+/// Readers see each key change atomically, except that a collection of more than 1,024 elements or
+/// 64 KiB is written in several steps. The restore keeps one such collection in memory at a time.
 pub struct Restore {
     node: Node,
     options: RestoreOptions,
@@ -86,16 +92,16 @@ pub struct Restore {
 debug_as!(Restore, restore, options: restore.options);
 
 impl Restore {
-    /// Restores the next bytes of the file, any number of them. Waits from time to time until the
-    /// peers have acknowledged the writes.
+    /// Restores the next chunk of the backup file. A chunk can have any size. The call occasionally
+    /// waits until the other nodes have acknowledged the writes.
     ///
     /// # Errors
     ///
-    /// [`RestoreError`]. All later calls fail then.
+    /// [`RestoreError`]. After an error, all later calls fail too.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call ends the restore: later calls fail with [`RestoreError::Interrupted`].
+    /// Dropping the future ends the restore. Later calls fail with [`RestoreError::Interrupted`].
     pub async fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         if std::mem::replace(&mut self.is_feeding, true) {
             return Err(RestoreError::Interrupted);
@@ -127,16 +133,18 @@ impl Restore {
         self.spared_keys.push((table.to_owned(), key.to_vec()));
     }
 
-    /// Ends the restore after the last bytes. An exact restore deletes only here, once the file is
-    /// known to be whole. Returns when every node that is up has the data, after 30 s at most.
+    /// Finishes the restore after the last chunk, and waits up to 30 s until every node that is up
+    /// has the data. An exact restore deletes keys only in this step, once the file is known to be
+    /// complete.
     ///
     /// # Errors
     ///
-    /// [`RestoreError`]; [`RestoreError::Damage`] if the file was cut off.
+    /// [`RestoreError`]. It is [`RestoreError::Damage`] if the file is truncated.
     ///
     /// # Cancel safety
     ///
-    /// After a dropped call, an exact restore may have deleted only some keys. Run it again.
+    /// If the future is dropped, an exact restore may have deleted only some of the keys. Repeat
+    /// the restore.
     pub async fn finish(mut self) -> Result<Restored, RestoreError> {
         if self.is_feeding {
             return Err(RestoreError::Interrupted);
@@ -146,7 +154,7 @@ impl Restore {
         self.open_texts().await?;
         let mut targets: Vec<Target> = self.targets.drain(..).flatten().collect();
         if targets.iter().any(|target| target.open_bytes() > 0) {
-            return Err(content("a key has no last piece").into());
+            return Err(content("the end of a key's data is missing").into());
         }
         if self.options.exact && header.has_all_tables {
             let only = self.options.only.as_deref();
@@ -269,7 +277,8 @@ impl Restore {
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
         let wants_all_texts = self.wants(FUNCTION_TEXTS);
-        let target = self.targets.get_mut(number).ok_or_else(|| content("a key is of no table"))?;
+        let target =
+            self.targets.get_mut(number).ok_or_else(|| content("a key belongs to no table"))?;
         let Some(target) = target.as_mut().filter(|it| it.report.refused.is_none()) else {
             return Ok(());
         };
@@ -347,7 +356,10 @@ impl Restore {
             && let Err(error) = self.node.admin().alter_with(name, complete).await
         {
             // The report then says that the table lacks its function.
-            return tracing::warn!(table = name, "the restore cannot set policy={saved}: {error}");
+            return tracing::warn!(
+                table = name,
+                "the table is restored, but its policy could not be set to {saved}: {error}"
+            );
         }
         target.policy = saved;
         target.report.kept_policy = None;
@@ -439,7 +451,8 @@ fn lacks(table: &RawTable, peer: Incarnation, seen: &VersionVector) -> bool {
 }
 
 impl Node {
-    /// Begins a restore of a [backup](crate::backup).
+    /// Starts to restore a [backup](crate::backup). Nothing is written until you call
+    /// [`Restore::feed`].
     pub fn restore(&self, options: RestoreOptions) -> Restore {
         Restore {
             node: self.clone(),

@@ -14,15 +14,19 @@ use tombolo_data::saved::Saving;
 /// Number of keys after which the next table has its turn.
 const KEYS: usize = 512;
 
-/// A backup that is being made; from [`Node::backup`]. It yields the bytes of the file, some
-/// hundred KiB at a time unless a value is larger, and at times none. Nothing follows an error.
+/// A backup in progress, from [`Node::backup`]. Iterate over it to get the bytes of the backup
+/// file, in chunks.
 ///
-/// The file has every key as readers saw it when the backup began, in all tables at the same
-/// moment. Siblings are saved as the value that the policy shows. The time for one item does not
-/// depend on the size of a table or a collection. In an async task, yield after each.
+/// A chunk has a few hundred KiB, unless a single value is larger, and may be empty. The iterator
+/// ends after an error. The time for one chunk does not depend on the size of a table or
+/// collection. In an async task, yield to the runtime after each chunk.
 ///
-/// Writers do not wait. The values that they replace stay in memory until they are saved: for each
-/// table at most 64 MiB or a quarter of its size, and less under a tight memory limit.
+/// The file has all keys as readers saw them when the backup started, at the same moment in all
+/// tables. For a key in conflict, it has only the value that readers saw.
+///
+/// A backup does not block writes. Overwritten values stay in memory until they are saved. For each
+/// table, they may take at most 64 MiB or a quarter of its size, and less under a tight memory
+/// limit.
 pub struct Backup {
     /// The container; `None` after its end.
     writer: Option<Writer>,
@@ -91,20 +95,21 @@ impl Iterator for Backup {
 }
 
 impl Node {
-    /// Begins a [backup](crate::backup) of all tables, or only of the table `only`. The cluster can
-    /// be written meanwhile. The call waits until no transaction holds one of the tables.
+    /// Starts a [backup](crate::backup) of all tables, or only of the table `only`. The cluster
+    /// accepts writes during the backup. The call first waits for running transactions on these
+    /// tables.
     ///
-    /// The backup has every write to a strict table that was acknowledged before the call. A backup
-    /// of one table also has that table's database number, and the text of its Lua function if this
-    /// node has the text.
+    /// The backup includes every write to a strict table that was acknowledged before the call. A
+    /// backup of one table also includes the table's database number, and the source of its Lua
+    /// conflict function if this node has it.
     ///
     /// # Errors
     ///
-    /// Every [`BackupError`] but [`BackupError::TooSlow`].
+    /// Any [`BackupError`] except [`BackupError::TooSlow`], which only the iterator returns.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         self.look_up(only).await.map_err(BackupError::TablesUnknown)?;
         let strict = self.raw_tables().into_iter().find(|table| table.is_strict());

@@ -35,10 +35,14 @@ use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 const PORT_FREED: Duration = Duration::from_secs(2);
 
 impl NodeBuilder {
-    /// Starts the node. It reads its files, and returns once the addresses that are known at the
-    /// start were tried, or after 2 s. The node may not be ready then: see
-    /// [`Node::wait_for_ready`]. If its name is still taken, it tries again for 8 s, in case the
-    /// other process has just ended.
+    /// Starts the node.
+    ///
+    /// The node loads its data directory, if it has one, and tries to connect to the addresses that
+    /// it knows. The call returns when all of them were tried, or after 2 s. The node may not be
+    /// ready to serve tables yet; [`Node::wait_for_ready`] waits for that.
+    ///
+    /// If another process in the cluster has the same node name, the call retries for 8 s, because
+    /// that process may have just ended.
     ///
     /// # Errors
     ///
@@ -46,8 +50,8 @@ impl NodeBuilder {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call stops the node, and frees its port. Its directory is free once no file is
-    /// being read any more.
+    /// Dropping the future stops the node and frees its port. The data directory is released as
+    /// soon as the node has finished reading from it.
     pub async fn start(self) -> Result<Node, StartError> {
         timer::start().map_err(StartError::Thread)?;
         let (runtime, thread) = if self.on_current_runtime {

@@ -21,7 +21,13 @@ use tombolo_discovery::Discovery;
 use tombolo_status::FailoverScope;
 use tombolo_wire::hello::Secret;
 
-/// Settings of a node. Every setting has a default. [`NodeBuilder::start`] starts the node.
+/// The settings for a new [`Node`]. Get one from [`Node::builder`], and call [`NodeBuilder::start`]
+/// to start the node.
+///
+/// Every setting has a default. With the defaults, the node runs alone, listens on
+/// `127.0.0.1:7381`, and writes nothing to disk. For a cluster on several machines, set at least
+/// [`NodeBuilder::listen`], [`NodeBuilder::secret`] and [`NodeBuilder::join`]. To keep the data
+/// when all nodes restart, set [`NodeBuilder::data_dir`].
 pub struct NodeBuilder {
     name: Option<String>,
     zone: Option<String>,
@@ -115,22 +121,27 @@ impl Default for NodeBuilder {
 }
 
 impl Node {
-    /// Returns the default settings of a node.
+    /// Returns a [`NodeBuilder`] with the default settings.
     pub fn builder() -> NodeBuilder {
         NodeBuilder::default()
     }
 }
 
 impl NodeBuilder {
-    /// Sets the node's name, which is unique in the cluster and stays the same after a restart.
-    /// Default: the name of the machine and the port that the node listens on.
+    /// Sets the node's name. The name must be unique in the cluster, and should stay the same when
+    /// the node restarts.
+    ///
+    /// Default: the host name and the port that the node listens on.
     #[must_use]
     pub fn name(mut self, name: &str) -> Self {
         self.name = Some(name.to_owned());
         self
     }
 
-    /// Sets the name of the cluster. Nodes of other clusters refuse to link. Default: `tombolo`.
+    /// Sets the name of the cluster. Nodes with different cluster names refuse to connect to each
+    /// other.
+    ///
+    /// Default: `tombolo`.
     #[must_use]
     pub fn cluster_name(mut self, name: &str) -> Self {
         // Index 0 holds the preferred name, initially the default.
@@ -138,123 +149,164 @@ impl NodeBuilder {
         self
     }
 
-    /// Accepts links with nodes of the cluster name `name`, too. Use it to change the name of a
-    /// running cluster node by node. May be called several times; a node accepts at most 8 names.
+    /// Also accepts connections from nodes whose cluster name is `name`. Use this to rename a
+    /// running cluster, one node at a time.
+    ///
+    /// You can call this method several times. A node accepts at most 8 cluster names.
     #[must_use]
     pub fn accept_cluster_name(mut self, name: &str) -> Self {
         self.clusters.push(name.to_owned());
         self
     }
 
-    /// Sets the address to listen on for other nodes. Port 0 takes any free port. Default:
-    /// 127.0.0.1:7381. Any address beyond the loopback interface needs a
-    /// [`secret`](NodeBuilder::secret) or a certificate.
+    /// Sets the address on which this node listens for other nodes. Port 0 selects any free port.
+    ///
+    /// An address other than a loopback address requires a [`secret`](NodeBuilder::secret), a
+    /// certificate, or [`NodeBuilder::insecure`].
+    ///
+    /// Default: `127.0.0.1:7381`.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = address;
         self
     }
 
-    /// Sets the `HOST:PORT` that other nodes dial. Default: the address that the node listens on.
+    /// Sets the address, as `HOST:PORT`, at which other nodes connect to this node. Set it if the
+    /// node listens on `0.0.0.0`, or is behind NAT.
+    ///
+    /// Default: the address that the node listens on.
     #[must_use]
     pub fn advertise(mut self, address: &str) -> Self {
         self.advertise = Some(address.to_owned());
         self
     }
 
-    /// Adds addresses of nodes to link with, `HOST:PORT`. The nodes may start in any order, and
-    /// later.
+    /// Adds the addresses of other nodes of the cluster, each as `HOST:PORT`.
+    ///
+    /// These nodes do not have to be running yet. The nodes of a cluster can start in any order.
     #[must_use]
     pub fn join<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.join.extend(addresses.into_iter().map(Into::into));
         self
     }
 
-    /// Adds a discovery back-end, which finds nodes besides those of [`NodeBuilder::join`].
+    /// Adds a [discovery](crate::discovery) backend, which finds the addresses of other nodes, for
+    /// example in DNS or in a file. These addresses are used in addition to those of
+    /// [`NodeBuilder::join`].
     #[must_use]
     pub fn discovery(mut self, backend: impl Discovery) -> Self {
         self.discovery.push(Box::new(backend));
         self
     }
 
-    /// Sets the time after which a node that finds no cluster begins one. During that time, no
-    /// process may have been met at any known address. With `None` the node never begins one for
-    /// that reason. Default: 30 s.
+    /// Sets how long a starting node looks for a running cluster before it bootstraps, that is,
+    /// starts a new cluster. With `None`, the node never bootstraps because of this timeout.
     ///
-    /// Until then the node is not ready, and its tables are closed. It waits as long if a discovery
-    /// back-end answers with an empty list. It waits only 3 s if the machines refuse the
-    /// connections, and 2 s if only this node is listed. It begins at once without `join` and
-    /// `discovery`, or if every address leads to another new node.
+    /// Until the node has joined or bootstrapped a cluster, it is not ready, and does not serve its
+    /// tables.
     ///
-    /// Two conditions delay the start for as long as they last: a process that accepts the
-    /// connection but refuses the link or stays silent, and a discovery back-end that has only
-    /// failed. [`Node::open`] then fails with the reason after this time, or 30 s with `None`.
+    /// Default: 30 s.
     ///
-    /// A node with a [zone](NodeBuilder::zone) and the snapshot of a zonal table waits for less. It
-    /// serves from its snapshots once it has reached no running node of its cluster for this time,
-    /// whatever [`NodeBuilder::expect`] says. Only a node that refuses the link prevents that.
+    /// How long the node waits depends on what it finds at the known addresses:
+    ///
+    /// | situation | the node bootstraps |
+    /// |---|---|
+    /// | no address responds, or discovery returns an empty list | after this timeout |
+    /// | the machines refuse the connections | after 3 s |
+    /// | only this node's own address is listed | after 2 s |
+    /// | neither `join` nor `discovery` is set | at once |
+    /// | every address leads to another new node | at once |
+    ///
+    /// The node does not bootstrap while a process accepts the TCP connection but then rejects this
+    /// node or does not reply, or while a discovery backend has returned only errors. In these
+    /// cases [`Node::open`] fails with the reason after this timeout, or after 30 s with `None`.
+    ///
+    /// There is one exception, for a node that has a [zone](NodeBuilder::zone) and the snapshot of
+    /// a zonal table. If such a node reaches no running node of its cluster within this timeout, it
+    /// serves the data from its snapshots, regardless of [`NodeBuilder::expect`]. Only a node that
+    /// rejects its connection prevents this.
     #[must_use]
     pub fn bootstrap_timeout(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
         self
     }
 
-    /// Sets the number of new nodes, this one included, that must be linked before they begin a
-    /// cluster. The node waits for them without a limit, unless it has a zone and the snapshot of a
-    /// zonal table: see [`NodeBuilder::bootstrap_timeout`]. Set the size of the cluster on all
-    /// nodes, so that the halves of a split network never begin two clusters. A node that finds a
-    /// running cluster joins it at once. Default: no number.
+    /// Sets how many new nodes, including this one, must be connected to each other before they
+    /// bootstrap a new cluster.
+    ///
+    /// Set this to the size of the cluster on all nodes. The two sides of a network partition then
+    /// cannot each bootstrap a cluster. A node that finds a running cluster joins it at once,
+    /// regardless of this number.
+    ///
+    /// The node waits for the other nodes without a time limit, unless it has a zone and the
+    /// snapshot of a zonal table; see [`NodeBuilder::bootstrap_timeout`].
+    ///
+    /// Default: not set.
     #[must_use]
     pub fn expect(mut self, nodes: usize) -> Self {
         self.begin.expect = Some(nodes);
         self
     }
 
-    /// Begins a cluster as soon as every known address was tried once, unless one of them leads to
-    /// a running cluster. Use it for a single start, if you know that no cluster is running: a node
-    /// that is only cut off from its cluster would begin an empty one beside it.
+    /// Bootstraps a new cluster without waiting for the [bootstrap
+    /// timeout](NodeBuilder::bootstrap_timeout). The node tries every known address once, and still
+    /// joins a running cluster if it finds one.
+    ///
+    /// Use this for a single start only, when you know that no cluster is running. If the cluster
+    /// is running but cannot be reached, this node starts a second, empty cluster.
     #[must_use]
     pub fn bootstrap(mut self) -> Self {
         self.begin.at_once = true;
         self
     }
 
-    /// Sets the pause between two attempts to link again with a node whose link was lost. With
-    /// `None` there is no attempt until [`Admin::heal`](crate::admin::Admin::heal) is called. A
-    /// node that dials is still accepted, so set it on every node. A restarted node must then find
-    /// the others by itself. Default: 0.1 s at first, doubled up to 3 s.
+    /// Sets the delay between attempts to reconnect to a node after the connection was lost.
+    ///
+    /// With `None`, this node does not reconnect until you call
+    /// [`Admin::heal`](crate::admin::Admin::heal). It still accepts incoming connections, so set
+    /// `None` on every node. A restarted node must then connect to the others itself.
+    ///
+    /// Default: 0.1 s at first, doubling up to 3 s.
     #[must_use]
     pub fn reconnect(mut self, pause: impl Into<Option<Duration>>) -> Self {
         self.reconnect = Some(pause.into().map_or(u64::MAX, crate::clock::millis));
         self
     }
 
-    /// Sets the secret that every node of the cluster must know. It is never sent. With a secret,
-    /// the links are encrypted. Default: none.
+    /// Sets the cluster secret, which must be the same on every node. Nodes use it to authenticate
+    /// each other and to encrypt their connections. The secret itself is never sent.
+    ///
+    /// Default: no secret.
     #[must_use]
     pub fn secret(mut self, secret: &str) -> Self {
         self.secrets[0] = Secret::from(secret);
         self
     }
 
-    /// Accepts links with nodes that use `secret`, too. Use it to change the secret of a running
-    /// cluster node by node. The empty string stands for nodes without a secret. May be called
-    /// several times; a node accepts at most 8 secrets.
+    /// Also accepts connections from nodes that use `secret`. Use this to change the secret of a
+    /// running cluster, one node at a time. An empty string accepts nodes without a secret.
+    ///
+    /// You can call this method several times. A node accepts at most 8 secrets.
     #[must_use]
     pub fn accept_secret(mut self, secret: &str) -> Self {
         self.secrets.push(Secret::from(secret));
         self
     }
 
-    /// Links with other nodes by certificates: each must have one that the authority issued.
-    /// `certificate`, with those of its issuers after it, `key` and `authority` are files in the
-    /// PEM format. They are read again every 5 s. Default: none.
+    /// Authenticates nodes with TLS certificates. Requires the feature `tls`.
     ///
-    /// Every holder of such a certificate can join, so use an authority that issues no others. A
-    /// node that also has a [`secret`](NodeBuilder::secret) accepts either credential, so that a
-    /// running cluster can switch from one to the other.
+    /// All three arguments are paths of PEM files, which the node reloads every 5 s:
     ///
-    /// Needs the feature `tls`.
+    /// - `certificate` is this node's certificate, followed by any intermediate certificates.
+    /// - `key` is its private key.
+    /// - `authority` is the certificate of the CA that must have issued the other nodes'
+    ///   certificates.
+    ///
+    /// Anyone with a certificate from this CA can join the cluster, so use a CA that issues no
+    /// other certificates. A node that also has a [`secret`](NodeBuilder::secret) accepts either
+    /// credential, so you can switch a running cluster from one to the other.
+    ///
+    /// Default: no certificate.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn certificate(
@@ -271,63 +323,75 @@ impl NodeBuilder {
         self
     }
 
-    /// Allows the node to listen beyond the loopback interface without a secret or a certificate.
-    /// Anyone who reaches its port can then read and write every record.
+    /// Allows the node to listen on an address other than loopback without a secret or a
+    /// certificate. Anyone who can reach its port can then read and write all data.
     #[must_use]
     pub fn insecure(mut self) -> Self {
         self.insecure = true;
         self
     }
 
-    /// Leaves links unencrypted even if there is a secret. A link is unencrypted only if both of
-    /// its nodes set this option. An attacker who can alter their traffic can then write any
-    /// record.
+    /// Turns off the encryption of connections between nodes, even if there is a secret. A
+    /// connection is unencrypted only if both nodes set this option. An attacker who can modify the
+    /// traffic can then write any key.
     #[must_use]
     pub fn plain_links(mut self) -> Self {
         self.plain_links = true;
         self
     }
 
-    /// Sets the nodes that must have a write to a typed table before the write resolves. Default:
-    /// [`Ack::All`].
+    /// Sets which nodes must acknowledge a write before the write returns.
+    /// [`Write::ack`](crate::Write::ack) overrides this for one write.
+    ///
+    /// Default: [`Ack::All`].
     #[must_use]
     pub fn ack(mut self, ack: Ack) -> Self {
         self.ack = ack;
         self
     }
 
-    /// Sets the time that a write to a typed table waits for acknowledgements. Default: 5 s.
-    /// While a node is busy with a large transaction, the wait lasts up to two minutes longer.
+    /// Sets how long a write waits for acknowledgements. [`Write::timeout`](crate::Write::timeout)
+    /// overrides this for one write. While a node is busy with a large transaction, the wait can
+    /// last up to two minutes longer.
+    ///
+    /// Default: 5 s.
     #[must_use]
     pub fn ack_timeout(mut self, timeout: Duration) -> Self {
         self.ack_timeout = timeout;
         self
     }
 
-    /// Sets the largest tolerated difference between the clocks of two nodes. A starting node whose
-    /// clock is further off is refused until the clock is set. A running node whose clock jumps
-    /// follows the clocks of the others. An expired record is hidden at once, and removed after
-    /// this additional time. Default: 1 s.
+    /// Sets the largest allowed difference between the clocks of two nodes.
+    ///
+    /// A starting node whose clock is off by more cannot join until you correct its clock. If the
+    /// clock of a running node jumps, that node uses the time of the other nodes instead. An
+    /// expired record is hidden at once, but is removed only after this additional time.
+    ///
+    /// Default: 1 s.
     #[must_use]
     pub fn max_drift(mut self, drift: Duration) -> Self {
         self.max_drift = drift;
         self
     }
 
-    /// Says where the node stands: in a zone such as `eu`, or a zone of a site such as `eu/a`. The
-    /// first part is the site. Each site has its own leader of the
-    /// [zonal](crate::Consistency::Zonal) tables, and the voters of the strict tables are spread
-    /// over sites and zones. Empty parts are left out. Default: a zone of its own, in the site of
-    /// all nodes that name none.
+    /// Sets the node's location, such as `eu`, or `eu/a` for the zone `a` of the site `eu`. The
+    /// first part names the *site*, which is usually a region or a data centre. Empty parts are
+    /// ignored.
+    ///
+    /// Each site has its own leader for [zonal](crate::Consistency::Zonal) tables. The voters of
+    /// strict tables are spread over the sites and zones.
+    ///
+    /// Default: the node counts as a zone of its own, and all nodes without a zone form one site.
     #[must_use]
     pub fn zone(mut self, zone: &str) -> Self {
         self.zone = Some(zone.trim_matches('/').to_owned()).filter(|zone| !zone.is_empty());
         self
     }
 
-    /// Sets the group of nodes within which [`Node::lacks_majority`] counts: the cluster, or this
-    /// node's [site](NodeBuilder::zone). Give all nodes the same scope. Default:
-    /// [`FailoverScope::Cluster`].
+    /// Sets whether [`Node::lacks_majority`] counts all nodes of the cluster, or only the nodes of
+    /// this node's [site](NodeBuilder::zone). Use the same scope on all nodes.
+    ///
+    /// Default: [`FailoverScope::Cluster`].
     #[must_use]
     pub fn failover_scope(mut self, scope: FailoverScope) -> Self {
         self.failover_scope = scope;
@@ -359,28 +423,40 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the time that a member may be down before every node forgets it, as by
-    /// [`Admin::forget`](crate::admin::Admin::forget). Until then, deletes are remembered for it. A
-    /// node that returns later may bring back records that were deleted in its absence, if it wrote
-    /// them itself while it was cut off. Default: 1 h.
+    /// Sets how long a node may be down before the cluster forgets it, as
+    /// [`Admin::forget`](crate::admin::Admin::forget) does.
+    ///
+    /// Until then, the other nodes keep track of the deletes that the node has missed. If the node
+    /// returns later, a key that was deleted in the meantime can reappear, but only if the node
+    /// wrote that key itself while it was disconnected.
+    ///
+    /// Default: 1 h.
     #[must_use]
     pub fn forget_after(mut self, time: Duration) -> Self {
         self.forget_after = time;
         self
     }
 
-    /// Makes the node count as started after `moment`, whatever the machine's clock shows. Of two
-    /// processes with the same name, the one that started later replaces the other; see
-    /// [`StopReason::Outranked`](crate::StopReason::Outranked). Default: the Unix epoch.
+    /// Makes the node report a start time later than `moment`, regardless of the machine's clock.
+    ///
+    /// If two processes have the same node name, the one that started later replaces the other. You
+    /// need this method only after [`StopReason::Outranked`](crate::StopReason::Outranked), when a
+    /// wrong clock has made the new process look older than the previous one.
+    ///
+    /// Default: the Unix epoch, which has no effect.
     #[must_use]
     pub fn started_after(mut self, moment: SystemTime) -> Self {
         self.started_after = crate::clock::micros_at(moment);
         self
     }
 
-    /// Sets the interval between pings to each peer, from 50 ms to 1 h. Peers are pinged at least
-    /// once a second regardless, except in an idle cluster of more than nine nodes, where they take
-    /// turns. Writers wait for a silent peer for about 0.7 intervals, and at least 0.7 s.
+    /// Sets the interval between pings to each peer. It must be between 50 ms and 1 h.
+    ///
+    /// Writes stop waiting for an unresponsive peer after about 0.7 times this interval, but no
+    /// sooner than after 0.7 s. Even with a longer interval, each peer is pinged at least once per
+    /// second, except in an idle cluster of more than nine nodes, where the peers are pinged in
+    /// turn.
+    ///
     /// Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {
@@ -388,9 +464,12 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how long a peer may be silent before its link is closed. A leader that is suspended or
-    /// cut off is replaced then. A short timeout also breaks links to nodes that were only
-    /// briefly starved of CPU. Must be at least twice the [`NodeBuilder::ping_interval`].
+    /// Sets how long this node waits for any message from a peer before it closes the connection.
+    /// This is also when a leader that is suspended or cannot be reached is replaced.
+    ///
+    /// A short timeout gives a faster failover, but also disconnects nodes that were only briefly
+    /// starved of CPU. The timeout must be at least twice the [`NodeBuilder::ping_interval`].
+    ///
     /// Default: 3 s.
     #[must_use]
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
@@ -398,9 +477,12 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the time for which a member that no node can reach still counts as up. It is measured
-    /// from the end of the member's last link, or from the first missed ping if that link timed
-    /// out. A member whose process ended is down at once, because its port refuses connections.
+    /// Sets how long a node that no other node can reach is still reported as up.
+    ///
+    /// The time counts from when the node's last connection closed, or from the first missed ping
+    /// if that connection timed out. A node whose process has ended is reported as down at once,
+    /// because its port refuses connections.
+    ///
     /// Default: 2.4 s.
     #[must_use]
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
@@ -408,59 +490,63 @@ impl NodeBuilder {
         self
     }
 
-    /// Limits the bytes per second that this node sends in syncs, to all nodes together. Writes are
-    /// not slowed by it. Default: no limit.
+    /// Limits the bandwidth that this node uses to sync other nodes, in bytes per second for all of
+    /// them together. A sync sends the records that a new or returning node lacks. The limit does
+    /// not slow down ordinary writes.
+    ///
+    /// Default: no limit.
     #[must_use]
     pub fn sync_rate(mut self, bytes_per_second: u64) -> Self {
         self.sync_rate = Some(bytes_per_second);
         self
     }
 
-    /// Sets the size of each table's conflict ledger in bytes. Default: 1 MiB.
+    /// Sets the size limit of each table's [conflict log](crate::Table::conflicts), in bytes. When
+    /// the log is full, its oldest entries are dropped.
+    ///
+    /// Default: 1 MiB.
     #[must_use]
     pub fn conflict_log_bytes(mut self, bytes: usize) -> Self {
         self.conflict_log_bytes = bytes;
         self
     }
 
-    /// Sets the memory limit in bytes. At the limit, writes that need more memory fail with
-    /// [`WriteError::MemoryFull`](crate::WriteError::MemoryFull). Deletes and reads go on. Default:
-    /// no limit.
+    /// Sets the node's memory limit, in bytes. At the limit, writes that need more memory fail with
+    /// [`WriteError::MemoryFull`](crate::WriteError::MemoryFull). Reads and deletes still work.
     ///
-    /// The records of all tables in this process are counted, and the rest of its memory if the
-    /// program's allocator is [`CountedSystem`](crate::CountedSystem). Writes of other nodes are
-    /// never refused. So give every node the same limit, and leave a quarter of the memory above it
-    /// free.
+    /// The limit covers the records of all tables in this process. If the application's global
+    /// allocator is [`CountedSystem`](crate::CountedSystem), it covers the rest of the process's
+    /// memory too.
+    ///
+    /// Writes that are replicated from other nodes are never refused. So give every node the same
+    /// limit, and leave a further quarter of it free on the machine.
+    ///
+    /// Default: no limit.
     #[must_use]
     pub fn max_memory(mut self, bytes: u64) -> Self {
         self.max_memory = Some(bytes);
         self
     }
 
-    /// Registers a resolver of bytes for all tables that are declared `resolve(NAME)`. Register the
-    /// same one on every node: a node without it shows the newest value and raises an alarm. For
-    /// the values of one table, use [`Definition::resolve`](crate::Definition::resolve).
+    /// Registers a conflict function for all tables whose policy is `resolve(NAME)`, where `NAME`
+    /// is `name`. The function works on the stored bytes. To work with the Rust values of one
+    /// table, use [`Definition::resolve`](crate::Definition::resolve) instead.
+    ///
+    /// Register the same function on every node. A node without it returns the newest of the
+    /// conflicting values, and raises an alarm.
     #[must_use]
     pub fn resolver(self, name: &str, resolver: impl Resolver) -> Self {
         self.functions.add_resolver(name, None, Arc::new(resolver));
         self
     }
 
-    /// Calls `hook` for every node that goes down or says goodbye.
+    /// Calls `hook` whenever another node goes down or leaves the cluster. Use it to clean up that
+    /// node's data. For simple cases, [`Table::remove_when_down`](crate::Table::remove_when_down)
+    /// does this without a hook.
     ///
-    /// Some seconds after the start it is also called for the processes that are gone already, as
-    /// the snapshots and the peers tell. One of them may have had this node's name. So a hook must
-    /// be fit to run again for a node that was cleaned up after.
-    ///
-    /// Each call has a thread of its own, where it may await and block, and ends before the next
-    /// begins. In tables that hide the records of owners that are down, these records are hidden
-    /// before the call. A panic is reported once, and the hook is called again for the next node.
-    /// While a call takes more than a second, [`Status::long_tasks`](crate::Status) lists it.
-    ///
-    /// The node may return while the hook or its tasks run. Open the tables through
-    /// [`NodeDownEvent::guarded`], so that no write harms what the node has written since.
-    ///
-    /// [`Table::remove_when_down`](crate::Table::remove_when_down) cleans a table without a hook.
+    /// The node may come back while the hook, or a task that it spawned, is still running. Open
+    /// tables through [`NodeDownEvent::guarded`], so that the cleanup cannot damage what the node
+    /// has written since its return.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -477,6 +563,16 @@ impl NodeBuilder {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// The hook must be idempotent. A few seconds after this node starts, the hook is also called
+    /// for processes that ended earlier, as far as the snapshots and the peers know of them. Their
+    /// data may have been cleaned up already, and one of them may have had this node's own name.
+    ///
+    /// Calls run one at a time, each on its own thread, where the hook may await or block. In
+    /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide), the node's records are already
+    /// hidden when the hook is called. If the hook panics, the panic is reported once, and the hook
+    /// is still called for the next node. A call that takes more than a second is listed in
+    /// [`Status::long_tasks`](crate::Status).
     #[must_use]
     pub fn on_node_down(mut self, hook: impl AsyncFn(NodeDownEvent) + Send + 'static) -> Self {
         let call = move |down: &NodeDownEvent| tombolo_platform::task::block_on(hook(down.clone()));
@@ -485,9 +581,11 @@ impl NodeBuilder {
         self
     }
 
-    /// Calls `hook` with every event of the node, on a thread where it may block. A slow hook
-    /// delays only its own later calls. Its removals spare nothing: to clean up after a node, use
-    /// [`NodeBuilder::on_node_down`].
+    /// Calls `hook` for every [`NodeEvent`], on a thread where the hook may block. A slow hook
+    /// delays only its own later calls.
+    ///
+    /// To clean up after a node that is down, use [`NodeBuilder::on_node_down`] instead. Only that
+    /// hook can protect the records that the node writes after it returns.
     #[must_use]
     pub fn on_event(mut self, hook: impl Fn(&NodeEvent) + Send + 'static) -> Self {
         let name = format!("on_event hook {}", self.hooks.len() + 1);
@@ -495,24 +593,13 @@ impl NodeBuilder {
         self
     }
 
-    /// Keeps the log of the strict tables, and snapshots of all others, in the directory `dir`.
-    /// Only a node with a data directory votes for strict tables. Default: nothing is kept.
+    /// Sets the directory in which the node stores its data on disk: periodic snapshots of the
+    /// tables, and the Raft log of the strict tables. Only a node with a data directory can be a
+    /// voter for strict tables.
     ///
-    /// The directory belongs to this node alone, and is created if it does not exist. Each changed
-    /// table is saved [at intervals](NodeBuilder::snapshot_every), and once more by
-    /// [`Node::leave`]. Writers are not stopped. If the disk fails, the node goes on, and
-    /// [`Status::snapshots`](crate::Status) has the error.
+    /// The directory is created if it does not exist. Each node needs its own directory.
     ///
-    /// The node's next process starts with the content of the snapshots, and asks its peers only
-    /// for the difference. If the whole cluster was stopped, only the writes after each node's last
-    /// snapshot are lost. Records that were deleted meanwhile do not come back. The process also
-    /// dials the members that the snapshots name, so that it finds them without discovery.
-    ///
-    /// A snapshot that is damaged, of another version or of another cluster is renamed, with an
-    /// error in the log, and that table starts empty.
-    ///
-    /// A file takes about as much space as the records, compressed. The memory for writing is
-    /// bounded by the largest record.
+    /// Default: none, so nothing is written to disk.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -533,23 +620,49 @@ impl NodeBuilder {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Saving
+    ///
+    /// Each table that has changed is saved [at intervals](NodeBuilder::snapshot_every), and once
+    /// more by [`Node::leave`]. Saving does not block writes. If saving fails, the node keeps
+    /// running, and reports the error in [`Status::snapshots`](crate::Status).
+    ///
+    /// A snapshot is about as large as the table's records after compression. The extra memory for
+    /// writing it is bounded by the largest record.
+    ///
+    /// # Restarting
+    ///
+    /// A restarted node loads its snapshots, and fetches only the missing writes from its peers.
+    /// Records that were deleted in the meantime do not come back. The node also connects to the
+    /// nodes that are listed in the snapshots, so it finds them without discovery. If the entire
+    /// cluster was stopped, only the writes after each node's last snapshot are lost.
+    ///
+    /// If a snapshot is damaged, has a format that this release cannot read, or belongs to another
+    /// cluster, the node does not start. [`NodeBuilder::start`] returns the error
+    /// [`Unreadable`](crate::StartError::Unreadable), which names the file and the next step. No
+    /// file is changed.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
         self
     }
 
-    /// Sets the interval at which changed tables are saved in the
-    /// [data directory](NodeBuilder::data_dir). Default: 60 s.
+    /// Sets how often the tables that have changed are saved to the [data
+    /// directory](NodeBuilder::data_dir).
+    ///
+    /// Default: 60 s.
     #[must_use]
     pub fn snapshot_every(mut self, every: Duration) -> Self {
         self.snapshot_every = every;
         self
     }
 
-    /// Runs the node on the runtime in which [`NodeBuilder::start`] is called, instead of on its
-    /// own thread. Best for single-threaded programs: a write then needs no other thread. While
-    /// the program blocks that runtime, writers on other nodes wait, for up to two minutes.
+    /// Runs the node on the Tokio runtime that calls [`NodeBuilder::start`]. By default, the node
+    /// runs on its own thread.
+    ///
+    /// This suits single-threaded applications, because a write then involves no other thread. But
+    /// while the application blocks the runtime, writes on other nodes wait for this node, for up
+    /// to two minutes.
     #[must_use]
     pub fn on_current_runtime(mut self) -> Self {
         self.on_current_runtime = true;

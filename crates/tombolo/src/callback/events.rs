@@ -16,33 +16,38 @@ use tombolo_status::ClockOffset;
 /// Number of events that a listener may be behind before it misses the oldest.
 const KEPT: usize = 1_024;
 
-/// An event that happened on this node, or that this node learned of.
+/// An event on this node or in its cluster, from [`Node::events`](crate::Node::events) or
+/// [`NodeBuilder::on_event`](crate::NodeBuilder::on_event).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum NodeEvent {
-    /// A member is up.
+    /// Another node is up: this node can now reach it.
     NodeUp {
-        /// Name of the member.
+        /// Name of the node.
         node: String,
     },
-    /// A member is down. In tables declared `owner_down=hide` its records are hidden by now.
+    /// Another node is down or has left. A node that is down may have crashed, or may still be
+    /// running on the other side of a network partition. In tables with
+    /// [`OwnerDown::Hide`](crate::OwnerDown::Hide), its records are already hidden.
     NodeDown {
-        /// Name of the member.
+        /// Name of the node.
         node: String,
-        /// True if the member said goodbye.
+        /// True if the node shut down cleanly.
         left: bool,
     },
-    /// A key has concurrent values between which the table's policy does not decide. All of them
-    /// stay until the key is written or resolved.
+    /// A key has an unresolved conflict: it was written concurrently, and the table's conflict
+    /// policy did not pick a value. All values are kept until you write the key, or call
+    /// [`Table::resolve`](crate::Table::resolve).
     Conflict {
         /// Name of the table.
         table: String,
-        /// Key that has the concurrent values.
+        /// The key, as stored bytes.
         key: Vec<u8>,
-        /// Reason why the policy does not decide.
+        /// Why the conflict policy did not pick a value.
         cause: String,
     },
-    /// A sync of a table with a peer is complete.
+    /// A table has finished a sync with one peer, in which this node received the records that it
+    /// lacked.
     Synced {
         /// Name of the table.
         table: String,
@@ -50,36 +55,39 @@ pub enum NodeEvent {
         peer: String,
         /// Number of records that came from the peer.
         brought: u64,
-        /// Number of values that were removed here because the peer had seen that they were deleted
-        /// or replaced.
+        /// The number of values that this node removed, because the peer knew that they had been
+        /// deleted or overwritten.
         removed: u64,
         /// Number of keys that are in conflict because of the sync.
         conflicts: u64,
     },
-    /// A table was synced with every linked node.
+    /// A table is now synced with every connected node.
     Complete {
         /// Name of the table.
         table: String,
     },
-    /// A table is held apart from a peer's copy, because each side has writes that the other lacks.
+    /// The merge of a table with a peer's copy is blocked after a network partition, in which each
+    /// side made writes that the other lacks. Both sides keep serving their own data. See
+    /// [`Admin::approve`](crate::admin::Admin::approve) and
+    /// [`Admin::choose_side`](crate::admin::Admin::choose_side).
     MergeBlocked {
         /// Name of the table.
         table: String,
         /// Name of the peer.
         peer: String,
     },
-    /// A table that was held apart is merged with the peer's copy.
+    /// A blocked merge has ended, and the table is merged with the peer's copy.
     MergeUnblocked {
         /// Name of the table.
         table: String,
         /// Name of the peer.
         peer: String,
     },
-    /// A table was altered.
+    /// The configuration of a table has changed.
     Altered {
         /// Name of the table.
         table: String,
-        /// New declaration of the table, as text.
+        /// The new table configuration, as text.
         declaration: String,
     },
     /// A table was dropped, on this node or another.
@@ -87,9 +95,9 @@ pub enum NodeEvent {
         /// Name of the table.
         table: String,
     },
-    /// A function of the program (hook, resolver or discovery back-end) panicked or does not
-    /// return. The node goes on. The event comes once for each function and table;
-    /// [`Status::faults`](crate::Status) counts the rest.
+    /// One of the application's callbacks (a hook, a conflict function or a discovery backend) has
+    /// panicked or hangs. The node keeps running. The event is sent once for each callback and
+    /// table; [`Status::faults`](crate::Status) counts further failures.
     Fault {
         /// Name of the function.
         what: String,
@@ -98,8 +106,9 @@ pub enum NodeEvent {
         /// Description of the fault.
         cause: String,
     },
-    /// The clock of a machine differs from the cluster time by more than is allowed, or no longer
-    /// does. Until the clock is corrected, its node follows the clocks of the others.
+    /// A machine's clock differs from the cluster's time by more than
+    /// [`NodeBuilder::max_drift`](crate::NodeBuilder::max_drift), or is back within that limit.
+    /// While its clock is wrong, the node uses the time of the other nodes.
     Clock {
         /// Name of the node on that machine. It may be this node.
         node: String,
@@ -108,10 +117,10 @@ pub enum NodeEvent {
         /// True if the clock is off by too much, false once it is back within the limit.
         wrong: bool,
     },
-    /// The listener was more than 1,024 events behind, and has missed the oldest. Read the
-    /// [status](crate::Node::status) and the [unresolved keys](crate::Table::unresolved) anew.
+    /// The listener fell more than 1,024 events behind, and the oldest events were dropped. Read
+    /// the [status](crate::Node::status) and the [unresolved keys](crate::Table::unresolved) again.
     Missed {
-        /// Number of the events that were left out.
+        /// The number of events that were dropped.
         events: u64,
     },
 }
@@ -156,7 +165,8 @@ impl Events {
     }
 }
 
-/// Stream of a node's events, from its creation on.
+/// A stream of a node's events, from [`Node::events`](crate::Node::events). It has the events that
+/// occur after its creation.
 ///
 /// The stream ends when the node stops. A listener that falls behind gets [`NodeEvent::Missed`].
 pub struct EventStream {
@@ -170,11 +180,11 @@ impl fmt::Debug for EventStream {
 }
 
 impl EventStream {
-    /// Returns the next event, or `None` once the node has ended.
+    /// Returns the next event, or `None` once the node has stopped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call takes nothing out of the stream.
+    /// If the future is dropped, no item of the stream is lost.
     pub async fn next(&mut self) -> Option<NodeEvent> {
         // The pending receive is stored in `self`, so it goes on when the caller drops this future.
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
@@ -213,7 +223,10 @@ impl<E: Clone> Listener<E> {
             match event {
                 Ok(event) => return Some(event),
                 Err(broadcast::error::RecvError::Lagged(missed)) => {
-                    tracing::warn!(missed, "a listener is too slow for the node's events");
+                    tracing::warn!(
+                        missed,
+                        "a listener has missed node events, because it reads them too slowly"
+                    );
                     if let Some(event) = (self.of_gap)(missed) {
                         return Some(event);
                     }

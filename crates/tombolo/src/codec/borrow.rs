@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// A type that encodes to the same bytes as its borrowed form `B`, such as `String` and `str`.
 ///
-/// Typed tables take keys and values in any such form, as a `HashMap` does with
+/// Table methods accept keys and values in any such form, as a `HashMap` does with
 /// [`Borrow`](std::borrow::Borrow). `Borrow` itself does not suffice: an array borrows as a slice,
 /// and the two may have different bytes, or different lengths.
 ///
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// # }
 /// ```
 ///
-/// Implement it for your own wrapper types if serde writes both forms alike:
+/// Implement it for your own wrapper types if serde writes the same bytes for both forms:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

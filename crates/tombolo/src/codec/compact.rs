@@ -7,16 +7,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::marker::PhantomData;
 
-/// A value that is stored in the compact [postcard](https://postcard.jamesmunns.com/wire-format)
-/// format, for tables whose size or speed matters more than their flexibility.
+/// A wrapper that stores a value in the compact
+/// [postcard](https://postcard.jamesmunns.com/wire-format) format. Use it if a table's size or
+/// speed matters more than the ability to change its value type.
 ///
-/// The bytes have neither names nor types, so:
+/// The stored bytes contain neither field names nor types, so:
 ///
-/// - All programs must declare the type `V` alike. A field that is added, removed or moved makes
-///   the values unreadable, or swaps them.
-/// - `V` must not use serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, nor contain
-///   types that need a self-describing format, like `serde_json::Value`.
-/// - `last_version(FIELD)` does not find the fields.
+/// - All applications must use exactly the same type `V`. If you add, remove or reorder fields,
+///   existing values become unreadable, or their fields are mixed up.
+/// - `V` must not use serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, or contain
+///   types that need a self-describing format, such as `serde_json::Value`.
+/// - The policy `last_version(FIELD)` cannot find the fields.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

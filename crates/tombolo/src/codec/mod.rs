@@ -122,7 +122,10 @@ impl Codec {
         if self.is_plain {
             // Only text has prefixes there: JSON does not sort like its value.
             let Ok(serde_json::Value::String(text)) = serde_json::to_value(part) else {
-                return Err(EncodeError::new("key", "a table of bytes has prefixes only of text"));
+                return Err(EncodeError::new(
+                    "key",
+                    "in a table with encoding=bytes, a prefix must be a string",
+                ));
             };
             return Ok(text.into_bytes());
         }
@@ -207,7 +210,7 @@ impl Codec {
         let key = decode_key(bytes, self.key_form())?;
         match self.encode_key::<K, K>(Vec::with_capacity(bytes.len()), &key) {
             Ok(again) if again == bytes => Ok(key),
-            _ => Err(serde::de::Error::custom("it reads as another key")),
+            _ => Err(serde::de::Error::custom("it would be read back as a different key")),
         }
     }
 
@@ -326,14 +329,14 @@ impl DecodeError {
         }))
     }
 
-    /// Returns the key of the record. `None` if the key itself is not a `K`. In a
-    /// [`Database`](crate::Database) it is the key of the handle.
+    /// Returns the key of the record that could not be decoded, or `None` if the key is not a `K`.
+    /// In a [`Database`](crate::Database), this is the key of the handle.
     pub fn key<K: Serialize + DeserializeOwned>(&self) -> Option<K> {
         decode_key(&self.0.key, self.0.form).ok()
     }
 
-    /// Returns the value as another type, such as `serde_json::Value`. `None` if it is no `V`
-    /// either.
+    /// Tries to decode the value as another type, such as `serde_json::Value`. Returns `None` if
+    /// that fails too.
     pub fn value<V: DeserializeOwned>(&self) -> Option<V> {
         match self.0.form {
             KeyForm::Plain => plain::decode(&self.0.value).ok(),
@@ -360,7 +363,7 @@ fn readable<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> impl It
         if let Err(error) = &record
             && !std::mem::replace(&mut is_logged, true)
         {
-            tracing::warn!("unreadable records are left out: {error}");
+            tracing::warn!("skipping records that cannot be decoded: {error}");
         }
         record.ok()
     })

@@ -6,28 +6,30 @@ use crate::typed::{Source, Write};
 use tombolo_data::Edit;
 
 handle! {
-    /// A number whose increments add up, whichever nodes make them, and also across a split. Redis
-    /// clients see it as the string that `INCR` uses.
+    /// An integer in a [`Database`](crate::Database) that any node can increment. Concurrent
+    /// increments add up, even across a network partition. Redis clients see it as a string that
+    /// works with `INCR`.
     Counter<>
 }
 
 impl<S: Source> Counter<S> {
-    /// Returns the number as this node knows it: 0 if nobody has added anything.
+    /// Returns the counter's value on this node, or 0 if the key does not exist.
     pub fn get(&self) -> Result<i64, ReadError> {
         Ok(self.place.string(&self.source)?.unwrap_or(0))
     }
 }
 
 impl Counter {
-    /// Adds to the number, and returns the result. In an `eventual` database increments of other
-    /// nodes may still be in flight, so two callers may get the same number.
+    /// Adds `by` to the counter, like `INCRBY`, and returns the new value. In an `eventual`
+    /// database, increments from other nodes may still be in flight, so two callers may get the
+    /// same result.
     #[doc(alias = "incr")]
     pub fn add(&self, by: i64) -> Write<'static, i64> {
         self.place.edit("add", Ok(Edit::Add(by)), number)
     }
 
-    /// Writes the number, in place of its expiry too. Concurrent increments, as from the other side
-    /// of a split, are added to it.
+    /// Sets the counter to `number`, and replaces its expiry. Concurrent increments, for example
+    /// from the other side of a network partition, are added to the new value.
     #[doc(alias = "set")]
     pub fn insert(&self, number: i64) -> Write<'static, ()> {
         self.place.edit("insert", Ok(put(number.to_string().into_bytes().into())), |_, _| Ok(()))

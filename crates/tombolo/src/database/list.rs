@@ -13,21 +13,24 @@ use tombolo_data::{
 };
 
 handle! {
-    /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
+    /// A list in a [`Database`](crate::Database), which you can use as a queue. After a network
+    /// partition, the elements of both sides are kept.
     ///
-    /// The leader makes every pop, so within an island one caller gets each element. An element is
-    /// gone once it is popped, also if the process ends or the leader's answer is lost. Where
-    /// that matters, [move](List::wait_move_front_to) it to a list of the worker, and
-    /// [remove](List::remove) it there when the work is done.
+    /// The leader executes all pops, so only one caller gets each element. In a partition, each
+    /// side can pop the same element, unless the database is strict.
+    ///
+    /// A popped element is gone, even if your process crashes or the leader's reply is lost. For a
+    /// reliable queue, [move](List::wait_move_front_to) the element to a list that belongs to the
+    /// worker, and [remove](List::remove) it from there when the work is done.
     ///
     /// A pop returns its element even if a slow node has not acknowledged the removal in time. An
-    /// element that is not a `T` is popped or moved too, so that it does not block the queue:
-    /// [`WriteError::Popped`] has it.
+    /// element that cannot be decoded as a `T` is also popped or moved, so that it does not block
+    /// the queue. It is returned in [`WriteError::Popped`].
     List<T>
 }
 
 impl<T: DeserializeOwned, S: Source> List<T, S> {
-    /// Returns the number of elements, which is kept, not counted.
+    /// Returns the number of elements. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
         Ok(self.place.members(&self.source, CollectionType::List)?.len())
     }
@@ -37,7 +40,8 @@ impl<T: DeserializeOwned, S: Source> List<T, S> {
         Ok(self.len()? == 0)
     }
 
-    /// Returns the elements with these indexes. Indexes beyond the end are left out.
+    /// Returns the elements whose indexes are in `bounds`, counting from 0. Indexes beyond the end
+    /// of the list are ignored.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<T>, ReadError> {
         let elements = self.place.members(&self.source, CollectionType::List)?;
         let found = elements.range(ranks(bounds, elements.len()));
@@ -68,8 +72,9 @@ impl<T: DeserializeOwned + 'static> List<T> {
         self.place.edit("push_front", push, number)
     }
 
-    /// Removes the first element that equals `element`, whatever the order of its maps.
-    /// Returns true if there was one. Takes time in proportion to its index.
+    /// Removes the first element that equals `element`, and returns true if there was one. The
+    /// comparison ignores the order of the entries in maps. Takes time proportional to the
+    /// element's index.
     #[doc(alias = "lrem")]
     pub fn remove<B>(&self, element: &B) -> Write<'static, bool>
     where
@@ -102,7 +107,8 @@ impl<T: DeserializeOwned + 'static> List<T> {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
+    /// If the future is dropped, the element is [put back](crate#dropping-a-future) at the same end
+    /// of the list.
     #[doc(alias = "lpop")]
     pub fn pop_front(&self) -> Write<'static, Option<T>> {
         self.take("pop_front", Edit::Pop(End::Left), None)
@@ -112,45 +118,51 @@ impl<T: DeserializeOwned + 'static> List<T> {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
+    /// If the future is dropped, the element is [put back](crate#dropping-a-future) at the same end
+    /// of the list.
     #[doc(alias = "rpop")]
     pub fn pop_back(&self) -> Write<'static, Option<T>> {
         self.take("pop_back", Edit::Pop(End::Right), None)
     }
 
-    /// Moves the first element to the back of `other` in one step, and returns it.
+    /// Moves the first element to the back of `other` atomically, and returns it.
     ///
     /// # Panics
     ///
-    /// If `other` is a list of another database.
+    /// If `other` belongs to another database.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
+    /// If the future is dropped, the element is in exactly one of the two lists, so check `other`
+    /// too.
     #[doc(alias = "lmove")]
     pub fn move_front_to(&self, other: &List<T>) -> Write<'static, Option<T>> {
         self.take("move_front_to", self.moving(other), None)
     }
 
-    /// Does the same as [`List::pop_front`], but waits for an element, from any node, for at most
-    /// `limit`. An element wakes the caller on each node that has waited longest.
+    /// Like [`List::pop_front`], but waits up to `limit` for an element, as `BLPOP` does. The
+    /// element may be pushed on any node. A new element wakes the longest-waiting caller on each
+    /// node.
     ///
-    /// In a strict database it also waits for a majority, and fails with
+    /// In a strict database, the call also waits for a majority, and fails with
     /// [`WriteError::NoMajority`] only after `limit`.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
+    /// If the future is dropped, the element is [put back](crate#dropping-a-future) at the same end
+    /// of the list.
     #[doc(alias = "blpop")]
     pub fn wait_pop_front(&self, limit: Duration) -> Write<'static, Option<T>> {
         self.take("wait_pop_front", Edit::Pop(End::Left), Some(limit))
     }
 
-    /// Does the same as [`List::move_front_to`], and waits as [`List::wait_pop_front`] does.
+    /// Like [`List::move_front_to`], but waits up to `limit` for an element, as
+    /// [`List::wait_pop_front`] does.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
+    /// If the future is dropped, the element is in exactly one of the two lists, so check `other`
+    /// too.
     #[doc(alias = "blmove")]
     pub fn wait_move_front_to(
         &self,
@@ -161,7 +173,11 @@ impl<T: DeserializeOwned + 'static> List<T> {
     }
 
     fn moving(&self, other: &List<T>) -> Edit {
-        assert_eq!(self.place.raw.name(), other.place.raw.name(), "a move stays in one database");
+        assert_eq!(
+            self.place.raw.name(),
+            other.place.raw.name(),
+            "an element can be moved only within one database"
+        );
         Edit::MoveTo(other.place.key[..].into())
     }
 

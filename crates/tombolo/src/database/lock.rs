@@ -15,18 +15,20 @@ use tracing::Instrument;
 /// Shortest and longest pause between two attempts to get a lock.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
-/// A lock with a lease; from [`Database::lock`](crate::Database::lock).
+/// A distributed lock that expires if its holder stops renewing it, from
+/// [`Database::lock`](crate::Database::lock).
 ///
-/// The guard renews the lease while it lives. If its process ends, the lock is free when the lease
-/// is over. A process that stands still for longer than the lease loses the lock.
+/// Acquiring the lock returns a [`LockGuard`], which renews the lock's lease in the background. If
+/// the process crashes, or is suspended for longer than the lease, the lock becomes free.
 ///
-/// In a [strict](crate::Consistency::Strict) database only the majority gives out the lock, to one
-/// guard at a time. Its [fencing token](LockGuard::fencing_token) stops a holder that stood still.
+/// In a [strict](crate::Consistency::Strict) database, only the side with a majority grants the
+/// lock, to one guard at a time. Use the [fencing token](LockGuard::fencing_token) to stop a holder
+/// that has lost the lock without noticing.
 ///
-/// In other databases **each island of a split can give out the lock**. There it suits work that
-/// should not be done twice, and not work that must not.
+/// In other databases, **each side of a network partition can grant the lock**. Use such a lock
+/// only to avoid duplicate work, and not where two holders would do harm.
 ///
-/// Redis clients see it as a string with an expiry, as `SET key token NX PX lease` writes it.
+/// Redis clients see the lock as a string with a TTL, as written by `SET key token NX PX lease`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -52,17 +54,19 @@ pub struct Lock {
 debug_as!(Lock, lock, key: lock.place.key.escape_ascii().to_string());
 
 impl Lock {
-    /// Takes the lock for `lease`, or at least 100 ms, if it is free. Choose a lease of several
-    /// seconds more than a change of the leader takes, which is up to the [silence
-    /// timeout](crate::NodeBuilder::node_timeout).
+    /// Acquires the lock if it is free, and otherwise returns `None`.
+    ///
+    /// `lease` is how long the lock lasts without a renewal, and is raised to at least 100 ms.
+    /// Choose a lease several seconds longer than a failover, which takes up to the
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout).
     ///
     /// # Errors
     ///
-    /// [`WriteError`]. If the lock was taken all the same, it is released.
+    /// [`WriteError`]. If the lock was acquired despite the error, it is released.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call releases the lock, if it has taken it.
+    /// If the future is dropped after it has acquired the lock, the lock is released.
     pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
         let lease = Term::allowed(lease);
@@ -88,17 +92,18 @@ impl Lock {
         Ok(Some(guard).filter(LockGuard::is_held))
     }
 
-    /// Waits until the lock is free, and takes it for `lease`. Waiters have no order. Limit the
-    /// wait with `tokio::time::timeout`.
+    /// Waits until the lock is free, and acquires it. See [`Lock::try_acquire`] for how to choose
+    /// `lease`. Waiters are not served in any particular order. To limit the wait, use
+    /// `tokio::time::timeout`.
     ///
     /// # Errors
     ///
-    /// As [`Lock::try_acquire`], except that the wait goes on through a change of the leader,
-    /// and through a time without a majority.
+    /// The errors of [`Lock::try_acquire`], except that the call keeps waiting during a failover,
+    /// and while there is no majority.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call releases the lock, if it has taken it.
+    /// If the future is dropped after it has acquired the lock, the lock is released.
     pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
         let span = tracing::debug_span!("acquire", table = self.place.raw.name());
         self.wait_for(lease).instrument(span).await
@@ -141,8 +146,8 @@ impl Holder {
     }
 }
 
-/// A [`Lock`] that is held. Its lease is renewed after each third. Dropping the guard releases the
-/// lock in the background.
+/// A [`Lock`] that you hold. The guard renews the lease each time a third of it has passed.
+/// Dropping the guard releases the lock in the background.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     /// `None` once there is nothing to release.
@@ -155,34 +160,35 @@ pub struct LockGuard {
 debug_as!(LockGuard, guard, is_held: guard.is_held());
 
 impl LockGuard {
-    /// Returns true unless the lease has run out by this machine's clock, or a renewal has found
-    /// that the lock was taken away.
+    /// Returns true if the guard still holds the lock: the lease has not run out by this machine's
+    /// clock, and no renewal has found that the lock was lost.
     pub fn is_held(&self) -> bool {
         self.term.as_ref().is_some_and(Term::lasts)
     }
 
-    /// Returns a number that is greater than that of every earlier guard of this lock, on any node.
-    /// `None` unless the database is strict, because only there the guards have one order.
+    /// Returns the fencing token: a number that is greater than that of every earlier holder of
+    /// this lock, on any node. Returns `None` if the database is not strict, because only a strict
+    /// database puts all holders in one order.
     ///
-    /// Send it with each request to the resource that the lock protects. The resource must refuse a
-    /// number below the greatest that it has seen. That stops a holder which has lost the lock and
-    /// does not know it yet.
+    /// Send the token with each request to the resource that the lock protects. The resource must
+    /// reject a token that is lower than the highest it has seen. This stops a holder that has lost
+    /// the lock and has not noticed yet.
     pub fn fencing_token(&self) -> Option<u64> {
         self.fencing_token
     }
 
-    /// Waits until the guard does not hold the lock any more.
+    /// Waits until the lock is lost, for example because its lease could not be renewed in time.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn lost(&self) {
         if let Some(term) = &self.term {
             term.ended().await;
         }
     }
 
-    /// Releases the lock. Returns false if it was lost before.
+    /// Releases the lock. Returns false if the lock had already been lost.
     ///
     /// # Errors
     ///
@@ -190,7 +196,7 @@ impl LockGuard {
     ///
     /// # Cancel safety
     ///
-    /// The lock is also released if the call is dropped.
+    /// The lock is also released if the future is dropped.
     pub async fn release(mut self) -> Result<bool, WriteError> {
         self.term = None;
         let Some(holder) = &self.holder else { return Ok(false) };

@@ -10,15 +10,16 @@ use tombolo_data::CollectionType::Hash;
 use tombolo_data::{Edit, Member};
 
 handle! {
-    /// A map from names to values. Redis clients see it as a hash.
+    /// A map from field names to values in a [`Database`](crate::Database). Redis clients see it as
+    /// a hash.
     ///
-    /// If a name is written concurrently, the later value wins. A name that is written again
-    /// survives a concurrent removal. Increments of a value add up.
+    /// If nodes write one field concurrently, the later value wins. A write of a field survives a
+    /// concurrent removal of that field. Concurrent increments of a field add up.
     Map<K, V>
 }
 
 impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
-    /// Returns the value under `name`.
+    /// Returns the value of the field `name`, like `HGET`.
     pub fn get<Q>(&self, name: &Q) -> Result<Option<V>, ReadError>
     where
         K: EncodesAs<Q>,
@@ -29,7 +30,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
         Ok(field.map(|field| self.place.decode(field.value())).transpose()?)
     }
 
-    /// Returns true if there is a value under `name`.
+    /// Returns true if the field `name` exists.
     pub fn contains<Q>(&self, name: &Q) -> Result<bool, ReadError>
     where
         K: EncodesAs<Q>,
@@ -42,17 +43,18 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
             .is_some())
     }
 
-    /// Returns the number of names, which is kept, not counted.
+    /// Returns the number of fields. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
         Ok(self.place.members(&self.source, Hash)?.len())
     }
 
-    /// Returns true if there are no names.
+    /// Returns true if the map has no fields.
     pub fn is_empty(&self) -> Result<bool, ReadError> {
         Ok(self.len()? == 0)
     }
 
-    /// Returns all names with their values. Up to 512 come in the order of their first writes.
+    /// Returns all fields with their values, like `HGETALL`. A map of up to 512 fields is returned
+    /// in insertion order.
     pub fn to_vec(&self) -> Result<Vec<(K, V)>, ReadError> {
         let place = &self.place;
         let decode = |it: Member<'_>| Ok((place.decode(it.name())?, place.decode(it.value())?));
@@ -61,7 +63,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
 }
 
 impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
-    /// Writes a value. Returns true if the name is new.
+    /// Sets the field `name` to `value`, like `HSET`. Returns true if the field is new.
     pub fn insert<Q, W>(&self, name: &Q, value: &W) -> Write<'static, bool>
     where
         K: EncodesAs<Q>,
@@ -74,7 +76,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
         self.place.edit("insert", put(), flag)
     }
 
-    /// Removes a name. Returns true if it was there.
+    /// Removes the field `name`, like `HDEL`. Returns true if the field existed.
     pub fn remove<Q>(&self, name: &Q) -> Write<'static, bool>
     where
         K: EncodesAs<Q>,
@@ -89,8 +91,8 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
 }
 
 impl<K: DeserializeOwned> Map<K, i64> {
-    /// Adds to the number under `name`, which is 0 if there is none. Returns the sum, as
-    /// [`Counter::add`](crate::Counter::add) does.
+    /// Adds `by` to the number in the field `name`, like `HINCRBY`. A missing field counts as 0.
+    /// Returns the new value, as [`Counter::add`](crate::Counter::add) does.
     pub fn add<Q>(&self, name: &Q, by: i64) -> Write<'static, i64>
     where
         K: EncodesAs<Q>,

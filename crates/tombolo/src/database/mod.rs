@@ -28,28 +28,12 @@ use crate::typed::{Call, Options, Transaction, Write};
 use place::Place;
 use std::time::Duration;
 
-/// A replicated table of values, counters, maps, sets, sorted sets, lists, streams and locks, each
-/// under a key of its own. A handle names a key and its types, and costs no access to the table.
+/// A replicated table with the data types of Redis: strings, counters, hashes, sets, sorted sets,
+/// lists and streams, as well as locks. Open it with [`Node::open`](crate::Node::open). Cloning is
+/// cheap.
 ///
-/// In an `ordered` database the leader orders all writes; in an `eventual` one every node writes to
-/// its own copy at once. Both go on during a split. When the split heals, the
-/// increments of both sides add up, and the members of both are kept. A removal removes only what
-/// its node had seen. A key that got two types keeps one of them: the other is in the conflict
-/// ledger.
-///
-/// A [strict](crate::Consistency::Strict) database has no such merges: only the majority goes on in
-/// a split. Its reads are local too, and may be stale, unless they follow [`Database::latest`].
-///
-/// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
-/// and `db7` here. So that every language can read them, text and bytes are stored as they are, and
-/// all other types as JSON, in which a number is its digits. A write rejects a value that would not
-/// read back from JSON as it was written, such as `Some(None)` or an infinite float.
-///
-/// Reads are local, and wait only while a write to the same large collection is applied. They fail
-/// with a [`ReadError`](crate::ReadError) if the key holds other types. Writes wait until the nodes
-/// that [`Database::with_ack`] names have them, and fail with a [`WriteError`].
-///
-/// Created by [`Node::open`](crate::Node::open). Cloning is cheap.
+/// Methods such as [`Database::counter`] and [`Database::list`] return a typed handle for one key.
+/// Creating a handle does not read or write anything.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -66,6 +50,34 @@ use std::time::Duration;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// Reads use this node's copy, and wait only while a write to the same large collection is being
+/// applied. They fail with a [`ReadError`](crate::ReadError) if the key holds another type. Writes
+/// wait for [acknowledgements](Database::with_ack), and fail with a [`WriteError`].
+///
+/// # Consistency
+///
+/// A new database is `ordered`: one leader executes all writes. In an `eventual` database, each
+/// node writes to its own copy at once. In both modes, all sides of a network partition keep
+/// accepting writes, and are merged when the partition heals:
+///
+/// - The increments of both sides add up, and the elements that either side added are kept.
+/// - A removal removes only what its node had seen.
+/// - If the sides gave one key different data types, one type is kept, and the other goes to the
+///   conflict log.
+///
+/// A [strict](crate::Consistency::Strict) database never needs a merge, because only the side with
+/// a majority accepts writes. Its reads are also local, and may be stale unless you call
+/// [`Database::latest`] first.
+///
+/// # Sharing data with Redis clients
+///
+/// Redis clients of the same cluster see the same data. For example, the Redis databases 0 and 7
+/// are the tables `default` and `db7`.
+///
+/// Strings and bytes are stored unchanged, and all other types as JSON, so the number 42 is stored
+/// as `42`. A write fails if its value would not read back from JSON unchanged, such as
+/// `Some(None)` or an infinite float.
 #[derive(Clone)]
 pub struct Database {
     raw: RawTable,
@@ -80,8 +92,8 @@ impl Database {
         Database { raw, ack, timeout }
     }
 
-    /// Returns the same database with other defaults: its writes wait for `ack`, for at most
-    /// `timeout`.
+    /// Returns a handle to the same database whose writes wait for the nodes given by `ack`, for at
+    /// most `timeout`.
     #[must_use]
     pub fn with_ack(&self, ack: Ack, timeout: Duration) -> Database {
         Database { ack, timeout, ..self.clone() }
@@ -93,79 +105,85 @@ impl Database {
         &self.raw
     }
 
-    /// Waits until this node has every write that was acknowledged before the call, if the database
-    /// is strict. A read that follows is then linearizable. It costs a round trip to a majority.
-    /// Other databases return at once, and their reads stay local.
+    /// Makes the next read of a strict database linearizable.
+    ///
+    /// Waits until this node has every write that was acknowledged before the call. This costs a
+    /// round trip to a majority of the voters. For a database that is not strict, the call returns
+    /// at once, and reads may still be stale.
     ///
     /// # Errors
     ///
-    /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    /// [`WriteError::NoMajority`] if no majority is reached within the write timeout, or another
+    /// error that a write can return.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn latest(&self) -> Result<&Self, WriteError> {
         self.raw.barrier(self.timeout).await.map(|()| self)
     }
 
-    /// Returns the value under `key`, which Redis clients see as a string.
+    /// Returns a handle for the single value at `key`. Redis clients see it as a string.
     pub fn value<T>(&self, key: impl AsRef<[u8]>) -> Value<T> {
         Value::new(self.place(key))
     }
 
-    /// Returns the counter under `key`. A new counter is 0.
+    /// Returns a handle for the counter at `key`. A missing key counts as 0.
     pub fn counter(&self, key: impl AsRef<[u8]>) -> Counter {
         Counter::new(self.place(key))
     }
 
-    /// Returns the map under `key`, which Redis clients see as a hash. A new map is empty.
+    /// Returns a handle for the map at `key`. Redis clients see it as a hash. A missing key counts
+    /// as an empty map.
     pub fn map<K, V>(&self, key: impl AsRef<[u8]>) -> Map<K, V> {
         Map::new(self.place(key))
     }
 
-    /// Returns the set under `key`. A new set is empty.
+    /// Returns a handle for the set at `key`. A missing key counts as an empty set.
     pub fn set<T>(&self, key: impl AsRef<[u8]>) -> Set<T> {
         Set::new(self.place(key))
     }
 
-    /// Returns the sorted set under `key`. A new sorted set is empty.
+    /// Returns a handle for the sorted set at `key`. A missing key counts as an empty sorted set.
     pub fn sorted_set<T>(&self, key: impl AsRef<[u8]>) -> SortedSet<T> {
         SortedSet::new(self.place(key))
     }
 
-    /// Returns the list under `key`. A new list is empty.
+    /// Returns a handle for the list at `key`. A missing key counts as an empty list.
     pub fn list<T>(&self, key: impl AsRef<[u8]>) -> List<T> {
         List::new(self.place(key))
     }
 
-    /// Returns the stream under `key`. A new stream is empty.
+    /// Returns a handle for the stream at `key`. A missing key counts as an empty stream.
     pub fn stream<K, V>(&self, key: impl AsRef<[u8]>) -> Stream<K, V> {
         Stream::new(self.place(key))
     }
 
-    /// Returns the lock under `key`. A new lock is free.
+    /// Returns a handle for the lock at `key`. This does not acquire the lock.
     pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
         // A holder changes only its own token, which a guard may take for the other node's.
         let raw = if self.raw.guard().is_some() { self.raw.lend() } else { self.raw.clone() };
         Lock { place: Place { raw, ..self.place(key) } }
     }
 
-    /// Returns true if `key` holds something.
+    /// Returns true if `key` exists, whatever its data type.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         self.raw.look(|at| at.exists(key.as_ref()))
     }
 
-    /// Removes whatever `key` holds. Returns true if it held something. Concurrent additions by
-    /// other nodes survive.
+    /// Deletes `key`, whatever its data type, like `DEL`. Returns true if the key existed. Elements
+    /// that other nodes add concurrently survive.
     #[doc(alias = "delete")]
     pub fn remove(&self, key: impl AsRef<[u8]>) -> Write<'static, bool> {
         self.place(key).clear("remove")
     }
 
-    /// Reads and changes several keys in one step, as
-    /// [`Table::transaction`](crate::Table::transaction) does. `run` is called again if a key that
-    /// it read has changed, so it must have no other effects. In a split each island has a leader
-    /// of its own.
+    /// Reads and writes several keys atomically, like
+    /// [`Table::transaction`](crate::Table::transaction). `run` is called again if a key that it
+    /// read has changed, so **it must have no side effects**.
+    ///
+    /// In a network partition, each side executes its own transactions, unless the database is
+    /// strict.
     ///
     /// # Errors
     ///
@@ -193,8 +211,8 @@ impl Database {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, the transaction applies all of its writes or none. Its result is
+    /// lost, including any value that it removed.
     pub fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
         &self,
         run: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,

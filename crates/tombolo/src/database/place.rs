@@ -247,8 +247,8 @@ macro_rules! handle {
         }
 
         impl<$($of,)* S: Source> $name<$($of,)* S> {
-            /// Returns the time until the key expires. `None` if it holds nothing, or does not
-            /// expire.
+            /// Returns the key's remaining TTL. Returns `None` if the key does not exist, or does
+            /// not expire.
             #[doc(alias = "ttl")]
             pub fn remaining(&self) -> Option<std::time::Duration> {
                 self.source.remaining(&self.place.raw, &self.place.key)
@@ -261,8 +261,8 @@ macro_rules! handle {
                 $name { place, source: (), types: std::marker::PhantomData }
             }
 
-            /// Makes the key expire after `ttl`, or never with `None`. Returns false if it holds
-            /// nothing.
+            /// Sets the key's TTL, like `EXPIRE`, or removes the TTL with `None`. Returns false if
+            /// the key does not exist.
             #[doc(alias = "expire", alias = "persist")]
             pub fn touch(
                 &self,
@@ -271,8 +271,8 @@ macro_rules! handle {
                 self.place.touch(ttl.into())
             }
 
-            /// Removes the key, whatever it holds. Returns false if it held nothing. Concurrent
-            /// additions by other nodes survive.
+            /// Deletes the key, whatever its data type. Returns false if the key did not exist.
+            /// Elements that other nodes add concurrently survive.
             pub fn clear(&self) -> Write<'static, bool> {
                 self.place.clear("clear")
             }

@@ -9,8 +9,11 @@ use serde::de::DeserializeOwned;
 use tombolo_data::{CollectionType, Edit};
 
 handle! {
-    /// A set. After a split, the members of both sides are kept. A member that was inserted again
-    /// survives a concurrent removal. Members are equal if their bytes are.
+    /// A set in a [`Database`](crate::Database), like a Redis set. Two members are equal if their
+    /// encoded bytes are equal.
+    ///
+    /// After a network partition, the members that either side added are kept. Inserting a member
+    /// wins over a concurrent removal of that member.
     Set<T>
 }
 
@@ -28,7 +31,7 @@ impl<T: DeserializeOwned, S: Source> Set<T, S> {
             .is_some())
     }
 
-    /// Returns the number of members, which is kept, not counted.
+    /// Returns the number of members. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
         Ok(self.place.members(&self.source, CollectionType::Set)?.len())
     }

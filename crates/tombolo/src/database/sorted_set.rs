@@ -11,11 +11,12 @@ use tombolo_data::CollectionType::SortedSet as Sorted;
 use tombolo_data::{Edit, Member};
 
 handle! {
-    /// Members in the order of their scores, such as a leaderboard. Members with equal scores are
-    /// in the order of their bytes. Finding a rank or a score takes logarithmic time.
+    /// A set in a [`Database`](crate::Database) whose members are sorted by score, like a Redis
+    /// sorted set. Use it for a leaderboard, for example. Members with equal scores are sorted by
+    /// their bytes. Finding a rank or a score takes logarithmic time.
     ///
-    /// If a member's score is written concurrently, the later score wins, and all increments are
-    /// added to it.
+    /// If nodes set one member's score concurrently, the later score wins, and all concurrent
+    /// increments are added to it.
     SortedSet<T>
 }
 
@@ -35,7 +36,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
             .map(Member::score))
     }
 
-    /// Returns true if `member` has a score.
+    /// Returns true if `member` is in the sorted set.
     pub fn contains<B>(&self, member: &B) -> Result<bool, ReadError>
     where
         T: EncodesAs<B>,
@@ -68,7 +69,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
             .map(|rank| members.len() - 1 - rank))
     }
 
-    /// Returns the number of members, which is kept, not counted.
+    /// Returns the number of members. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
         Ok(self.place.members(&self.source, Sorted)?.len())
     }
@@ -78,14 +79,14 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         Ok(self.len()? == 0)
     }
 
-    /// Returns the members with these ranks and their scores, the lowest score first. Ranks beyond
-    /// the end are left out.
+    /// Returns the members whose ranks are in `bounds`, with their scores, lowest score first.
+    /// Ranks beyond the end are ignored.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
         let members = self.place.members(&self.source, Sorted)?;
         Ok(self.place.scored(members.range(ranks(bounds, members.len())))?)
     }
 
-    /// Does the same as [`SortedSet::range`] from the other end: `..10` is the top ten.
+    /// Like [`SortedSet::range`], but highest score first. For example, `..10` returns the top ten.
     pub fn rev_range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
         let members = self.place.members(&self.source, Sorted)?;
         let len = members.len();
@@ -111,7 +112,8 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
 }
 
 impl<T: DeserializeOwned> SortedSet<T> {
-    /// Adds a member, or writes its score. Returns true if the member is new.
+    /// Adds a member, or sets the score of an existing member, like `ZADD`. Returns true if the
+    /// member is new.
     pub fn insert<B>(&self, member: &B, score: f64) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
@@ -121,8 +123,8 @@ impl<T: DeserializeOwned> SortedSet<T> {
         self.place.edit("insert", put, flag)
     }
 
-    /// Adds to the score of a member, which begins at 0. Returns the sum, as
-    /// [`Counter::add`](crate::Counter::add) does.
+    /// Adds `by` to the score of a member, like `ZINCRBY`. A missing member starts at 0. Returns
+    /// the new score.
     pub fn add<B>(&self, member: &B, by: f64) -> Write<'static, f64>
     where
         T: EncodesAs<B>,

@@ -13,12 +13,14 @@ use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Order, StreamId};
 type Entries<K, V> = Vec<(StreamId, Result<Vec<(K, V)>, DecodeError>)>;
 
 handle! {
-    /// A stream: entries in the order of their ids, each with fields that have a name and a value.
-    /// After a split, the entries of both sides are kept.
+    /// An append-only log in a [`Database`](crate::Database), like a Redis stream. Entries are
+    /// sorted by id, and each has fields with a name and a value. After a network partition, the
+    /// entries of both sides are kept.
     ///
-    /// Readers keep their own place, or share the work as consumers of a *group*. A group delivers
-    /// each entry at least once: the entry is pending until it is acknowledged, and another
-    /// consumer can claim it. The leader makes all changes.
+    /// Each reader can track its own position with [`Stream::after`], or several consumers can
+    /// share the work in a *consumer group*. A group delivers each entry at least once: the entry
+    /// stays pending until it is acknowledged, and another consumer can claim it. The leader
+    /// executes all writes to a stream.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -39,7 +41,7 @@ handle! {
 }
 
 impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
-    /// Returns the number of entries, which is kept, not counted.
+    /// Returns the number of entries. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
         Ok(stored(&self.place, &self.source)?.len())
     }
@@ -54,10 +56,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
         Ok(stored(&self.place, &self.source)?.last_id())
     }
 
-    /// Returns up to `count` entries with ids above `id`; [`StreamId::MIN`] for the first ones.
+    /// Returns up to `count` entries whose ids are greater than `id`, like `XREAD`. Pass
+    /// [`StreamId::MIN`] to start at the beginning.
     ///
-    /// When a split heals, the entries of the other side may lie before the place of such a reader.
-    /// Use a group where none may be missed.
+    /// When a network partition heals, entries from the other side may have lower ids than your
+    /// position, so you would miss them. Use a consumer group if no entry may be missed.
     #[doc(alias = "xread", alias = "xrange")]
     pub fn after(&self, id: StreamId, count: usize) -> Result<Entries<K, V>, ReadError> {
         let stream = stored(&self.place, &self.source)?;
@@ -67,11 +70,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
 }
 
 impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> {
-    /// Does the same as [`Stream::after`], but waits for an entry for at most `limit`.
+    /// Like [`Stream::after`], but waits for an entry for at most `limit`.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn wait_after(
         &self,
         id: StreamId,
@@ -88,7 +91,8 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.after(id, count)
     }
 
-    /// Adds an entry with these fields, of which there must be at least one. Returns its id.
+    /// Appends an entry with the given fields, like `XADD`, and returns its id. An entry needs at
+    /// least one field.
     #[doc(alias = "xadd")]
     pub fn push<'f, Q, B>(
         &self,
@@ -112,30 +116,34 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.change("remove", Ok(Edit::RemoveEntry(id)))
     }
 
-    /// Removes all entries but the last `count`. Returns the number of those that it has removed.
+    /// Removes all entries except the newest `count`, like `XTRIM`. Returns the number of removed
+    /// entries.
     #[doc(alias = "xtrim")]
     pub fn trim(&self, count: usize) -> Write<'static, usize> {
         self.change("trim", Ok(Edit::TrimEntries(count)))
     }
 
-    /// Creates a group that begins with the first entry. Returns false if it exists already.
+    /// Creates a consumer group that starts at the first entry of the stream. Returns false if the
+    /// group already exists.
     #[doc(alias = "xgroup")]
     pub fn create_group(&self, group: &str) -> Write<'static, bool> {
         self.change("create_group", Ok(Edit::CreateGroup(group.into())))
     }
 
-    /// Removes a group with its pending entries. Returns true if it was there.
+    /// Removes a consumer group with its list of pending entries. Returns true if the group
+    /// existed.
     pub fn remove_group(&self, group: &str) -> Write<'static, bool> {
         self.change("remove_group", Ok(Edit::RemoveGroup(group.into())))
     }
 
-    /// Gives `consumer` up to `count` entries that the group has not delivered yet. They are
-    /// pending from then on, also if the call fails meanwhile.
+    /// Delivers up to `count` new entries of the group to `consumer`, like `XREADGROUP`. The
+    /// entries then stay pending until you [acknowledge](Stream::acknowledge) them, even if this
+    /// call returns an error.
     ///
     /// # Cancel safety
     ///
-    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
-    /// call with the same arguments. After that, they must be claimed.
+    /// If the future is dropped, its entries stay pending. For one minute, this node returns them
+    /// to the next call with the same arguments. After that, use [`Stream::claim`] to get them.
     #[doc(alias = "xreadgroup")]
     pub fn deliver(
         &self,
@@ -147,13 +155,13 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.entries("deliver", group, consumer, deliver, None)
     }
 
-    /// Does the same as [`Stream::deliver`], and waits as
+    /// Like [`Stream::deliver`], but waits up to `limit` for an entry, as
     /// [`List::wait_pop_front`](crate::List::wait_pop_front) does.
     ///
     /// # Cancel safety
     ///
-    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
-    /// call with the same arguments. After that, they must be claimed.
+    /// If the future is dropped, its entries stay pending. For one minute, this node returns them
+    /// to the next call with the same arguments. After that, use [`Stream::claim`] to get them.
     pub fn wait_deliver(
         &self,
         group: &str,
@@ -165,14 +173,14 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.entries("wait_deliver", group, consumer, deliver, Some(limit))
     }
 
-    /// Gives `consumer` up to `count` pending entries that were delivered at least `idle` ago. Call
-    /// this now and then, for the entries of consumers that have ended. Takes time in proportion to
-    /// the number of pending entries.
+    /// Transfers to `consumer` up to `count` pending entries that were delivered at least `idle`
+    /// ago, like `XAUTOCLAIM`. Call this periodically, to take over the entries of consumers that
+    /// have crashed. Takes time proportional to the number of pending entries.
     ///
     /// # Cancel safety
     ///
-    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
-    /// call with the same arguments. After that, they must be claimed.
+    /// If the future is dropped, its entries stay pending. For one minute, this node returns them
+    /// to the next call with the same arguments. After that, use [`Stream::claim`] to get them.
     #[doc(alias = "xautoclaim")]
     pub fn claim(
         &self,
@@ -185,7 +193,8 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.entries("claim", group, consumer, claim, None)
     }
 
-    /// Ends the delivery of an entry. Returns true if it was pending.
+    /// Marks an entry as processed by the group, like `XACK`. Returns true if the entry was
+    /// pending.
     #[doc(alias = "xack")]
     pub fn acknowledge(&self, group: &str, id: StreamId) -> Write<'static, bool> {
         self.change("acknowledge", Ok(Edit::Acknowledge(group.into(), id)))

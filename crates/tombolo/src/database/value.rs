@@ -9,19 +9,21 @@ use serde::de::DeserializeOwned;
 use tombolo_data::{Expect, Order};
 
 handle! {
-    /// One value, which Redis clients see as a string. Of concurrent writes, the later one stays.
+    /// A single value in a [`Database`](crate::Database). Redis clients see it as a string. If
+    /// nodes write it concurrently, the later write wins.
     Value<T>
 }
 
 impl<T: DeserializeOwned, S: Source> Value<T, S> {
-    /// Returns the value as this node knows it.
+    /// Returns the value on this node, or `None` if the key does not exist.
     pub fn get(&self) -> Result<Option<T>, ReadError> {
         self.place.string(&self.source)
     }
 }
 
 impl<T: DeserializeOwned> Value<T> {
-    /// Writes the value, in place of whatever the key holds and of its expiry.
+    /// Sets the value, like `SET`. This replaces the key's previous content, whatever its data
+    /// type, and its expiry.
     #[doc(alias = "set")]
     pub fn insert<B>(&self, value: &B) -> Write<'static, ()>
     where
@@ -31,8 +33,8 @@ impl<T: DeserializeOwned> Value<T> {
         self.place.edit("insert", plain::encode::<T, _>(value).map(put), |_, _| Ok(()))
     }
 
-    /// Has the leader write the value if the key holds nothing. Returns false if it holds
-    /// something.
+    /// Sets the value only if the key does not exist, like `SET … NX`. The leader executes the
+    /// check and the write. Returns false if the key exists.
     #[doc(alias = "setnx")]
     pub fn insert_new<B>(&self, value: &B) -> Write<'static, bool>
     where

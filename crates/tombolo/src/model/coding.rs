@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-/// Error for a key or value that cannot be serialized, or could not be deserialized again. Nothing
-/// was changed. Change the type.
+/// A key or value cannot be serialized, or would not deserialize to the same value. Nothing was
+/// changed. [`Table`](crate::Table#types-that-can-be-stored) lists the types that can be stored.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the {what} cannot be {done}: {cause}; change its type")]
 pub struct EncodeError {
@@ -22,13 +22,14 @@ impl EncodeError {
     }
 }
 
-/// A record's bytes are not of the type that the table was opened with. Another version of the
-/// program wrote them: see [`Table`](crate::Table#versions-of-a-program).
+/// A stored record cannot be decoded as the type that the table was opened with. Usually another
+/// version of the application wrote the record; see
+/// [`Table`](crate::Table#versions-of-an-application).
 ///
-/// The record stays as it is, and other records can be read all the same.
+/// The record is unchanged, and other records can still be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the record {} of table {:?} does not have the type it was opened with: {}",
+    "the record {} of table {:?} does not match the type that the table was opened with: {}",
     .0.shown, .0.table, .0.cause
 )]
 pub struct DecodeError(pub(crate) Box<Unreadable>);

@@ -7,18 +7,23 @@ use std::time::SystemTime;
 use tombolo_core::{Kind, Refused};
 use tombolo_data::{Refusal, TransactionError};
 
-/// Error of a write, an atomic operation or a transaction.
+/// An error from a write, an atomic operation or a transaction.
 ///
-/// Nothing was changed, except after [`Timeout`](Self::Timeout) and [`Lost`](Self::Lost), and
-/// perhaps after [`Uncertain`](Self::Uncertain). [`WriteError::is_undone`] tells these apart.
+/// Most errors mean that nothing was changed. The exceptions are [`Timeout`](Self::Timeout),
+/// [`Lost`](Self::Lost) and [`Popped`](Self::Popped), where the write was applied, and
+/// [`Uncertain`](Self::Uncertain), where it may have been. [`WriteError::is_undone`] tells these
+/// cases apart.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// The node has not joined its cluster yet, or the table is being filled from the peers for the
-    /// first time. Try again shortly.
-    #[error("the node has not joined the cluster, or the table is being filled; try again shortly")]
+    /// The node has not joined its cluster yet, or the table is still in its initial sync from the
+    /// other nodes. Retry shortly.
+    #[error(
+        "the node has not joined the cluster yet, or the table is in its initial sync; try again \
+         shortly"
+    )]
     NotReady,
-    /// Key and value together are larger than a record may be. Split the value.
+    /// The key and the value together exceed the size limit of a record, 64 MiB. Split the value.
     #[error("key and value are {size} bytes together, and at most {limit} are allowed")]
     TooLarge {
         /// Combined size of key and value, in bytes.
@@ -26,104 +31,129 @@ pub enum WriteError {
         /// Maximum size of a record, in bytes.
         limit: usize,
     },
-    /// The memory of this node is full, and the write needs more of it. Deletes, changes of an
-    /// expiry and values that are no longer than the ones they replace are accepted. Delete
-    /// records, or raise the limit on every node ([`Node::set_max_memory`]).
+    /// This node has reached its memory limit, and the write needs more memory. Delete records, or
+    /// raise the limit on every node with [`Node::set_max_memory`](crate::Node::set_max_memory).
     ///
-    /// [`Node::set_max_memory`]: crate::Node::set_max_memory
-    #[error("the memory of this node is full; delete records, or raise max-memory on every node")]
-    MemoryFull,
-    /// The operation needs another kind of table: objects are added to and deleted from bags, and
-    /// values are put into the others.
+    /// The node still accepts deletes, TTL updates, and values that are no larger than the ones
+    /// they replace.
     #[error(
-        "the table is kind={0}: objects are added to and deleted from kind=bag, \
-         values are put into kind=set and kind=ordered_set"
+        "the memory of this node is full, so nothing was written; delete keys, or raise the \
+         memory limit (max-memory) on every node"
+    )]
+    MemoryFull,
+    /// The operation does not fit the table's kind: it is a bag operation on a table that is not a
+    /// bag, or the reverse. Contains the table's kind.
+    #[error(
+        "this operation does not work on a table with kind={0}: a bag has operations to add and \
+         remove single values, and kind=set and kind=ordered_set have operations to put a key's \
+         value"
     )]
     Kind(Kind),
-    /// The table holds Rust values, and a call of the feature `raw` wrote other bytes, or could
-    /// have. Use the methods of [`Table`](crate::Table).
+    /// The table stores Rust values, and a method of the feature `raw` tried to write arbitrary
+    /// bytes. Use the methods of [`Table`](crate::Table) instead.
     #[error(
-        "the table is typed, and takes no other bytes: use the methods of its Table, such as \
-         Table::transaction, or give JSON to `tombolo set` or HTTP"
+        "the table is typed, so it does not accept raw bytes: use the methods of its Table, such \
+         as Table::transaction, or give JSON to `tombolo set` or HTTP"
     )]
     Typed,
-    /// A text is not the JSON of a key or a value of a typed table.
+    /// A key or value for a typed table was given as JSON, and that JSON is not valid for the
+    /// table.
     #[error("{0}")]
     Json(String),
-    /// The table was dropped, or another node declared it differently before it was ever open here.
-    /// Open the table again: a dropped table is then recreated empty.
-    #[error("the table was dropped, or replaced by another node's; open it again")]
+    /// The table was dropped, or was replaced by a table that another node created with a different
+    /// configuration at the same time. Open the table again. A dropped table is then created anew,
+    /// empty.
+    #[error(
+        "the table was dropped, or replaced by another node's table of the same name; open it again"
+    )]
     TableDropped,
-    /// The table is [paused](crate::Table::pause).
-    #[error("the table is paused; wait until it moves again")]
+    /// The table is [paused](crate::Table::pause) on this node, and the write timed out before the
+    /// pause ended.
+    #[error("the table is paused on this node, so nothing was written; try again after the pause")]
     Paused,
-    /// The node has left the cluster or had to stop. Start it again.
+    /// The node has left the cluster or has stopped. [`Node::stopped`](crate::Node::stopped)
+    /// returns the reason. Start a new node.
     #[error("the node has stopped")]
     Stopped,
-    /// The table is declared `consistency=ordered`, so a write cannot be made at once. Only
-    /// calls of the feature `raw` fail so.
-    #[error("the leader orders the writes of this table; use a write that waits, such as `write`")]
+    /// A write that cannot wait was used on an `ordered` table, whose writes must go through the
+    /// leader. Only methods of the feature `raw` return this error.
+    #[error(
+        "writes to this table go through the leader, so they cannot be applied immediately; use \
+         an asynchronous method, such as `write`"
+    )]
     Ordered,
-    /// The transaction needs the leader, and this node cannot execute it now. Only calls of
-    /// the feature `raw` fail so.
-    #[error("the write needs the leader, which is another node or busy; send it there")]
+    /// The transaction must run on the leader, and this node cannot execute it now. Only methods of
+    /// the feature `raw` return this error.
+    #[error(
+        "only the leader can execute this write, and this node is not the leader or is busy; send \
+         the write to the leader"
+    )]
     NotLeader,
 
-    /// The write depends on a key with concurrent values, and the table's resolver or version
-    /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
-    /// both, as `merge_only` does. Try again, or replace all values by a plain write or
+    /// The write depends on the value of a key that has an unresolved conflict. The table's
+    /// conflict function is missing on this node, has panicked, hangs, or keeps all values, as the
+    /// policy `merge_only` does.
+    ///
+    /// Retry, or replace the conflicting values with a plain write or with
     /// [`Table::resolve`](crate::Table::resolve).
     #[error("{}", TransactionError::Unresolved)]
     Unresolved,
-    /// The write is [guarded](crate::NodeDownEvent::guarded), and would have changed the value or
-    /// the expiry of a record that the node may have written after its return.
+    /// A [guarded](crate::NodeDownEvent::guarded) cleanup tried to change the value or expiry of a
+    /// record that the other node may have written after it returned. The record is unchanged.
     #[error("{}", TransactionError::Spared)]
     Protected,
-    /// The operation does not fit what the key holds, or the table.
+    /// The operation is not valid for the key's current value, or for this table. For example, it
+    /// increments a value that is not a number.
     #[error(transparent)]
     Invalid(TransactionError),
     /// A key or a value cannot be encoded.
     #[error(transparent)]
     Encode(#[from] EncodeError),
-    /// The write depends on a value that is of another type.
+    /// The write depends on a stored value that cannot be decoded as the handle's type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// The leader has refused the write. Another leader would refuse it, too.
+    /// The leader refused the write. [`Refused`] says why.
     #[error("{0}")]
     Refused(#[from] Refused),
-    /// The island had no leader in time, because members are coming or going, or because this node
-    /// cannot reach the leader that its peers follow. Try again.
-    #[error("no node led the table in time, so nothing was changed; try again")]
+    /// No leader was available before the timeout, because nodes are joining or leaving, or because
+    /// this node cannot reach the leader that its peers follow. Nothing was changed, so it is safe
+    /// to retry.
+    #[error("the table had no leader before the timeout, so nothing was changed; try again")]
     NoLeader,
-    /// The table is strict, and this node has had no leader with a majority for the whole timeout.
-    /// The text has the reason and the remedy.
+    /// The table is strict, and this node could not reach a leader with a majority before the
+    /// timeout. Nothing was changed. The message says why, and how to fix it.
     #[error("nothing was done: {0}")]
     NoMajority(String),
-    /// The leader was asked and has not answered in time, or ended. The write may have been made,
-    /// once, or may yet be: read the key before trying again.
+    /// The write was sent to the leader, which failed or did not reply in time. The write may or
+    /// may not take effect, now or later, but at most once. Read the key before you retry.
     #[error(
-        "{asked} was asked and has not answered: it may have been carried out, or may yet be; \
-         read the key before trying again"
+        "no reply from {asked}; the write may or may not take effect; read the key before trying \
+         again"
     )]
     Uncertain {
-        /// Name of the node that was asked last.
+        /// The name of the node that the write was last sent to.
         asked: String,
     },
-    /// The write was made, but its result was too large to be remembered when the leader ended.
-    #[error("it was carried out, but its result was lost with the leader")]
+    /// The write was applied, but its result is lost: the leader failed, and the result was too
+    /// large to be kept for that case. Do not repeat the write.
+    #[error(
+        "the write took effect, but its result was lost when the leader failed; do not repeat the \
+         write"
+    )]
     Lost,
-    /// An element has left its list, and is not of the list's type. The error has its bytes.
-    #[error("the element was taken from its list: {0}")]
+    /// An element was removed from its list, but cannot be decoded as the list's element type. The
+    /// error contains the element.
+    #[error("the element was removed from its list, but cannot be decoded: {0}")]
     Popped(DecodeError),
-    /// The write was made and goes on replicating, but not all nodes acknowledged it in time. Do
-    /// not repeat it: [`Table::acknowledged`](crate::Table::acknowledged) waits longer for the
-    /// receipt in this error.
+    /// The write was applied and continues to replicate, but not all required nodes acknowledged it
+    /// in time. Do not repeat the write. To wait longer, pass the receipt in this error to
+    /// [`Table::acknowledged`](crate::Table::acknowledged).
     #[error(transparent)]
     Timeout(#[from] AckTimeout),
 }
 
 impl WriteError {
-    /// Returns true if nothing was written, and nothing will be.
+    /// Returns true if the write had no effect and never will, so that it is safe to retry.
     pub fn is_undone(&self) -> bool {
         !matches!(
             self,
@@ -135,20 +165,25 @@ impl WriteError {
     }
 }
 
-/// Error of a read that can fail for more than the type of a record.
+/// An error from a read of a range, of a prefix, or of a key in a [`Database`](crate::Database).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The read needs an ordered table, and the table is of this kind.
-    #[error("the table is kind={0}, whose keys are in no order; declare it kind=ordered_set")]
+    /// The read needs a table that is [sorted](crate::Definition::sorted) by key. Contains the
+    /// table's actual kind.
+    #[error(
+        "the keys of the table are not sorted (kind={0}); use a table whose definition has \
+         `.sorted()`"
+    )]
     NotSorted(Kind),
-    /// The key of a database holds another type, such as a set instead of a map.
-    #[error("the key holds another type; use another key, or remove this one")]
+    /// The key holds another data type, such as a set instead of a map. Redis calls this error
+    /// `WRONGTYPE`.
+    #[error("the key holds a value of another type; use another key, or remove this key first")]
     OtherType,
-    /// The key, the bound or the member that was asked for cannot be encoded.
+    /// The given key, bound or member cannot be encoded.
     #[error(transparent)]
     Encode(#[from] EncodeError),
-    /// The record that was found is of another type.
+    /// The stored record cannot be decoded as the handle's type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
 }
@@ -187,45 +222,50 @@ impl From<Refusal> for WriteError {
     }
 }
 
-/// Reason why a node stopped.
+/// The reason why a node stopped, from [`Node::stopped`](crate::Node::stopped).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// Another process of this name is in the cluster and alive.
+    /// Another running process in the cluster has the same node name.
     #[error("{0}")]
     NameTaken(String),
-    /// A newer process of this name took this one's place.
-    #[error("a newer process took this node's name ({by}); give this one another name")]
+    /// A newer process with the same node name has replaced this one.
+    #[error("a newer process has taken this node's name ({by}); give each node a unique name")]
     Superseded {
         /// Identity of the newer process.
         by: String,
     },
-    /// A peer knows an earlier process of this name with a later start time. That process has
-    /// ended. So either its clock was ahead, or this process's clock is behind. Start again with
+    /// A peer remembers a previous process with this node name whose start time is later than that
+    /// of this process. The previous process has ended, so either its clock was ahead, or this
+    /// machine's clock is behind. Start the node again, and pass `started` to
     /// [`NodeBuilder::started_after`](crate::NodeBuilder::started_after).
     #[error(
-        "an earlier process of this node's name started later by its clock: start this one again \
-         as a later one"
+        "an earlier process with this node's name has a later start time, because one of the two \
+         clocks was wrong; start this node again, with a later start time"
     )]
     Outranked {
         /// Start time of the earlier process.
         started: SystemTime,
     },
-    /// The tables of the cluster need more memory than this node may use. The node stopped joining
-    /// before it ran out of memory. Give it more memory, and start it again.
+    /// The cluster's tables do not fit within this node's memory limit, so the node stopped while
+    /// it was joining. Raise the limit, and start the node again.
     #[error(
-        "the tables of the cluster do not fit into max-memory, which is {} here: give this node \
-         as much memory as the others have",
+        "the tables of the cluster do not fit into this node's max-memory of {}; give this node \
+         as much memory as the other nodes have",
         mebibytes(*limit)
     )]
     Memory {
         /// Memory limit of this node, in bytes.
         limit: u64,
     },
-    /// A task that the node cannot do without has panicked. That is a bug of Tombolo.
-    #[error("an internal check has failed: start the node again, and report the panic in its log")]
+    /// An essential task of the node panicked. This is a bug in Tombolo.
+    #[error(
+        "an internal check has failed, which is a bug in Tombolo; restart the node, and report \
+         the panic from its log"
+    )]
     Panicked,
-    /// An operator has [removed](crate::admin::Admin::remove) the node. It has left in order.
+    /// An operator [removed](crate::admin::Admin::remove) the node from the cluster. It has shut
+    /// down cleanly.
     #[error("the node was removed from its cluster")]
     Removed,
     /// [`Node::leave`](crate::Node::leave) was called.

@@ -7,32 +7,42 @@ use std::fmt;
 use std::sync::Arc;
 use tombolo_core::{Dot, Incarnation};
 
-/// Nodes that must have a write before it resolves.
+/// Which nodes must acknowledge a write before the write returns. A node acknowledges a write when
+/// it has applied the write.
+///
+/// Set this with [`NodeBuilder::ack`](crate::NodeBuilder::ack),
+/// [`Table::with_ack`](crate::Table::with_ack) or [`Write::ack`](crate::Write::ack).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Ack {
-    /// Every node that was linked at the time of the write. A node that goes down or falls silent
-    /// meanwhile is no longer waited for. A node whose links keep breaking is waited for again once
-    /// it has caught up. In a [zonal](crate::Consistency::Zonal) table, only the nodes of this
-    /// node's site count. Nodes that the table is held apart from never count.
+    /// Wait for every node that was connected at the time of the write. This is the default.
+    ///
+    /// The write stops waiting for a node that goes down or becomes unresponsive, so it also
+    /// succeeds in a network partition. A node whose connection keeps breaking is waited for again
+    /// once it has caught up.
+    ///
+    /// In a [zonal](crate::Consistency::Zonal) table, only the nodes of this node's site count.
+    /// Nodes with which the table has a blocked merge never count.
     #[default]
     All,
-    /// This node alone. The others get the write as fast as they can. A writer that is faster than
-    /// every peer is slowed down: it pauses for a few milliseconds now and then.
+    /// Do not wait for other nodes. They receive the write in the background. A writer that is
+    /// faster than all peers is slowed down by occasional pauses of a few milliseconds.
     Local,
-    /// The given number of nodes, this one included. With fewer nodes linked, the write waits for
-    /// others to link until its timeout.
+    /// Wait for this number of nodes, including this node. If fewer nodes are connected, the write
+    /// waits for more to connect, until its timeout.
     Count(usize),
-    /// Every member of the cluster, also those that are down or cut off now: the write waits until
-    /// each of them is back, replaced by a newer process of its name, or forgotten. Members report
-    /// ten times a second.
+    /// Wait for every node of the cluster, including nodes that are down. The write waits until
+    /// each such node has returned, has been replaced by a restarted process with its name, or has
+    /// been forgotten. Nodes report their progress ten times per second.
     Stable,
 }
 
-/// Name of one write: the process that made it, and its sequence number.
+/// Identifies one write, by the process that made it and a sequence number. Pass it to
+/// [`Table::acknowledged`](crate::Table::acknowledged) to wait for more acknowledgements.
 ///
-/// Of two writes of one process to one table, the later one compares greater. A node that has it
-/// has the earlier one, too. Receipts of different processes do not compare.
+/// For two writes of the same process to the same table, the later receipt compares greater, and a
+/// node that has the later write also has the earlier one. Receipts of different processes are not
+/// comparable.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Receipt {
     #[serde(serialize_with = "to_hex", deserialize_with = "from_hex")]
@@ -58,7 +68,7 @@ impl PartialOrd for Receipt {
 }
 
 impl Receipt {
-    /// Number of the process that made the write, unique in the cluster.
+    /// Returns the id of the process that made the write. The id is unique in the cluster.
     pub fn origin(&self) -> u64 {
         self.origin.0
     }
@@ -67,42 +77,47 @@ impl Receipt {
         Dot { origin: self.origin, seq: self.seq }
     }
 
-    /// Sequence number among the writes of the writing process to the table, from 1.
+    /// Returns the position of the write among all writes of that process to the table, starting at
+    /// 1.
     pub fn sequence(&self) -> u64 {
         self.seq
     }
 }
 
-/// Acknowledgements of a write.
+/// The result of a successful write: which nodes have acknowledged it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Acked {
-    /// Peers that have the write.
+    /// The names of the other nodes that have the write.
     pub by: Arc<[String]>,
-    /// Receipt of the write, or of the last of several, to wait for more nodes. `None` if there was
-    /// nothing to delete, so that nothing was written.
+    /// The receipt of the write, or of the last write if there were several. Pass it to
+    /// [`Table::acknowledged`](crate::Table::acknowledged) to wait for more nodes. `None` if
+    /// nothing was written, for example because the key to remove did not exist.
     pub receipt: Option<Receipt>,
 }
 
-/// Error of a write that not every awaited node acknowledged in time, or before this node ended.
-/// The write stays applied here and, while the node runs, goes on replicating.
+/// A write was applied, but not all required nodes acknowledged it before the timeout, or before
+/// this node stopped. The write is not rolled back, and continues to replicate while this node
+/// runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct AckTimeout {
-    /// Nodes that were waited for.
+    /// The acknowledgements that the write required.
     pub wanted: Ack,
-    /// Peers that have the write.
+    /// The names of the other nodes that have the write.
     pub by: Vec<String>,
-    /// Linked peers that are not known to have the write.
+    /// The names of the connected nodes that have not acknowledged the write.
     pub missing: Vec<String>,
-    /// True if the node ended before the timeout.
+    /// True if this node stopped before the timeout.
     pub ended: bool,
-    /// Receipt of the write, to wait longer. `None` if an atomic operation had nothing to write.
+    /// The receipt of the write. Pass it to [`Table::acknowledged`](crate::Table::acknowledged) to
+    /// wait longer. `None` if an atomic operation had nothing to write.
     pub receipt: Option<Receipt>,
 }
 
 impl AckTimeout {
-    /// Explains what the write waited for, if `missing` does not tell it. `None` for [`Ack::All`].
+    /// Returns a message that says what the write was waiting for, in the cases where `missing`
+    /// does not show that. Returns `None` for [`Ack::All`].
     pub fn shortfall(&self) -> Option<String> {
         // The 1 stands for this node.
         let have = 1 + self.by.len();
@@ -112,23 +127,26 @@ impl AckTimeout {
             Ack::Count(wanted) if there < wanted => {
                 let verb = if there == 1 { "is" } else { "are" };
                 Some(format!(
-                    "{wanted} nodes are wanted and {there} {verb} there, counting this one"
+                    "{wanted} nodes are required and only {there} {verb} linked, counting this one"
                 ))
             }
             Ack::Count(wanted) => {
                 let verb = if have == 1 { "has" } else { "have" };
-                Some(format!("{wanted} nodes are wanted and {have} {verb} it, counting this one"))
+                Some(format!(
+                    "{wanted} nodes are required and only {have} {verb} the write, counting this \
+                     one"
+                ))
             }
-            Ack::Stable => {
-                Some("every member must report it, also those that are down or cut off".to_owned())
-            }
+            Ack::Stable => Some(
+                "every node must acknowledge the write, including nodes that are down".to_owned(),
+            ),
         }
     }
 }
 
 impl fmt::Display for AckTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let when = if self.ended { "before the node ended" } else { "in time" };
+        let when = if self.ended { "before this node stopped" } else { "in time" };
         match self.by.as_slice() {
             [] => write!(f, "applied here, but acknowledged by no peer {when}")?,
             by => write!(f, "applied here, but acknowledged only by {by:?} {when}")?,
@@ -140,9 +158,10 @@ impl fmt::Display for AckTimeout {
             write!(f, "; {shortfall}")?;
         }
         f.write_str(if self.ended {
-            "; those who have it pass it on, and if nobody does it is gone with this node"
+            "; the peers that have the write replicate it, and if no peer has it, it may be lost \
+             with this node"
         } else {
-            "; it goes on replicating, so do not write it again for that"
+            "; the write is still being replicated, so do not repeat it"
         })
     }
 }
@@ -162,18 +181,19 @@ mod tests {
     #[test]
     fn a_timeout_tells_too_few_nodes_from_slow_ones() {
         let few = text(Ack::Count(3), &["n2"], &[]);
-        assert!(few.contains("in time; 3 nodes are wanted and 2 are there"), "{few}");
+        assert!(few.contains("in time; 3 nodes are required and only 2 are linked"), "{few}");
         let slow = text(Ack::Count(3), &["n2"], &["n3"]);
-        assert!(slow.contains(r#"missing ["n3"]; 3 nodes are wanted and 2 have it"#), "{slow}");
+        let expected = r#"missing ["n3"]; 3 nodes are required and only 2 have the write"#;
+        assert!(slow.contains(expected), "{slow}");
     }
 
     #[test]
     fn a_write_that_every_linked_peer_has_may_wait_for_other_members() {
         assert_eq!(
             text(Ack::Stable, &["n2"], &[]),
-            "applied here, but acknowledged only by [\"n2\"] in time; every member must report it, \
-             also those that are down or cut off; it goes on replicating, so do not write it again \
-             for that"
+            "applied here, but acknowledged only by [\"n2\"] in time; every node must acknowledge \
+             the write, including nodes that are down; the write is still being replicated, so do \
+             not repeat it"
         );
     }
 }

@@ -12,28 +12,30 @@ use tombolo_core::{AdminError, Encoding, OwnerDown, TableConfig};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
 
-/// Administrative operations, from [`Node::admin`]. They alter and drop tables, decide how tables
-/// that were held apart merge, forget members, and simulate a network split.
+/// Administrative operations, from [`Node::admin`]. Use them to alter and drop tables, to decide
+/// blocked merges, to forget and remove nodes, and to simulate a network partition.
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'n> {
     pub(super) node: &'n Node,
 }
 
 impl<'n> Admin<'n> {
-    /// Alters the declaration of a table while the cluster runs: everything except its kind and
-    /// its encoding. A typed table stays typed.
+    /// Changes the configuration of a table on all nodes, while the cluster runs. The kind, the
+    /// encoding and a bag's secondary key cannot change, and a table cannot change to or from
+    /// `strict`.
     ///
-    /// A write is merged under the declaration that its node knew when it made the write. This
-    /// holds on every node, in whatever order the writes arrive.
+    /// Each write is merged under the configuration that its node had when it made the write. So
+    /// all nodes get the same result, in whatever order the writes arrive.
+    ///
+    /// Altering a strict table needs a majority of the voters, and is stored on disk like a write.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]. Nothing is changed then, except after [`AdminError::Uncertain`]. A strict
-    /// table needs a majority, and its alteration is on disk like a write.
+    /// [`AdminError`]. Nothing was changed, except possibly after [`AdminError::Uncertain`].
     ///
     /// # Cancel safety
     ///
-    /// A dropped call may have altered a strict table.
+    /// If the future is dropped, a strict table may or may not have been altered.
     pub async fn alter(self, name: &str, declaration: TableConfig) -> Result<(), AdminError> {
         self.alter_with(name, |_| declaration.clone()).await
     }
@@ -146,9 +148,9 @@ impl<'n> Admin<'n> {
         self.node.engine().tables().memory().set_granted(bytes);
     }
 
-    /// Makes this node lead its tables before every node that has not called this, whatever their
-    /// names. Call it on the nodes that have procedures which others lack. It lasts until the node
-    /// ends.
+    /// Makes this node the preferred leader of its tables, until it stops. It takes precedence over
+    /// all nodes that have not called this method, regardless of their names. Call it on nodes that
+    /// have registered procedures which other nodes lack.
     pub fn prefer_as_leader(self) {
         let prefer = |node: &mut tombolo_core::Node<_>, now| Ok(node.prefer_as_leader(now));
         let Ok::<_, Infallible>(()) = self.node.engine().command(prefer);
@@ -168,19 +170,22 @@ impl<'n> Admin<'n> {
         self.node.engine().tables().waive(name);
     }
 
-    /// Drops a table with all its records, on every node. A node that is down drops it when it
-    /// comes back, with whatever was written there. Handles of the table soon show no records, and
-    /// their writes fail with [`WriteError::TableDropped`](crate::WriteError::TableDropped).
-    /// Opening the table again creates a new, empty one.
+    /// Drops a table with all its records, on every node.
+    ///
+    /// A node that is down drops the table when it returns, including anything that was written
+    /// there in the meantime. Existing handles of the table soon show no records, and their writes
+    /// fail with [`WriteError::TableDropped`]. Opening the table again creates a new, empty table.
+    ///
+    /// Dropping a strict table needs a majority of the voters, and is stored on disk like a write.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: there is no such table, or too many others were dropped. A strict table
-    /// needs a majority, and its drop is on disk like a write.
+    /// [`AdminError`] if the table does not exist, if the limit of dropped table names is reached,
+    /// or if a strict table has no majority.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call may have dropped a strict table.
+    /// If the future is dropped, a strict table may or may not have been dropped.
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
         if !table.is_strict() {
@@ -193,26 +198,25 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Approves the merge of a table with the copies of all linked nodes from which it is held
-    /// apart. One call is enough, on either side.
+    /// Approves a blocked merge of `table`, so that the writes of both sides of a network partition
+    /// are merged. This applies to all connected nodes. One call on either side is enough.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: there is no such table, or it is not held apart from any other node's.
+    /// [`AdminError`] if the table does not exist, or has no blocked merge.
     pub fn approve(self, table: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, now| node.approve(now, &self.declared_name(table)))
     }
 
-    /// Merges a table that is held apart from other nodes, and keeps the content of this node's
-    /// side.
+    /// Ends a blocked merge of `table` by keeping the data of this node's side of the network
+    /// partition. **The changes that only the other side made are discarded.**
     ///
-    /// The other island takes over this content. Ordinary writes overrule what it wrote or deleted
-    /// alone, and the conflict ledgers of both sides record that. Clients can go on reading and
-    /// writing.
+    /// The other side's writes and deletes are reverted by ordinary writes, which the conflict logs
+    /// of both sides record. Clients can continue to read and write meanwhile.
     ///
     /// # Errors
     ///
-    /// As [`Admin::approve`], and [`AdminError::Siblings`].
+    /// The errors of [`Admin::approve`], and [`AdminError::Siblings`].
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
             let keys = raw.peek(|machine| machine.keys_with_siblings());
@@ -225,17 +229,21 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, now| node.choose(now, &self.declared_name(table)))
     }
 
-    /// Forgets a member that is down and will not come back: on every node it is no longer a
-    /// member, and nothing waits for it. Its writes stay. This happens by itself after
-    /// [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after). A process of that name that
-    /// does come back is a member again.
+    /// Tells the cluster to stop waiting for a node that is down and will not come back. The node
+    /// is removed from every node's list, and the writes that it has replicated stay. This happens
+    /// automatically after [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after).
     ///
-    /// Unlike the time, this call also takes the member's vote if it has no successor. That needs a
-    /// majority of the voters.
+    /// Do not forget a node that may still be running on the other side of a network partition. A
+    /// forgotten node that returns joins the cluster again, but keys that it wrote while it was
+    /// disconnected can reappear although they were deleted.
+    ///
+    /// Unlike the automatic timeout, this call also removes the node's vote for strict tables if no
+    /// other node can take it over. That needs a majority of the voters.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: there is no such member, it is this node, or it is up. Nothing is changed.
+    /// [`AdminError`] if no node has this name, if it is this node, or if the node is up. Nothing
+    /// was changed.
     pub fn forget(self, name: &str) -> Result<(), AdminError> {
         let forgotten = self.node.engine().command(|node, _| node.forget(name));
         // A voter outlasts the member that the time has forgotten.
@@ -243,64 +251,73 @@ impl<'n> Admin<'n> {
         if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
     }
 
-    /// Takes another node out of the cluster for good. It loses its vote first, so that the strict
-    /// tables go on with fewer voters, down to one. If it runs, it then leaves, and stops with
-    /// [`StopReason::Removed`](crate::StopReason::Removed). At last it is forgotten. It never
-    /// starts again with its data directory. Returns false if there is no such node. Takes 25 s at
-    /// most.
+    /// Removes another node from the cluster permanently. Returns false if no node has this name.
+    /// Takes at most 25 s.
+    ///
+    /// First the node loses its vote, so the strict tables continue with fewer voters, down to one.
+    /// If the node is running, it then leaves the cluster, and stops with
+    /// [`StopReason::Removed`](crate::StopReason::Removed). Finally it is
+    /// [forgotten](Admin::forget). It can never start again with the same data directory.
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: it is this node, the other voters would have no majority, or a step has
-    /// taken too long. The text says which steps were made. The call may be repeated.
+    /// [`AdminError`] if `name` is this node, if the remaining voters would have no majority, or if
+    /// a step timed out. The message says which steps were completed. It is safe to repeat the
+    /// call.
     ///
     /// # Cancel safety
     ///
-    /// After a dropped call the node may be leaving. Call it again.
+    /// If the future is dropped, the node may already be leaving. Call the method again to finish.
     pub async fn remove(self, name: &str) -> Result<bool, AdminError> {
         self.node.remove_other(name).await
     }
 
-    /// Finishes a rolling upgrade: raises the level of the cluster to the highest version of the
-    /// protocol that the new release speaks. No node can go back to the old release afterwards.
-    /// Returns the level, also if there was nothing to finish. The other nodes learn it over their
-    /// links. Blocks while the level is written to the data directory.
+    /// Finishes a rolling upgrade, by raising the cluster's protocol version to the highest that
+    /// the new release supports. **Afterwards no node can go back to the old release.**
+    ///
+    /// Returns the protocol version, even if there was nothing to finish. The other nodes adopt it
+    /// automatically. The call blocks while the version is written to the data directory.
     ///
     /// # Errors
     ///
-    /// [`AdminError::Cluster`]: a member in this node's status, even one that is down or has left,
-    /// has not announced the new version, or this node has not joined, or cannot write.
+    /// [`AdminError::Cluster`] if this node has not joined its cluster or cannot write to its data
+    /// directory, or if any node in its status has not announced the new version. That includes
+    /// nodes that are down or have left.
     pub fn finish_upgrade(self) -> Result<u16, AdminError> {
         let engine = self.node.engine();
         engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)
     }
 
-    /// Recovers the strict tables after a majority of their voters is lost for good. This node
-    /// becomes the only voter, with all that its log has. The other nodes take its state, and vote
-    /// again. Returns a text that says what may be lost.
+    /// Makes the strict tables available again after a majority of their voters is permanently
+    /// lost. **Acknowledged writes that are missing from this node's Raft log are lost.** Do not
+    /// use this method if the voters may still be running on the other side of a network partition.
+    ///
+    /// This node becomes the only voter, and keeps everything in its log. The other nodes copy its
+    /// state, and then become voters again. Returns a message that says what may have been lost.
     ///
     /// # Errors
     ///
-    /// [`AdminError::Cluster`]: the group has a majority, a linked node has a longer log, or this
-    /// node has none on its disk.
+    /// [`AdminError::Cluster`] if the voters still have a majority, if a connected node has a
+    /// longer log, or if this node has no log on its disk.
     ///
     /// # Cancel safety
     ///
-    /// The work goes on if the call is dropped.
+    /// The operation continues if the future is dropped.
     pub async fn recover(self) -> Result<String, AdminError> {
         self.node.handle.strict.recover().await.map_err(AdminError::Cluster)
     }
 
-    /// Writes the snapshot of a table to the data directory now, if the node has one, and the table
-    /// has changed. A table that is [catching up](Node::catching_up) is saved as readers see it.
+    /// Writes a snapshot of `table` to the data directory now. Does nothing if the node has no data
+    /// directory, or if the table has not changed. A table that is [catching up](Node::catching_up)
+    /// is saved as readers currently see it.
     ///
     /// # Errors
     ///
-    /// The error of the disk. The previous snapshot stays.
+    /// The I/O error. The previous snapshot is kept.
     ///
     /// # Cancel safety
     ///
-    /// The work goes on if the call is dropped.
+    /// The operation continues if the future is dropped.
     pub async fn save(self, table: &str) -> std::io::Result<()> {
         let Some(keeper) = &self.node.snapshots else { return Ok(()) };
         let table = table.to_owned();
@@ -309,20 +326,22 @@ impl<'n> Admin<'n> {
             .await
     }
 
-    /// Starts or ends a drill in which every table is held apart from islands that return, whatever
-    /// its declaration says. [`Status`](crate::Status) then previews each merge before it happens.
-    /// The end of the drill merges the tables that are declared to merge by themselves.
+    /// Blocks all merges after a network partition while `on` is true, regardless of the tables'
+    /// configuration. Use this to preview the merges in the [`Status`](crate::Status) before they
+    /// happen.
+    ///
+    /// When you turn it off, the tables that are configured to merge automatically do so.
     pub fn rehearse(self, on: bool) {
         let rehearse = |node: &mut tombolo_core::Node<_>, now| Ok(node.rehearse(now, on));
         let Ok::<_, Infallible>(()) = self.node.engine().command(rehearse);
     }
 
-    /// Starts a drill: ends the link with the member `peer`, and refuses new links with it until
-    /// [`Admin::heal`].
+    /// Simulates a network fault: closes the connection to the node `peer`, and refuses new
+    /// connections with it until [`Admin::heal`].
     ///
     /// # Errors
     ///
-    /// [`AdminError`] if there is no such member.
+    /// [`AdminError`] if no node has this name.
     pub fn cut(self, peer: &str) -> Result<(), AdminError> {
         let known = self.node.other_members(|_| true);
         if !known.iter().any(|name| name == peer) {
@@ -339,8 +358,8 @@ impl<'n> Admin<'n> {
         self.node.engine().links().applied()
     }
 
-    /// Allows links again with all members that [`Admin::cut`] has cut off. Dials the lost
-    /// members, whatever [`reconnect`](crate::NodeBuilder::reconnect) says.
+    /// Ends all network faults that [`Admin::cut`] has simulated. Also tries to reconnect to all
+    /// disconnected nodes, regardless of [`NodeBuilder::reconnect`](crate::NodeBuilder::reconnect).
     pub fn heal(self) {
         let engine = self.node.engine();
         engine.admission().gate().heal();

@@ -16,8 +16,8 @@ const GRACE: usize = 3;
 /// Number of looks after which a hook no longer waits for tables that are being filled.
 const PATIENCE: usize = 60;
 
-/// A node that is down, for the hook of [`on_node_down`](crate::NodeBuilder::on_node_down). Tasks
-/// of the hook may take it along, and keep it for any time.
+/// Tells the hook of [`NodeBuilder::on_node_down`](crate::NodeBuilder::on_node_down) which node is
+/// down. You can move the event into a task, and keep it for any length of time.
 #[derive(Clone, Debug)]
 pub struct NodeDownEvent {
     name: String,
@@ -30,21 +30,26 @@ impl NodeDownEvent {
         &self.name
     }
 
-    /// Returns this program's own node, to open the tables and databases of the clean-up. Their
-    /// writes never harm a record that the other node wrote after it went down:
+    /// Returns a handle to the local node that makes cleanup safe. Open the tables and databases
+    /// that you want to clean up through this handle.
     ///
-    /// - A removal leaves such a record in place, and removes the others.
-    /// - A write of another value or expiry fails with
+    /// The node that went down may return while the cleanup runs, and write new records. Writes
+    /// through the guarded handle never damage those records:
+    ///
+    /// - A removal skips such a record, and removes the others.
+    /// - A write that would change its value or expiry fails with
     ///   [`WriteError::Protected`](crate::WriteError::Protected).
-    /// - If such a record has not arrived here yet, it wins over the write when it does. That needs
-    ///   an earlier value under the key. Without one, the table's policy decides as usual.
+    /// - If such a record has not arrived on this node yet, it wins over the cleanup's write when
+    ///   it arrives. This requires that the key already had a value. Otherwise the table's conflict
+    ///   policy decides as usual.
     ///
-    /// Records that may be the other node's are spared too: the new ones of a strict table, values
-    /// that a policy has merged since, those of nodes that joined later, and all of this process if
-    /// it has that node's name.
+    /// Records that only might come from the returned node are protected too. These are new records
+    /// of a strict table, values that a conflict policy has merged since, and records of nodes that
+    /// joined later. If the node that is down had the same name as this node, all records of this
+    /// process are protected.
     ///
-    /// These handles do not keep the node running. Handles that were opened in another way have no
-    /// guard, also inside the hook.
+    /// Guarded handles do not keep the node running. Tables that were opened in any other way are
+    /// not guarded, even inside the hook.
     pub fn guarded(&self) -> &Node {
         &self.guarded
     }

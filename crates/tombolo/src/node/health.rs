@@ -18,30 +18,32 @@ use tracing::Instrument;
 /// Interval at which the waiting methods test their condition.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// Error of [`Node::ping`] and [`Node::ping_all`]: a node is not linked, did not answer or did not
-/// acknowledge in time, or this node stopped. Nothing was changed.
+/// An error from [`Node::ping`] or [`Node::ping_all`]: a node is not connected, it did not reply or
+/// acknowledge in time, or this node has stopped. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{missing:?} did not answer, or lack writes of this node; linked are {linked:?}")]
+#[error("{missing:?} did not reply, or lack writes of this node; the linked nodes are {linked:?}")]
 #[non_exhaustive]
 pub struct PingError {
-    /// Names of the nodes that did not answer, or that lack writes of this node. May be empty if
-    /// this node stopped.
+    /// The names of the nodes that did not reply, or that lack writes of this node. May be empty if
+    /// this node has stopped.
     pub missing: Vec<String>,
-    /// Names of the nodes that are linked now.
+    /// The names of the nodes that are connected now.
     pub linked: Vec<String>,
 }
 
-/// Error of the methods that wait: the condition did not hold in time, or the node stopped.
+/// An error from [`Node::wait_for_ready`] or [`Node::wait_for_nodes`]: the wait timed out, or the
+/// node has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not ready: {}", .missing.join("; "))]
 #[non_exhaustive]
 pub struct NotReady {
-    /// Reasons why the awaited condition does not hold, as readable text.
+    /// One message for each condition that was not met.
     pub missing: Vec<String>,
 }
 
 impl Node {
-    /// Returns upper bounds on the age of this node's copies of all tables. The oldest copy counts.
+    /// Returns upper bounds on how stale this node's data may be. Each bound covers all tables, so
+    /// it is that of the stalest table.
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
@@ -51,8 +53,8 @@ impl Node {
         )
     }
 
-    /// Returns the names of all members that have not said goodbye, up or down, this node included.
-    /// Takes the node's lock for a moment.
+    /// Returns the names of all nodes of the cluster, including this node and nodes that are down.
+    /// Nodes that have shut down cleanly are not included. Briefly takes the node's lock.
     pub fn nodes(&self) -> Vec<String> {
         let mut members = self.other_members(|state| state != NodeState::Left);
         members.push(self.name().to_owned());
@@ -60,7 +62,7 @@ impl Node {
         members
     }
 
-    /// Returns the names of the other members that are up.
+    /// Returns the names of the other nodes that are up.
     pub fn other_nodes(&self) -> Vec<String> {
         self.other_members(|state| state == NodeState::Up)
     }
@@ -74,31 +76,38 @@ impl Node {
         others.map(|known| known.member.id.name.clone()).collect()
     }
 
-    /// Returns the name of this node's leader: the lowest name among this node and those that it is
-    /// linked with. In a network split, every island has its own leader. With
-    /// [zonal](crate::Consistency::Zonal) tables, every site has.
+    /// Returns the name of the default leader, which is the lowest name among this node and its
+    /// connected peers.
+    ///
+    /// A table's leader executes its atomic operations and transactions, and all its writes if the
+    /// table is `ordered`. A table can have another leader than this default: strict tables elect
+    /// their own, and a node can [take precedence](crate::admin::Admin::prefer_as_leader), as
+    /// servers with a Redis port do.
+    ///
+    /// In a network partition, each side has its own leader. With
+    /// [zonal](crate::Consistency::Zonal) tables, each site has its own leader.
     pub fn leader(&self) -> String {
         self.engine().driver().lock().leader_name().to_owned()
     }
 
-    /// Returns the last 256 entries of the down history, oldest first. Each has the member's name,
-    /// the time, the reason, and how long the member had been up.
+    /// Returns the last 256 times that a node went down, oldest first. Each entry has the node's
+    /// name, the time, the reason, and how long the node had been up.
     pub fn down_history(&self) -> Vec<NodeDown> {
         self.engine().membership().downs().history()
     }
 
-    /// Pings a linked node and returns the round-trip time.
+    /// Pings a connected node, and returns the round-trip time.
     ///
-    /// The link to a node that does not answer goes down after
+    /// If the node does not reply, the call fails when the connection closes, after the
     /// [`node_timeout`](crate::NodeBuilder::node_timeout).
     ///
     /// # Errors
     ///
-    /// [`PingError`]: `node` is not linked, or the link went down before the answer came.
+    /// [`PingError`] if `node` is not connected, or the connection closed before the reply arrived.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn ping(&self, node: &str) -> Result<Duration, PingError> {
         let failed = || self.ping_error(vec![node.to_owned()]);
         let link = self.engine().mesh().named(node).ok_or_else(failed)?;
@@ -112,19 +121,20 @@ impl Node {
         }
     }
 
-    /// Waits until every linked node has answered, and has applied everything that this node wrote
-    /// before the call, in every table. A node whose link goes down is no longer waited for.
+    /// Waits until every connected node has replied to a ping, and has applied all writes that this
+    /// node made before the call, in every table. The call stops waiting for a node that
+    /// disconnects.
     ///
     /// Afterwards, [`Node::freshness`] reports data that is no older than the call.
     ///
     /// # Errors
     ///
-    /// [`PingError`] names the nodes that are missing after `timeout`. The writes go on
-    /// replicating.
+    /// [`PingError`] lists the nodes that had not confirmed after `timeout`. The writes continue to
+    /// replicate.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn ping_all(&self, timeout: Duration) -> Result<(), PingError> {
         let engine = self.engine();
         let called = Instant::now();
@@ -167,21 +177,25 @@ impl Node {
         PingError { missing, linked: links.iter().map(|link| link.peer.name.clone()).collect() }
     }
 
-    /// Waits until the node has joined a cluster or begun one, and serves every table: each is
-    /// filled, declared alike on all linked nodes, and not paused. `/ready` of the daemon tests the
-    /// same. A node whose tables are all strict is also ready as soon as it serves them.
+    /// Waits until the node is ready to serve all its tables. This is the same check as the
+    /// server's HTTP route `/ready`.
     ///
-    /// The node stays ready when it loses its peers, and while returning peers are synced.
-    /// [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout) says when a node
-    /// that finds no cluster begins one.
+    /// A node is ready when it has joined or bootstrapped a cluster, and every table has finished
+    /// its initial sync, has the same configuration on all connected nodes, and is not paused. A
+    /// node that has only strict tables is also ready as soon as it serves them.
+    ///
+    /// The node stays ready when it loses its peers, and while it syncs with peers that return.
+    /// [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout) explains how long
+    /// a starting node looks for a cluster.
     ///
     /// # Errors
     ///
-    /// [`NotReady`] lists what is missing after `timeout`, or says that the node has stopped.
+    /// [`NotReady`] lists the conditions that were not met after `timeout`, or says that the node
+    /// has stopped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn wait_for_ready(&self, timeout: Duration) -> Result<(), NotReady> {
         let span = tracing::debug_span!("wait_for_ready");
         self.wait_until(timeout, || self.missing()).instrument(span).await
@@ -231,13 +245,16 @@ impl Node {
         readiness::missing(self.engine(), is_led)
     }
 
-    /// Names the tables that are catching up. In all others, readers on this node see every
-    /// transaction whole or not at all.
+    /// Returns the names of the tables that are catching up on this node. Readers of such a table
+    /// may see part of a transaction or batch. In all other tables, they see all of its writes or
+    /// none.
     ///
-    /// A table catches up when it applies a large difference in steps, as after a split. It serves
-    /// readers and writers meanwhile. It is listed from before the first step until a second after
-    /// the last. If the missing writes are out of reach, it is listed until they arrive, or until
-    /// every member that may have them has ended or is forgotten.
+    /// A table catches up when it applies many missed writes in several steps, for example after a
+    /// network partition. It serves reads and writes meanwhile. It is listed from before the first
+    /// step until one second after the last.
+    ///
+    /// If the missing writes are on nodes that cannot be reached, the table is listed until the
+    /// writes arrive, or until all those nodes are known to have stopped or are forgotten.
     pub fn catching_up(&self) -> Vec<String> {
         let tables = self.engine().tables().all().into_iter();
         let late = tables.filter(|table| table.peek(|machine| machine.is_catching_up()));
@@ -245,22 +262,21 @@ impl Node {
         names.into_iter().collect()
     }
 
-    /// Waits until at least `count` members are up, this node included.
+    /// Waits until at least `count` nodes are up, this node included.
     ///
     /// # Errors
     ///
-    /// [`NotReady`] names the members that are up after `timeout`, or says that the node has
-    /// stopped.
+    /// [`NotReady`] names the nodes that are up after `timeout`, or says that the node has stopped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<(), NotReady> {
         let missing = || {
             let others = self.other_nodes();
             let here = others.len() + 1;
             let name = self.name();
-            let text = || format!("{here} of {count} members are up: {name} and {others:?}");
+            let text = || format!("{here} of {count} nodes are up: {name} and {others:?}");
             if here < count { vec![text()] } else { Vec::new() }
         };
         self.wait_until(timeout, missing).await

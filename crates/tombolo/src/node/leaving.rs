@@ -15,23 +15,29 @@ const HAND_OVER: Duration = Duration::from_secs(15);
 const CATCH_UP: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that
-    /// they do not count it as down. Answers the requests that are on their way to it. Then stops
-    /// the node, frees its port, and writes a last snapshot of each table if snapshots are enabled.
-    /// Every call returns only when all that is done. A node that [had to stop](StopReason) does
-    /// none of it.
+    /// Shuts the node down cleanly. Call this before the process exits, for example on `SIGTERM`.
     ///
-    /// A voter of strict tables first hands its vote and its lead over, in 5 s at most. Then
-    /// leaving takes two seconds at most, or 17 s if the node has writes that no other node has, or
-    /// published messages that have not arrived. That can happen right after a split. A leader also
-    /// keeps leading, within those 17 s, until its link to a suspended peer has ended. Before that,
-    /// it waits for at most 15 s until the values of dropped pops are back. Pops that have not
-    /// returned yet count as dropped. They fail with
-    /// [`WriteError::Stopped`](crate::WriteError::Stopped), and so do later ones.
+    /// The node waits until its peers have its writes, and replies to the requests that are in
+    /// flight. It tells the peers that it is leaving, so they report it as `left` instead of
+    /// `down`. Then it stops, frees its port, and writes a last snapshot of each table if it has a
+    /// data directory. Every call returns only when all this is done. A node that has already
+    /// [stopped for another reason](StopReason) does none of this.
+    ///
+    /// Leaving normally takes at most 2 s. It can take longer in these cases:
+    ///
+    /// - If pops were [cancelled](crate#dropping-a-future), the node first waits up to 15 s until
+    ///   their elements are back in their lists. Pops that are still waiting count as cancelled.
+    ///   They fail with [`WriteError::Stopped`](crate::WriteError::Stopped), and so do later pops.
+    /// - A voter of strict tables hands over its vote and its leadership, which takes up to 5 s.
+    /// - If the node has writes that no other node has, or published messages that have not
+    ///   arrived, it waits up to 17 s instead of 2 s. This can happen right after a network
+    ///   partition. Within these 17 s, a leader also keeps leading until its connection to a
+    ///   suspended peer has closed.
     ///
     /// # Cancel safety
     ///
-    /// The node goes on leaving if the call is dropped. Another call waits for the end.
+    /// The node continues to leave if the future is dropped. Call the method again to wait for the
+    /// end.
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
@@ -61,7 +67,10 @@ impl Node {
         }
         self.handle.strays.abandon_takers();
         if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
-            tracing::error!("this node leaves before the values of dropped calls are back");
+            tracing::error!(
+                "this node is shutting down before it could put back the elements that cancelled \
+                 pops had removed; these elements may be lost"
+            );
         }
         self.handle.strict.hand_over().await;
         let begun = tokio::time::Instant::now();
@@ -69,7 +78,10 @@ impl Node {
         // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
         let left = HAND_OVER.saturating_sub(begun.elapsed());
         if self.flush_while(left, || engine.links().topics().is_delivering()).await {
-            tracing::warn!("this node leaves before its published messages have arrived");
+            tracing::warn!(
+                "this node is shutting down before its published messages were delivered; \
+                 subscribers may miss them"
+            );
         }
         self.lead_until_peers_answer(HAND_OVER.saturating_sub(begun.elapsed())).await;
         let linked = engine.mesh().links();
@@ -114,13 +126,16 @@ impl Node {
         if !is_alone_with_writes() {
             return;
         }
-        tracing::info!("passing on writes that no other node has");
+        tracing::info!("before shutting down, sending the writes that no other node has yet");
         if let Some(snapshots) = &self.snapshots {
             // Save first: a supervisor may kill the process before the peers have all writes.
             snapshots.save(engine).await;
         }
         if self.flush_while(HAND_OVER, is_alone_with_writes).await {
-            tracing::warn!("this node leaves with writes that no other node has");
+            tracing::warn!(
+                "this node is shutting down with writes that no other node has; unless it has \
+                 saved them in its data directory, they are lost"
+            );
         }
     }
 
@@ -140,12 +155,12 @@ impl Node {
         false
     }
 
-    /// Waits until the node has stopped, and returns the reason. If the node [leaves](Node::leave),
-    /// that includes its last snapshots.
+    /// Waits until the node has stopped, and returns the reason. If the node is
+    /// [leaving](Node::leave), this includes the wait for its last snapshots.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn stopped(&self) -> StopReason {
         let reason = self.engine().life().stopped().await;
         if let Some(left) = self.handle.left.get() {

@@ -21,21 +21,27 @@ use crate::node::Node;
 use tombolo_status::FailoverScope;
 
 impl Node {
-    /// Returns `None` if this node has a majority, and otherwise the reason, as readable text. The
-    /// node serves the tables that merge either way.
+    /// Checks whether this node is on the majority side of the cluster. Returns `None` if it is,
+    /// and otherwise a message with the reason.
     ///
-    /// A node has a majority while its writers wait for more than half of the
-    /// [members](Node::nodes), itself included. So a peer stops counting as soon as it is
-    /// unresponsive. Exactly half is a majority if it has the member with the lowest name. Members
-    /// that are known to have ended are left out. Unreachable members are left out only once they
-    /// are forgotten. With [`FailoverScope::Site`], only the members of this node's site count.
+    /// Use this in a health check that sends clients to only one side of a network partition. The
+    /// result does not restrict the node: it serves the tables that are not strict either way.
     ///
-    /// Once a call has found no majority, only peers count with which all tables are synced. So a
-    /// node that returns from a partition first gets the writes that it has missed. A peer from
-    /// the other side of a partition never counts while the two sides have separate leaders.
+    /// A node has a majority if it reaches more than half of the [nodes](Node::nodes), including
+    /// itself. For example, if five nodes split into three and two, only the three have a majority.
+    /// In detail:
     ///
-    /// A node that does not serve the strict tables has no majority while a linked peer serves
-    /// them, unless its scope is one of several sites.
+    /// - Exactly half of the nodes are a majority if they include the node with the lowest name.
+    /// - A peer stops counting as reached as soon as it is unresponsive, which is when writes stop
+    ///   waiting for it.
+    /// - Nodes whose process is known to have ended are not part of the total. Other nodes that are
+    ///   down remain part of it until they are forgotten.
+    /// - With [`FailoverScope::Site`], only the nodes of this node's site count.
+    /// - After a call has found no majority, a peer counts only when all tables are synced with it.
+    ///   So a node that returns from a partition first receives the writes that it missed. A peer
+    ///   from the other side never counts while the two sides have separate leaders.
+    /// - A node has no majority if it cannot serve the strict tables but a connected peer can. This
+    ///   does not apply if the scope is the site and there are several sites.
     pub fn lacks_majority(&self) -> Option<String> {
         let engine = self.engine();
         let site = self.failover_site();
@@ -46,15 +52,16 @@ impl Node {
             && let Some(why) = self.strict_obstacle(voters.is_some())
         {
             engine.membership().note_cut_off();
-            return Some(format!("the strict tables are not served: {why}"));
+            return Some(format!("the strict tables are unavailable: {why}"));
         }
         let scope = engine.admission().local().profile.failover_scope;
         let counts_all_members = voters.is_none() && scope == FailoverScope::Cluster;
         if counts_all_members && engine.membership().may_lack_members(engine.driver()) {
             engine.membership().note_cut_off();
-            let why = "no majority: this node has restarted from its snapshots, and has not met \
-                       most nodes of its cluster since. If they are gone, restart it \
-                       with --bootstrap";
+            let why = "no majority: this node has restarted from its snapshots, and has not \
+                       reached most nodes of its cluster since; start those nodes, or wait for \
+                       the network partition to heal. Only if they are permanently gone, restart \
+                       this node with --bootstrap";
             return Some(why.to_owned());
         }
         if engine.driver().lock_for(None).defers_to_other_side(site.is_some()) {
@@ -72,8 +79,9 @@ impl Node {
         );
         absent.map(|absent| {
             format!(
-                "no majority of the {} members: no response from, or not synced with, {}. If a \
-                 member is gone for good, run `tombolo forget NAME`",
+                "no majority of the {} nodes: this node cannot reach, or is not yet synced with, \
+                 {}. Clients should use a node that has a majority. If the missing nodes are \
+                 stopped, start them; in a network partition, wait for it to heal",
                 electorate.len(),
                 absent.join(", ")
             )

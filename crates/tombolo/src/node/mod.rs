@@ -37,10 +37,14 @@ use tombolo_status::{MemoryStatus, Status};
 /// Interval at which a table that waits for the node or for a log is tried again.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// A member of a cluster, running in this process.
+/// A Tombolo node that runs inside this process. It stores a full copy of all tables, and
+/// replicates them with the other nodes of its cluster.
 ///
-/// Cloning it is cheap, and all clones are the same node. It runs until [`Node::leave`] is called,
-/// or the last clone of it and of its tables is dropped.
+/// Start a node with [`Node::builder`], open tables with [`Node::open`], and call [`Node::leave`]
+/// before the process exits.
+///
+/// Cloning is cheap, and all clones refer to the same node. The node runs until [`Node::leave`] is
+/// called, or until all its clones and all its table handles are dropped.
 #[derive(Clone)]
 pub struct Node {
     pub(crate) handle: Arc<Handle>,
@@ -51,53 +55,63 @@ pub struct Node {
 
 debug_as!(Node, node, name: node.name());
 
-/// Error of opening or declaring a table.
+/// An error from [`Node::open`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CreateError {
-    /// The cluster has the table with another declaration. Nothing was changed. As long as the
-    /// kind and a bag's second key stay the same, [`Admin::alter`] can change the
-    /// declaration on every node.
+    /// The table already exists with a different configuration. Nothing was changed.
+    /// [`Admin::alter`] can change the configuration on every node, except for the table's kind and
+    /// a bag's secondary key.
     #[error(transparent)]
     Mismatch(Box<TableConfigMismatch>),
-    /// The declaration is invalid, so no table can have it.
+    /// The table configuration is invalid.
     #[error(transparent)]
     Invalid(TableConfigError),
-    /// A bag was asked for as a table, or a table as a bag. Nothing was changed.
-    #[error("table {0:?} would be kind={1}: open kind=bag as a Bag, and the others as a Table")]
+    /// A bag was opened as a [`Table`](crate::Table), or a table as a [`Bag`](crate::Bag). Contains
+    /// the name and the kind of the table. Nothing was changed.
+    #[error(
+        "table {0:?} has kind={1}, which does not match the handle type: open kind=bag as a Bag, \
+         and the other kinds as a Table"
+    )]
     Kind(String, Kind),
-    /// The definition of a database has a rule that no database can have. Nothing was changed.
-    #[error("database {0:?} can have no ttl, policy, order or hiding; leave that out")]
+    /// The definition of a [`Database`](crate::Database) has a setting that databases do not
+    /// support: a TTL, a conflict policy, sorted keys or hidden records. Nothing was changed.
+    #[error(
+        "the definition of database {0:?} cannot use `.ttl()`, `.policy()`, `.sorted()` or \
+         `.owner_down()`; remove that call"
+    )]
     Database(String),
-    /// The table has other types than the definition. Nothing was changed.
-    #[error("{0}; open it with its types, or drop it")]
+    /// The table's keys or values have other types than the definition. Nothing was changed.
+    #[error("{0}; open the table with the types that it was created with, or drop it")]
     Types(String),
-    /// The policy has a field that is written like a path and is not a valid one.
+    /// The conflict policy names a field by a path, and that path is invalid.
     #[error("{0}")]
     Field(String),
-    /// The name is empty, longer than 255 bytes, or has control characters in it.
-    #[error("{0:?} cannot be a table's name: it takes 1 to 255 bytes without control characters")]
+    /// The table name is empty, is longer than 255 bytes, or contains control characters.
+    #[error("{0:?} is not a valid table name: a name has 1 to 255 bytes and no control characters")]
     Name(String),
     /// The cluster has reached its limit on the number of tables. Nothing was changed.
     #[error("{0}")]
     TooMany(String),
-    /// The node can neither join a cluster nor begin one. It goes on trying, so a later call may
-    /// succeed. A wrong secret, cluster name or protocol version is told after 2 s. Other refusals,
-    /// and a discovery that fails, are told after
+    /// The node can neither join a cluster nor bootstrap a new one. It keeps trying, so a later
+    /// call may succeed.
+    ///
+    /// A wrong secret, cluster name or protocol version is reported after 2 s. Other rejections,
+    /// and failures of discovery, are reported after the
     /// [`bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
     #[error("the node cannot join its cluster: {0}")]
     CannotJoin(String),
-    /// The cluster cannot have a strict table. The text has the reason and the remedy.
+    /// A strict table cannot be created in this cluster. The message says why, and how to fix it.
     #[error("{0}")]
     Strict(String),
-    /// A strict table of this name must be created or looked up, and this node has had no majority
-    /// for its [`ack_timeout`](crate::NodeBuilder::ack_timeout). The text has the reason and the
-    /// remedy. Nothing was changed, and nothing will be.
+    /// Opening this strict table needs a majority of the voters, and this node could not reach one
+    /// within its [`ack_timeout`](crate::NodeBuilder::ack_timeout). The message says why, and how
+    /// to fix it. Nothing was changed, and the request will not take effect later.
     #[error("nothing was done: {0}")]
     NoMajority(String),
-    /// The named leader was asked to create a strict table, and has not answered. The table may
-    /// exist, now or later. Repeat the call.
-    #[error("{0} has not answered, so the table may have been created; repeat the call")]
+    /// The request to create a strict table was sent to the named leader, which did not reply. The
+    /// table may or may not be created. It is safe to repeat the call.
+    #[error("no reply from {0}; the table may or may not have been created; repeat the call")]
     Uncertain(String),
     /// The node stopped before the table could be used.
     #[error("the node has stopped")]
@@ -128,15 +142,15 @@ impl From<Unchanged> for CreateError {
 }
 
 impl Node {
-    /// Versions of the protocol between nodes that this release speaks. A node links with a cluster
-    /// whose [level](crate::Status::protocol_version) is among them.
+    /// The versions of the protocol between nodes that this release supports. A node can join a
+    /// cluster whose [protocol version](crate::Status::protocol_version) is in this range.
     pub const PROTOCOLS: std::ops::RangeInclusive<u16> = tombolo_wire::hello::PROTOCOLS;
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.handle.engine
     }
 
-    /// The node's name.
+    /// Returns the node's name.
     pub fn name(&self) -> &str {
         &self.engine().me().name
     }
@@ -271,13 +285,14 @@ impl Node {
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
     }
 
-    /// Returns the administrative operations: they alter, drop and merge tables, forget members,
-    /// and simulate a network split.
+    /// Returns a handle for administrative operations, such as altering or dropping a table,
+    /// approving a blocked merge, removing a node, or simulating a network partition.
     pub fn admin(&self) -> Admin<'_> {
         Admin { node: self }
     }
 
-    /// Returns a stream of the node's events from now on.
+    /// Returns a stream of the node's events, starting now. For example, there is an event when
+    /// another node goes down, or when a key has an unresolved conflict.
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> EventStream {
         let engine = self.engine();
@@ -299,7 +314,7 @@ impl Node {
         all.iter().map(|table| table.with_node(Arc::clone(&self.handle))).collect()
     }
 
-    /// Returns the present status of this node, the cluster and the tables.
+    /// Returns the current status of this node, the cluster and the tables, as this node sees them.
     pub fn status(&self) -> Status {
         let strict = self.handle.strict.status();
         let mut status = report::of(

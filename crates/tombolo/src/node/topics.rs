@@ -9,13 +9,14 @@ use std::sync::Arc;
 const UNREAD: usize = 32 << 20;
 
 impl Node {
-    /// Publishes a message to the subscribers of a topic on all nodes in reach: those that are
-    /// linked with this one, directly or through others. Returns the number of these subscribers.
+    /// Publishes a message to the subscribers of `topic`, like `PUBLISH` in Redis. The message goes
+    /// to all nodes that this node can reach, directly or through other nodes. Returns the number
+    /// of subscribers on these nodes.
     ///
-    /// The messages of one publisher arrive in their order. The call never waits: a [`Subscriber`]
-    /// whose node is behind by 32 MiB (8 MiB with little memory) is not counted, and is cut off.
-    /// [`Node::leave`] waits for the messages that are on their way; they are lost if the process
-    /// ends without it.
+    /// The messages of one publisher arrive in order. The call never waits. If a subscriber's node
+    /// is 32 MiB behind (8 MiB if memory is low), that [`Subscriber`] is disconnected, and is not
+    /// counted. [`Node::leave`] waits for messages that are in flight; they are lost if the process
+    /// exits without it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -31,7 +32,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`PublishError`]: the message is larger than a record may be, or the topic too long.
+    /// [`PublishError`] if the message is larger than 64 MiB, or the topic is too long.
     pub fn publish(
         &self,
         topic: impl AsRef<[u8]>,
@@ -53,7 +54,8 @@ impl Node {
         self.engine().links().topics().interrupt(prefix.as_ref());
     }
 
-    /// Subscribes to a topic, and waits until the subscription is [settled](Subscriber::settled).
+    /// Subscribes to `topic`, like `SUBSCRIBE` in Redis, and waits until the other nodes [know of
+    /// the subscription](Subscriber::settled).
     ///
     /// # Errors
     ///
@@ -61,7 +63,7 @@ impl Node {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call leaves no subscription.
+    /// A cancelled call leaves no subscription.
     pub async fn subscribe(&self, topic: impl AsRef<[u8]>) -> Result<Subscriber, SubscribeError> {
         let mut subscriber = self.subscriber(UNREAD);
         subscriber.subscribe(topic)?;
@@ -69,19 +71,20 @@ impl Node {
         Ok(subscriber)
     }
 
-    /// Returns a subscriber without topics. It is cut off when more than `limit` bytes of messages
-    /// wait for it.
+    /// Creates a [`Subscriber`] that has no subscriptions yet. It is disconnected if its unread
+    /// messages exceed `limit` bytes.
     pub fn subscriber(&self, limit: usize) -> Subscriber {
         Subscriber::new(self.engine().links().topics(), limit)
     }
 
-    /// Returns the number of subscribers to a topic by its name, on all nodes in reach.
+    /// Returns the number of subscribers to `topic` on all nodes that this node can reach. Pattern
+    /// subscriptions are not counted.
     pub fn subscribers(&self, topic: impl AsRef<[u8]>) -> usize {
         self.engine().links().topics().subscribers(topic.as_ref())
     }
 
-    /// Returns each topic that is subscribed to by name, on any node in reach, with its
-    /// number of subscribers.
+    /// Returns every topic that has subscribers on any node that this node can reach, with its
+    /// number of subscribers. Pattern subscriptions are not included.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().links().topics().census(false)
     }

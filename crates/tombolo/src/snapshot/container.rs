@@ -50,38 +50,39 @@ impl Content {
     }
 }
 
-/// Reason why a snapshot or a backup cannot be read.
+/// The reason why a snapshot or a backup file cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
-    /// The file is not a snapshot, or not a backup, of Tombolo.
-    #[error("it is no {0} of Tombolo")]
+    /// The file is not a Tombolo snapshot or backup.
+    #[error("it is not a Tombolo {0}")]
     Foreign(&'static str),
-    /// Another release wrote the file. Use that release, or one that knows both versions.
-    #[error("it is of version {found}, and this release reads version {known}")]
+    /// The file has a format version that this release cannot read. Use the release that wrote it,
+    /// or one that supports both versions.
+    #[error("it has format version {found}, and this release reads version {known}")]
     Version {
         /// Version of the file.
         found: u16,
         /// Version that this release reads.
         known: u16,
     },
-    /// Bytes of the file changed after it was written.
-    #[error("its block {block} does not have the checksum that was written with it")]
+    /// The file is corrupt: the checksum of a block does not match.
+    #[error("its block {block} has a wrong checksum")]
     Checksum {
         /// Number of the block, from 0.
         block: u64,
     },
-    /// The file ends too early.
-    #[error("it was cut off after block {blocks}")]
+    /// The file is truncated.
+    #[error("it is truncated after block {blocks}")]
     CutOff {
         /// Number of complete blocks.
         blocks: u64,
     },
-    /// Extra bytes follow the trailer of the container.
-    #[error("something follows its end")]
+    /// The file has extra bytes after its end marker.
+    #[error("it has extra data after its end")]
     Trailing,
     /// All checksums are right, but the content is invalid.
-    #[error("what it holds cannot be read: {0}")]
+    #[error("its content cannot be read: {0}")]
     Content(String),
 }
 

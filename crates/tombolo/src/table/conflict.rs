@@ -2,6 +2,7 @@
 
 use crate::callback::policy::common_expiry;
 use crate::clock::moment;
+use crate::codec::field::Scalar;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
@@ -27,46 +28,56 @@ pub enum Choice<'a> {
     Delete,
 }
 
-/// Error of [`Table::resolve`](crate::Table::resolve) and [`Table::undo`](crate::Table::undo).
-/// Nothing was changed, unless it is a [`WriteError`] that is not
-/// [undone](WriteError::is_undone).
+/// An error from [`Table::resolve`](crate::Table::resolve) or [`Table::undo`](crate::Table::undo).
+/// Nothing was changed, unless it contains a [`WriteError`] for which [`WriteError::is_undone`] is
+/// false.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
-    /// The key no longer holds, or never held, a sibling with the given dot.
-    #[error("no value of the key is by the write {wanted:?}: {}", writes(known))]
+    /// The key has no conflicting value (sibling) from the write with the given id.
+    #[error("no value of the key comes from the write {wanted:?}: {}", writes(known))]
     NoSibling {
-        /// Name of the sibling that was asked for.
+        /// The id of the write that was requested.
         wanted: String,
-        /// Names of the siblings that the key holds.
+        /// The ids of the writes whose values the key has.
         known: Vec<String>,
     },
-    /// The ledger has no entry with this id. Old entries make room for newer ones.
-    #[error("the ledger of table {table:?} has no entry {id:?}; it may have been dropped for room")]
+    /// The conflict log has no entry with this id. Old entries are dropped when the log is full.
+    #[error(
+        "the conflict log of table {table:?} has no entry {id:?}; older entries are dropped when \
+         the log is full"
+    )]
     NoEntry {
         /// Name of the table.
         table: String,
-        /// Id of the entry that was asked for.
+        /// The id of the requested entry.
         id: String,
     },
-    /// The merge left the key unresolved, so there is nothing to undo. Resolve the key instead.
-    #[error("key {0:?} has no decision that could be undone; resolve it instead")]
+    /// The merge left the conflict unresolved, so there is nothing to undo. Use
+    /// [`Table::resolve`](crate::Table::resolve) instead.
+    #[error("key {0:?} has no resolution that could be undone; resolve it instead")]
     NothingDecided(String),
     /// The key was written after the merge, and undoing the merge would overwrite that write.
-    #[error("key {0:?} was written since, which undoing would overwrite; resolve it with a value")]
-    Changed(String),
-    /// The key has other values than those that the decision was made for. Read them again.
-    #[error("key {0:?} has other values by now; read its siblings, and decide again")]
-    OtherSiblings(String),
-    /// The key holds nothing.
-    #[error("key {0:?} holds nothing")]
-    Nothing(String),
-    /// The write was given an expiry or a lease.
     #[error(
-        "a decision keeps the expiry and the owner of its values; change them by another write"
+        "key {0:?} was written after the conflict, and undoing the resolution would overwrite \
+         that write; resolve the key with a value instead"
+    )]
+    Changed(String),
+    /// The key's values changed after they were read. Read them again, and retry.
+    #[error(
+        "the values of key {0:?} have changed meanwhile; read its siblings, and resolve it again"
+    )]
+    OtherSiblings(String),
+    /// The key does not exist.
+    #[error("key {0:?} has no value")]
+    Nothing(String),
+    /// The write has a TTL or a lease. These cannot be set while resolving a conflict.
+    #[error(
+        "a resolution keeps the expiry and the owner of its values; change them with a separate \
+         write"
     )]
     Options,
-    /// The write cannot be made.
+    /// The write failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -75,7 +86,7 @@ fn writes(known: &[String]) -> String {
     if known.is_empty() {
         return "it does not exist".to_owned();
     }
-    format!("its values are by {}", known.join(", "))
+    format!("its values come from {}", known.join(", "))
 }
 
 /// Returns false if two islands gave a member the same value, and only its position has lost, or
@@ -359,6 +370,12 @@ impl RawTable {
             }
         }
         match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
+            Some((key, identity)) if self.has_second_key() => {
+                // A value without the field is identified by a 0 byte and its own bytes.
+                let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);
+                let secondary_key = Scalar::show_bytes(identity).unwrap_or_else(value);
+                format!("{} {secondary_key}", self.show_key(&key))
+            }
             Some((key, identity)) => {
                 format!("{} {}", self.show_key(&key), self.show_value(identity, usize::MAX))
             }

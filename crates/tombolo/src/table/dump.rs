@@ -14,39 +14,41 @@ use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
 /// Number of this node's own records that are copied before other tasks get a turn.
 const COPIED: usize = 1_024;
 
-/// Error of [`Table::remote_dump`](crate::Table::remote_dump). It can be tried again.
+/// An error from [`Table::remote_dump`](crate::Table::remote_dump). It is safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DumpError {
-    /// No node of that name is linked: it is down, cut off, or does not exist. Wait until it is
-    /// linked, or ask another node.
-    #[error("no node called {node:?} is linked; linked are {linked:?}")]
+    /// No node with this name is connected: it is down, or does not exist. Wait until it
+    /// reconnects, or use another node.
+    #[error("no node called {node:?} is linked; the linked nodes are {linked:?}")]
     NotLinked {
-        /// Name of the node that was asked for its copy.
+        /// The name of the node whose copy was requested.
         node: String,
-        /// Names of the linked nodes.
+        /// The names of the connected nodes.
         linked: Vec<String>,
     },
-    /// The node is linked but does not have the table yet, because it was declared a moment ago.
-    /// Ask again.
-    #[error("node {node:?} does not have the table {table:?} yet; ask again shortly")]
+    /// The node is connected, but does not have the table yet, because the table was just created.
+    /// Retry shortly.
+    #[error("node {node:?} does not have the table {table:?} yet; try again shortly")]
     UnknownTable {
-        /// Name of the node that was asked.
+        /// The name of the node whose copy was requested.
         node: String,
         /// Name of the table.
         table: String,
     },
-    /// The link broke before everything was read. The records that were read are dropped.
-    #[error("the link to {node:?} broke before everything was read; ask again once it is linked")]
+    /// The connection closed before all records had arrived. The partial result is discarded.
+    #[error(
+        "the link to {node:?} broke before everything was read; try again once the node is linked"
+    )]
     Lost {
-        /// Name of the node that was asked.
+        /// The name of the node whose copy was requested.
         node: String,
     },
-    /// The next part did not come in time. The records that were read are dropped. A timeout of
-    /// zero always gives this error.
-    #[error("node {node:?} did not send the next part in time; ask again, with a longer timeout")]
+    /// The next part of the records did not arrive in time. The partial result is discarded. A
+    /// timeout of zero always gives this error.
+    #[error("node {node:?} did not send the next part in time; try again with a longer timeout")]
     Timeout {
-        /// Name of the node that was asked.
+        /// The name of the node whose copy was requested.
         node: String,
     },
     /// A record does not match the types that the table was opened with.

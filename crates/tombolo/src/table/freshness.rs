@@ -4,10 +4,11 @@ use super::RawTable;
 use std::time::Duration;
 use tombolo_status::Freshness;
 
-/// Error for a local copy that may be older than was asked for. Nothing was read. Read anyway if
-/// stale data is acceptable, or try again.
+/// An error from [`Table::fresh_within`](crate::Table::fresh_within): the local copy may be older
+/// than the caller allows. Retry later, or read anyway if stale data is acceptable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not known to be newer than {} ms: {freshness}", .bound.as_millis())]
+#[error("this node cannot confirm that its data is at most {} ms old: \
+         {freshness}", .bound.as_millis())]
 #[non_exhaustive]
 pub struct Stale {
     /// Maximum age that the caller allowed.

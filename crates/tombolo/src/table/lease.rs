@@ -14,12 +14,17 @@ use tombolo_data::{Order, Transaction, TransactionError};
 /// The user to whom the leases of programs belong.
 pub(crate) const USER: u64 = 0;
 
-/// An owner of records, which vanish on all nodes when it ends; from
-/// [`Table::lease`](crate::Table::lease).
+/// Ties records to the lifetime of something in your application, such as a client connection. When
+/// the lease ends, its records disappear on all nodes. Create a lease with
+/// [`Table::lease`](crate::Table::lease), and attach records with
+/// [`Write::lease`](crate::Write::lease).
 ///
-/// The lease renews itself after each third of its term, by one write, however many records it has.
-/// Dropping it revokes it in the background. If its process dies, it ends with the term. In a
-/// split the far side hides its records after the term, and shows them again after the heal.
+/// The lease renews itself each time a third of its term has passed. A renewal is one write,
+/// however many records the lease has. Dropping the lease revokes it in the background. If the
+/// process crashes, the lease ends when its term runs out.
+///
+/// In a network partition, the other side receives no renewals. It hides the lease's records after
+/// the term, and shows them again when the partition heals.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -105,31 +110,32 @@ impl Lease {
         self.holder.id
     }
 
-    /// Returns true unless the term has run out by this machine's clock, or a renewal has found
-    /// that the lease has ended.
+    /// Returns true if the lease is still valid: its term has not run out by this machine's clock,
+    /// and no renewal has found that it has ended.
     pub fn is_held(&self) -> bool {
         self.term.lasts()
     }
 
-    /// Waits until the lease is not held any more, as after a pause of the process. Take a new one
-    /// then, and write the records again.
+    /// Waits until the lease is lost, for example because the process was suspended for longer than
+    /// the term. Then create a new lease, and write the records again.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn lost(&self) {
         self.term.ended().await;
     }
 
-    /// Ends the lease, and its records with it. Returns false if it was gone before.
+    /// Ends the lease, so that its records disappear on all nodes. Returns false if the lease had
+    /// already ended.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]. The lease then ends with its term at the latest.
+    /// [`WriteError`]. The lease then ends when its term runs out, at the latest.
     ///
     /// # Cancel safety
     ///
-    /// The lease is also revoked if the call is dropped.
+    /// The lease is also revoked if the future is dropped.
     pub async fn revoke(mut self) -> Result<bool, WriteError> {
         self.term.stop_renewing();
         let revoked = self.holder.clone().revoke().await;

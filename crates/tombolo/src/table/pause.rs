@@ -8,9 +8,9 @@ use std::convert::Infallible;
 use std::future::Future;
 use tokio::sync::SemaphorePermit;
 
-/// Guard that keeps a table paused on this node until it is dropped; from
+/// Keeps a table paused on this node until the guard is dropped. Returned by
 /// [`Table::pause`](crate::Table::pause).
-#[must_use = "the table moves again as soon as the guard is dropped"]
+#[must_use = "the pause ends as soon as the guard is dropped"]
 pub struct PauseGuard {
     table: RawTable,
 }

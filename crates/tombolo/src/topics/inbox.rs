@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 /// Bookkeeping overhead of each queued message, in bytes.
 const OVERHEAD: usize = 64;
 
-/// Message that was published, as a [`Subscriber`](super::Subscriber) gets it.
+/// A published message, as a [`Subscriber`](super::Subscriber) receives it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Published {

@@ -57,8 +57,9 @@ pub enum SubscribeError {
     /// The topic or pattern is too long.
     #[error("the name of a topic has {0} bytes, and at most {NAME_LIMIT} are allowed")]
     TooLong(usize),
-    /// The node has too many subscriptions, and no other subscriber has more than this one.
-    #[error("this node listens to too many topics and patterns; unsubscribe from some")]
+    /// The node has reached its limit on subscriptions, and no other subscriber has more than this
+    /// one.
+    #[error("this node has subscriptions to too many topics and patterns; unsubscribe from some")]
     TooMany,
 }
 

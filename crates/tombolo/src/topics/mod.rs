@@ -52,7 +52,7 @@ const OWN_TOPICS: &[u8] = b"\0tombolo:";
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The topic and the message have more bytes than a record may have.
+    /// The topic and the message together exceed 64 MiB.
     #[error("a message of {0} bytes is over the limit of {MAX_RECORD}")]
     TooLarge(usize),
     /// Matching the subscribed patterns against a topic of this length would take too long. That
@@ -340,6 +340,10 @@ fn tell_of_gap(inboxes: &Inboxes) {
     let count = inboxes.values().filter(|inbox| !inbox.is_cut_off()).count();
     inboxes.values().for_each(|inbox| inbox.interrupt());
     if count > 0 {
-        tracing::warn!(count, "subscribers are cut off, because they may have missed messages");
+        tracing::warn!(
+            count,
+            "closing subscriptions, because they may have missed messages; the subscribers must \
+             subscribe again"
+        );
     }
 }

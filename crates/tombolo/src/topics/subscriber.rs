@@ -15,18 +15,21 @@ use tombolo_platform::timer;
 /// Time limit of [`Subscriber::settled`] for a peer that does not answer.
 const SETTLING: Duration = Duration::from_secs(15);
 
-/// Stream of the messages that are published to some topics, on any node.
+/// A stream of the messages that are published to the subscribed topics, on any node. Get one from
+/// [`Node::subscribe`](crate::Node::subscribe).
 ///
-/// The stream has no gaps: it ends where a message would be missing, and
-/// [`is_cut_off`](Subscriber::is_cut_off) is true then. Subscribe anew, and read again what the
-/// messages were about. A subscriber is cut off:
+/// The stream never skips a message silently. If a message would be missed, the subscriber is
+/// disconnected instead: the stream ends, and [`Subscriber::is_cut_off`] returns true. Then
+/// subscribe again, and reload the data that the messages were about. A subscriber is disconnected
+/// in these cases:
 ///
-/// - if the program does not read, and the queue reaches its limit;
-/// - if the node has no room for more subscriptions or buffers, and this subscriber has the most;
-/// - if a message was published while this node was far behind, or on the other side of a split;
-/// - after a split of more than a minute;
-/// - if a node crashes from which it has had a message;
-/// - if [`settled`](Subscriber::settled) waits for a node in vain.
+/// - The application does not read the messages, and the queue reaches its limit.
+/// - The node has no memory for more subscriptions or buffers, and this subscriber uses the most.
+/// - A message was published while this node was far behind, or on the other side of a network
+///   partition.
+/// - A partition lasted for more than a minute.
+/// - A node from which the subscriber has received a message crashes.
+/// - [`Subscriber::settled`] times out while it waits for a node.
 ///
 /// A subscriber does not keep the node running.
 pub struct Subscriber {
@@ -111,20 +114,22 @@ impl Subscriber {
         &self.names[1]
     }
 
-    /// Waits until the healthy nodes of this node's site know this subscriber's topics. Messages
-    /// that those nodes publish afterwards are delivered.
+    /// Waits until the healthy nodes of this node's site know of the subscriptions. Messages that
+    /// those nodes publish afterwards are delivered.
     ///
-    /// Like a write, the call stops waiting for an unresponsive node within a second. It never
-    /// waits for another site. Those nodes learn of the topics later, but before they get any
-    /// message that this node publishes afterwards. A backlog of messages does not delay the call.
-    /// If a node of this site answers probes but does not confirm the topics for 15 s, the
-    /// subscriber is cut off.
+    /// Like a write, the call stops waiting for an unresponsive node within a second. A backlog of
+    /// messages does not delay the call. If a node of this site replies to pings but does not
+    /// confirm the subscriptions within 15 s, the subscriber is disconnected.
     ///
-    /// The future does not borrow the subscriber, so the program can read messages meanwhile.
+    /// The call never waits for other [sites](crate::NodeBuilder::zone). Their nodes learn of the
+    /// subscriptions later, but before they receive any message that this node publishes
+    /// afterwards.
+    ///
+    /// The future does not borrow the subscriber, so you can read messages meanwhile.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub fn settled(&self) -> impl Future<Output = ()> + Send + use<> {
         let topics = Arc::clone(&self.topics);
         let inbox = Arc::clone(&self.inbox);
@@ -135,11 +140,11 @@ impl Subscriber {
         }
     }
 
-    /// Returns the next message, or `None` at the end.
+    /// Returns the next message, or `None` if the stream has ended.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call takes nothing out of the stream.
+    /// If the future is dropped, no item of the stream is lost.
     pub async fn next(&mut self) -> Option<Published> {
         poll_fn(|context| self.inbox.poll(context)).await
     }
@@ -149,17 +154,18 @@ impl Subscriber {
         self.inbox.take()
     }
 
-    /// Returns true if the stream has ended because the subscriber missed a message.
+    /// Returns true if the stream has ended because the subscriber was disconnected, and may have
+    /// missed a message.
     pub fn is_cut_off(&self) -> bool {
         self.inbox.is_cut_off()
     }
 
-    /// Resolves when the subscriber is cut off. For a program that waits for something else and
-    /// does not read meanwhile.
+    /// Waits until the subscriber is disconnected because it missed a message. Use this to notice a
+    /// disconnect while you are not reading messages.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn cut_off(&self) {
         poll_fn(|context| self.inbox.poll_cut_off(context)).await;
     }

@@ -15,19 +15,20 @@ where
     K: Serialize + DeserializeOwned + 'static,
     V: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Writes a record only if its key has a value that satisfies `condition`, like `SET … XX` in
-    /// Redis with an extra test. Returns false, and changes nothing, otherwise.
+    /// Sets `key` to `value` only if the key exists and its value satisfies `condition`, like
+    /// `SET … XX` in Redis with an extra test. Otherwise returns false, and changes nothing.
     ///
-    /// The test and the write are one step on the node that would execute a [`Table::insert`]. In
-    /// an `eventual` table that is this node, so the call needs no leader. It then respects every
-    /// write that this node has seen, and merges with the others as an insert does. Use
-    /// [`Table::update`] to test against the writes of all nodes.
+    /// The test and the write are atomic on the node that would execute a [`Table::insert`]. In an
+    /// `eventual` table that is this node, so the call needs no leader. It then tests only against
+    /// the writes that this node has seen, and is merged with other writes like an insert. Use
+    /// [`Table::update`] to have the leader check the value.
     ///
     /// `condition` is called again if another writer changes the key meanwhile.
     ///
     /// # Errors
     ///
-    /// As [`Table::insert`], and if the present value is not a `V`.
+    /// The errors of [`Table::insert`], and an error if the current value cannot be decoded as a
+    /// `V`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -105,23 +106,24 @@ where
     }
 }
 
-/// Atomic operations. The leader of the island executes them one after the other, whichever node
-/// calls them. They cost a round trip to the leader, and the wait of a [`Table::insert`]. On the
-/// leader itself they cost as much as an insert.
+/// Atomic operations, which read and write a key in one step.
 ///
-/// Within one island each operation is executed at most once, and no other atomic operation comes
-/// between its read and its write. During a split both islands may execute theirs, and the join
-/// merges the results like any concurrent writes. Plain writes ask the leader only in
-/// an `ordered` table.
+/// You can call them on any node. They are forwarded to the [leader](crate::Node::leader), which
+/// executes them one at a time. So they cost a round trip to the leader more than a
+/// [`Table::insert`], except on the leader itself. The timeout applies to the entire operation.
 ///
-/// The timeout limits the whole operation.
+/// Each operation is executed at most once, and no other atomic operation comes between its read
+/// and its write. There are two limits. In a network partition each side has its own leader, unless
+/// the table is strict, and the results are merged afterwards like any concurrent writes. And in an
+/// `eventual` table, plain writes such as `insert` bypass the leader.
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned + 'static,
     V: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Writes a record if its key holds nothing. Returns false, and changes nothing, if the key
-    /// holds a value. [`Write::ttl`] gives the record an expiry in the same step.
+    /// Sets `key` to `value` only if the key does not exist, like `SET … NX` in Redis. Returns
+    /// false, and changes nothing, if the key exists. Add [`Write::ttl`] to set a TTL atomically
+    /// with the value.
     ///
     /// # Errors
     ///
@@ -164,8 +166,11 @@ where
         )
     }
 
-    /// Returns the value of a key. If this node has none, calls `make`, and has the leader write
-    /// that value unless another caller was faster. So all callers of an island get the same.
+    /// Returns the value of `key`, or inserts the result of `make` if the key does not exist.
+    ///
+    /// If this node does not have the key, it calls `make`, and the leader inserts that value
+    /// unless another caller was faster. So all callers that follow the same leader get the same
+    /// value.
     ///
     /// # Errors
     ///
@@ -208,9 +213,10 @@ where
         )
     }
 
-    /// Replaces the value of a key with the result of `change`, and returns the new value. `change`
-    /// gets the current value, and is called again if another writer changed the key meanwhile. If
-    /// it returns `None`, the key is deleted. The new value keeps the expiry of the old one.
+    /// Atomically replaces the value of a key with the result of `change`, and returns the new
+    /// value. `change` gets the current value, and is called again if another writer changed the
+    /// key meanwhile. If it returns `None`, the key is deleted. The new value keeps the expiry of
+    /// the old one.
     ///
     /// # Errors
     ///
@@ -253,17 +259,20 @@ where
         )
     }
 
-    /// Deletes a key and returns its value. If several callers in an island take a key
-    /// concurrently, one of them gets the value. A value that is not a `V` stays.
+    /// Deletes a key and returns its value, like `GETDEL` in Redis. If several callers that follow
+    /// the same leader take a key concurrently, only one gets the value. A value that cannot be
+    /// decoded as a `V` is not deleted.
     ///
     /// # Errors
     ///
-    /// As [`Table::insert_new`], but never [`WriteError::Timeout`]: the value is returned even if a
-    /// slow node still has it, because it would be lost otherwise.
+    /// The errors of [`Table::insert_new`], except [`WriteError::Timeout`]. If a slow node does not
+    /// acknowledge the delete in time, the value is still returned, because it would otherwise be
+    /// lost.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call [puts its value back](crate#dropping-a-future), unless the key has a new one.
+    /// If the future is dropped, the value is [put back](crate#dropping-a-future), unless the key
+    /// has a new value by then.
     #[doc(alias = "pop")]
     pub fn take<Q>(&self, key: &Q) -> Write<'static, Option<V>>
     where

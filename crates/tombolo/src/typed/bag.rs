@@ -21,13 +21,16 @@ use std::time::Duration;
 use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit};
 
-/// A replicated bag (`kind=bag`): any number of distinct objects under one key.
+/// A replicated table in which each key has a set of values, like a bag in ETS and Mnesia. For
+/// example, the key `hall` can have one value for each user in that room. Method names call these
+/// values *objects*.
 ///
-/// Objects are equal if their bytes are, and a bag holds equal objects once. So an object with one
-/// more field is another object. Concurrent writes conflict only if they are about the same object,
-/// never because they share a key. Each object is a record of its own, with its own expiry.
+/// Two values are equal if their encoded bytes are equal, and a key holds equal values only once.
+/// So a struct with one more field is a different value. Each value is stored as its own record,
+/// with its own expiry. Concurrent writes to one key conflict only if they concern the same value.
 ///
-/// Created by [`Node::open`](crate::Node::open). Cloning is cheap, and all clones are the same bag.
+/// Open a bag with [`Node::open`](crate::Node::open). Cloning is cheap, and all clones refer to the
+/// same bag.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -67,8 +70,8 @@ impl<K, V> Bag<K, V> {
         Bag { table: Table::new(raw, ack, timeout) }
     }
 
-    /// Returns the same bag with other defaults: its writes wait for `ack`, for at most `timeout`.
-    /// [`Write::ack`] and [`Write::timeout`] change that for one write.
+    /// Returns a handle to the same bag whose writes wait for the nodes given by `ack`, for at most
+    /// `timeout`. To change this for one write, use [`Write::ack`] and [`Write::timeout`].
     #[must_use]
     pub fn with_ack(&self, ack: Ack, timeout: Duration) -> Bag<K, V> {
         Bag { table: self.table.with_ack(ack, timeout) }
@@ -88,8 +91,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Adds an object. An existing object is written again: a concurrent delete on another node
-    /// does not remove it, and its expiry is reset.
+    /// Adds a value to `key`. If the key already has this value, the value is written again: its
+    /// expiry is reset, and it survives a concurrent delete on another node.
     pub fn insert<Q, W>(&self, key: &Q, object: &W) -> Write<'static>
     where
         K: EncodesAs<Q>,
@@ -100,7 +103,8 @@ where
         self.add("insert", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
-    /// Adds many objects and waits once for all of them. If one cannot be added, none is.
+    /// Adds many pairs of key and value, and waits for the acknowledgements only once. If one
+    /// cannot be added, none is.
     pub fn insert_many<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
@@ -109,10 +113,10 @@ where
         self.add("insert_many", self.table.codec.records::<K, V>(objects))
     }
 
-    /// Deletes all objects of a key that this node holds. An object that another node adds
-    /// concurrently stays. If the key has no objects, nothing is sent, and there is no receipt.
+    /// Deletes all values of `key` that this node has. A value that another node adds concurrently
+    /// survives. If the key has no values, nothing is replicated, and the result has no receipt.
     ///
-    /// With [`Write::lease`], deletes only the copies that the lease has added.
+    /// With [`Write::lease`], deletes only what that lease has added.
     #[doc(alias = "delete")]
     pub fn remove<Q>(&self, key: &Q) -> Write<'static>
     where
@@ -127,11 +131,13 @@ where
         })
     }
 
-    /// Deletes one object. If it is not there, nothing is sent, and there is no receipt.
-    /// That case reads all objects of the key, to find one that an older type wrote.
+    /// Deletes one value of `key`. If the key does not have this value, nothing is replicated, and
+    /// the result has no receipt. In that case the call reads all values of the key, to look for an
+    /// equal value that an older version of the type wrote.
     ///
-    /// With [`Write::lease`], deletes only the copy that the lease has added. The object stays
-    /// while another lease or node has a copy, and there is a receipt if the lease had one.
+    /// With [`Write::lease`], deletes only the copy that this lease has added. The value stays
+    /// visible while another lease or node has a copy. The result has a receipt if this lease had a
+    /// copy.
     pub fn remove_object<Q, W>(&self, key: &Q, object: &W) -> Write<'static>
     where
         K: EncodesAs<Q>,
@@ -142,7 +148,8 @@ where
         self.remove_encoded("remove_object", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
-    /// Deletes many objects and waits once for all of them. If one cannot be deleted, none is.
+    /// Deletes many pairs of key and value, and waits for the acknowledgements only once. If one
+    /// cannot be deleted, none is.
     pub fn remove_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
@@ -151,12 +158,13 @@ where
         self.remove_encoded("remove_objects", self.table.codec.records::<K, V>(objects))
     }
 
-    /// As [`Table::lease`]. An object that several leases have added stays while one of them lasts.
+    /// Creates a lease, like [`Table::lease`]. If several leases add the same value, the value
+    /// stays until the last of them ends.
     pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
         self.table.lease(term)
     }
 
-    /// As [`Table::acknowledged`].
+    /// Waits for acknowledgements of an earlier write, like [`Table::acknowledged`].
     pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
         self.table.acknowledged(receipt)
     }
@@ -208,11 +216,11 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Returns all objects of a key, in no meaningful order.
+    /// Returns all values of `key`, in no particular order.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] if an object is not a `V`.
+    /// [`DecodeError`] if a value cannot be decoded as a `V`.
     pub fn get_all<Q>(&self, key: &Q) -> Result<Vec<V>, DecodeError>
     where
         K: EncodesAs<Q>,
@@ -228,10 +236,11 @@ where
         objects.into_iter().collect()
     }
 
-    /// Returns the number of objects of a key. This takes logarithmic time, and is exact: expired
-    /// and hidden objects do not count.
+    /// Returns the number of values of `key`. This takes logarithmic time, and is exact: expired
+    /// and hidden values do not count.
     ///
-    /// The first count after a lease with many objects has ended may take about 4 µs for each.
+    /// After a lease with many values has ended, the first call may take about 4 µs for each of
+    /// them.
     pub fn count<Q>(&self, key: &Q) -> usize
     where
         K: EncodesAs<Q>,
@@ -241,7 +250,7 @@ where
         self.table.codec.with_key::<K, _, _>(key, count).unwrap_or(0)
     }
 
-    /// True if a key has any object.
+    /// Returns true if `key` has at least one value.
     pub fn contains<Q>(&self, key: &Q) -> bool
     where
         K: EncodesAs<Q>,
@@ -250,8 +259,8 @@ where
         self.count(key) > 0
     }
 
-    /// True if a key has this object. An object that was written with other fields, before the type
-    /// changed, does not count.
+    /// Returns true if `key` has this value. A value that an older version of the type wrote with
+    /// different fields does not match.
     pub fn contains_object<Q, W>(&self, key: &Q, object: &W) -> bool
     where
         K: EncodesAs<Q>,
@@ -263,7 +272,8 @@ where
         encoded.is_ok_and(|(key, object)| self.table.raw.contains_object(&key, &object))
     }
 
-    /// Returns the time until an object expires. `None` if it is not there, or does not expire.
+    /// Returns the remaining TTL of one value. Returns `None` if the key does not have this value,
+    /// or if the value does not expire.
     pub fn remaining<Q, W>(&self, key: &Q, object: &W) -> Option<Duration>
     where
         K: EncodesAs<Q>,
@@ -276,8 +286,8 @@ where
         Some(self.table.raw.time_until(expires))
     }
 
-    /// Iterates over all objects with their keys; the objects of a key follow each other. See
-    /// [`Table::iter`] for the guarantees while others write.
+    /// Iterates over all pairs of key and value. The values of one key are returned consecutively.
+    /// See [`Table::iter`] for what happens with concurrent writes.
     pub fn iter(&self) -> impl Iterator<Item = Result<(K, V), DecodeError>> + use<K, V> {
         Iter::new(self.table.source(if self.table.raw.has_second_key() {
             |codec, composite, object| codec.pair(&split(codec, composite)?.0, object)
@@ -289,39 +299,42 @@ where
         }))
     }
 
-    /// Iterates over the keys that have an object, each once. Each key costs one lookup.
+    /// Iterates over the keys that have at least one value. Each key is returned once, and costs
+    /// one lookup.
     pub fn keys(&self) -> impl Iterator<Item = Result<K, DecodeError>> + use<K, V> {
         let source = self.table.source(|codec, key, _| codec.decode_key(key));
         BagKeys { source, from: Bound::Unbounded }
     }
 
-    /// Returns all objects of the linked node `node`, with their keys, as
-    /// [`Table::remote_dump`] does.
+    /// Fetches all pairs of key and value from the copy on the connected node `node`, like
+    /// [`Table::remote_dump`].
     ///
     /// # Errors
     ///
-    /// [`DumpError`]; each variant says what to do.
+    /// [`DumpError`]; see its variants for the next step.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         self.table.remote_dump(node).await
     }
 
-    /// Returns the number of objects under all keys. An expired object counts until it is swept,
-    /// some seconds later. An object whose owners are all hidden does not count.
+    /// Returns the total number of values under all keys. An expired value still counts until it is
+    /// removed, a few seconds later. A value that is hidden, because all its owners are down or
+    /// their leases have ended, does not count.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// True if the bag has no objects.
+    /// Returns true if the bag has no values.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// Returns the sum of hashes over the live objects. Two nodes that have taken in the same
-    /// writes have the same fingerprint exactly if their bags are equal.
+    /// Returns a checksum of the bag's content, to compare the copies on two nodes. If both nodes
+    /// have applied the same writes, their fingerprints are equal exactly if their copies are
+    /// equal.
     pub fn fingerprint(&self) -> u64 {
         self.table.fingerprint()
     }
@@ -331,7 +344,7 @@ type Parts<'c> = (std::borrow::Cow<'c, [u8]>, &'c [u8]);
 
 fn split<'c>(codec: &Codec, composite: &'c [u8]) -> Result<Parts<'c>, DecodeError> {
     composite::decode(composite)
-        .ok_or_else(|| codec.error(composite, &[], "it is no object of a bag"))
+        .ok_or_else(|| codec.error(composite, &[], "it is not a value of a bag"))
 }
 
 /// Iterates over the keys of a bag, each once.

@@ -13,10 +13,12 @@ use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 use tombolo_data::{AtomicOp, Edit, Expiry, Order};
 
-/// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
-/// is written before [`Batch::write`]. A reader that sees one of them sees all, on every
-/// node that is not [catching up](crate::Node::catching_up).
-#[must_use = "nothing is written before `write`"]
+/// A list of writes to one [`Table`] that are applied atomically and in order, from
+/// [`Table::batch`]. Nothing is written until you await [`Batch::write`].
+///
+/// A reader that sees one write of the batch sees all of them, except on a node that is [catching
+/// up](crate::Node::catching_up).
+#[must_use = "nothing is written until `write` is called"]
 pub struct Batch<K, V> {
     raw: RawBatch,
     codec: Codec,
@@ -32,8 +34,9 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Begins a batch: readers see all of its writes or none, on every node that is not catching
-    /// up. Writing the batch waits for the table's [`Ack`], for at most the table's timeout.
+    /// Starts a [`Batch`] of writes that are applied atomically. Readers see all of its writes or
+    /// none, except on a node that is [catching up](crate::Node::catching_up). If the writes depend
+    /// on reads, use [`Table::transaction`] instead.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -100,7 +103,7 @@ where
         self.put(key, value, Some(expires))
     }
 
-    /// Adds a delete to the batch. Nothing is sent for a key that holds nothing when the batch is
+    /// Adds a delete to the batch. It has no effect if the key does not exist when the batch is
     /// written.
     ///
     /// # Errors
@@ -116,12 +119,12 @@ where
         Ok(self)
     }
 
-    /// Writes the batch, and waits until the nodes that the table's [`Ack`] asks for have it. If
-    /// the table is still being filled or is paused, the write waits for that first.
+    /// Applies the batch, and waits for the [acknowledgements](crate::Ack) of the other nodes. If
+    /// the table is paused or in its initial sync, the write first waits for that to end.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; each variant says whether the batch was written.
+    /// [`WriteError`]. Its variants say whether the batch was applied.
     pub fn write(self) -> Write<'static> {
         let table = self.raw.table().clone();
         Call(&table, "batch", Options::new(self.ack, self.timeout)).write(

@@ -10,22 +10,13 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// From now on, removes the records that belong to a process which is down or has ended.
-    /// `belongs` gets the name of a node, and a key and its value. Call it once on every node.
+    /// From now on, automatically removes the records that belong to a node that is down or has
+    /// stopped. Call this once on every node.
     ///
-    /// It goes by the state of the members, at which it looks every second. So it also removes
-    /// records that arrive later or come from snapshots, and those of nodes that ended before the
-    /// call, for the latest 64 former members. The records of this node's name that were written
-    /// before it started are removed too.
-    ///
-    /// Records that a node wrote after it went down stay, if it returns.
-    ///
-    /// In a split only the larger side removes, and of equal sides the one with the lowest name.
-    /// The other side waits until the process has ended or is forgotten, or until it has been the
-    /// larger side for ten seconds. So it harms nobody. But its own older records stay removed
-    /// after the split: write them again at [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp). If
-    /// each node writes its own records,
-    /// [`OwnerDown::Hide`](crate::OwnerDown::Hide) is simpler, and brings them back by itself.
+    /// `belongs` gets the name of such a node, a key and its value, and returns true if the record
+    /// belongs to that node. If each node writes its own records,
+    /// [`OwnerDown::Hide`](crate::OwnerDown::Hide) is simpler, and also shows the records again
+    /// when the node returns.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -38,6 +29,17 @@ where
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// The state of the nodes is checked every second. So the cleanup also covers records that
+    /// arrive later or come from snapshots, and the last 64 nodes that stopped before this call. It
+    /// also removes the records of this node's own name that were written before this process
+    /// started. If a node returns, the records that it wrote after it went down are kept.
+    ///
+    /// In a network partition, only the larger side removes records. Of two equal sides, that is
+    /// the side with the lowest node name. The smaller side waits until a node is known to have
+    /// stopped or is forgotten, or until it has been the larger side for ten seconds. The smaller
+    /// side's own older records stay removed after the partition heals, so write them again on
+    /// [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp).
     pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
         let codec = self.codec.clone();
         orphans::remove(self.raw(), move |nodes, key, value| {
@@ -52,7 +54,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// As [`Table::remove_when_down`], for each object.
+    /// Automatically removes the values that belong to a node that is down, like
+    /// [`Table::remove_when_down`]. `belongs` is called for each value.
     pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
         self.table.remove_when_down(belongs);
     }

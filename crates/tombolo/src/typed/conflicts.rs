@@ -10,28 +10,35 @@ use serde::de::DeserializeOwned;
 use tombolo_data::Expiry;
 use tombolo_status::Conflict;
 
-/// Conflicts: values that were written concurrently. A decision has the expiry and the owner that
-/// the values give it. A [`Write`] that has others fails with [`ResolveError::Options`].
+/// Methods for conflicts, which arise when nodes concurrently write different values to one key.
+///
+/// The value that resolves a conflict inherits its expiry and its owner from the conflicting
+/// values. If you set a TTL or a lease on such a [`Write`], it fails with
+/// [`ResolveError::Options`].
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Returns the ledger of this node, oldest entry first: the values that merges discarded, and
-    /// the keys that they could not decide.
+    /// Returns this node's conflict log for the table, oldest entry first. The log lists the values
+    /// that merges have discarded, and the conflicts that the policy left unresolved.
     pub fn conflicts(&self) -> Vec<Conflict> {
         self.raw.conflicts()
     }
 
-    /// Returns at most `most` of the keys that the policy leaves unresolved. They wait for a write
-    /// or for [`Table::resolve`]. The list ends with the key at which it has 16 MiB of values.
+    /// Returns up to `most` keys that have an unresolved conflict. Such a key keeps all its
+    /// conflicting values until you write it, or call [`Table::resolve`]. The list ends early when
+    /// the values of its keys add up to 16 MiB.
     pub fn unresolved(&self, most: usize) -> Vec<Result<K, DecodeError>> {
         self.raw.unresolved(most).iter().map(|it| self.codec.decode_key(&it.key)).collect()
     }
 
-    /// Replaces the values of a key with the result of `decide`, which gets them, the newest last.
-    /// With `None` the key is deleted. The leader writes only if the key has exactly these values,
-    /// so one of several rivals succeeds. The new value expires with the last of the old ones.
+    /// Resolves a conflict by hand. `decide` gets the conflicting values of `key`, newest last, and
+    /// returns the value that replaces them, or `None` to delete the key.
+    ///
+    /// The leader applies the result only if the key still has exactly these values, so only one of
+    /// several concurrent calls succeeds. The new value gets the latest expiry among the old
+    /// values.
     ///
     /// # Errors
     ///
@@ -66,12 +73,13 @@ where
         })
     }
 
-    /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
-    /// merge discarded. If the newest discarded event was a delete, it deletes the key again.
+    /// Reverses how a conflict was resolved, by writing back the newest value that the merge
+    /// discarded. If the newest discarded write was a delete, the key is deleted again. Get
+    /// `conflict` from [`Table::conflicts`].
     ///
     /// # Errors
     ///
-    /// [`ResolveError`], which says whether the write was made.
+    /// [`ResolveError`], for example if the key has been written since the merge.
     pub fn undo(&self, conflict: &Conflict) -> Write<'static, Acked, ResolveError> {
         let id = conflict.id.clone();
         self.call("undo").write_alone(|raw, options| async move {

@@ -34,42 +34,48 @@ use crate::table::pause::PauseGuard;
 use std::marker::PhantomData;
 use std::time::Duration;
 
-/// A replicated table from `K` to `V`: `kind=set`, or `kind=ordered_set` for ranges.
-/// [`Node::open`](crate::Node::open) opens it. Cloning is cheap, and all clones are the same table.
-/// `S` is the source of its reads: this node's copy, or a [transaction](Transaction::read).
+/// A replicated map from keys of type `K` to values of type `V`. Open it with
+/// [`Node::open`](crate::Node::open).
+///
+/// Every node has a full copy of the table. Reads such as [`Table::get`] use the local copy, and do
+/// not wait. Writes such as [`Table::insert`] return a [`Write`], which you await.
+///
+/// Cloning is cheap, and all clones refer to the same table. You can ignore the type parameter `S`,
+/// which marks handles that read [inside a transaction](Transaction::read).
 ///
 /// # Types that can be stored
 ///
-/// Values are stored as [MessagePack](https://msgpack.org) with the names of their fields. So every
-/// type works that serde can write as JSON and read again: tagged and untagged enums, flattened and
-/// skipped fields, `serde_json::Value`. Maps may have keys of any type.
+/// Values are stored as [MessagePack](https://msgpack.org), with their field names. So you can use
+/// any type that serde can write as JSON and read back, including tagged and untagged enums,
+/// flattened and skipped fields, and `serde_json::Value`. Maps may have keys of any type.
+/// [`Compact`](crate::Compact) saves memory by leaving out the field names, but then the fields can
+/// never change.
 ///
-/// A write rejects a key or value that would not read back as it was written, with
-/// [`WriteError::Encode`]. For example, in an untagged enum with the variants `Short(u8)` and
-/// `Long(u64)`, the value `Long(1)` would read back as `Short(1)`. To find such values, every write
-/// decodes its own bytes once. Strings, byte vectors and integers need no check and skip this cost.
-///
-/// Each record contains the names of its fields. [`Compact`](crate::Compact) leaves them out, but
-/// then the fields cannot change.
-///
-/// Keys are encoded like values, except in ordered tables, where their bytes must sort like the
-/// keys. Ordered keys have no field names: all fields are always present, in a fixed order, and
-/// neither flattened nor tagged, and they contain no hash sets or hash maps.
-///
-/// **The type of the keys must not change.** Lookups would miss the old keys. In an ordered table,
-/// a walk reports them as errors: each key ends with the types of its numbers and the names of
-/// its fields and variants. New variants at the end of an enum are fine. For any other change, copy
-/// the records to a new table.
+/// A write fails with [`WriteError::Encode`] if a key or value would not read back as it was
+/// written. For example, in an untagged enum with the variants `Short(u8)` and `Long(u64)`, the
+/// value `Long(1)` would read back as `Short(1)`. To find such values, every write decodes its own
+/// bytes once. Strings, byte vectors and integers skip this check.
 ///
 /// The check sees only what a value shows to serde. It does not notice the loss of a field with
 /// `#[serde(skip)]`, a reordered list, or a mix-up of two untagged variants with the same content
 /// type, such as `Name(String)` and `Title(String)`. `serde_json::value::RawValue` cannot be
 /// stored.
 ///
-/// # Versions of a program
+/// Keys are encoded like values, except in [sorted](crate::Definition::sorted) tables, where the
+/// bytes must sort in the same order as the keys. The key type of a sorted table must always write
+/// all its fields in a fixed order. It cannot be flattened or tagged, or contain hash sets or hash
+/// maps.
 ///
-/// Old and new versions can share a table during a rolling upgrade, if each can read what the other
-/// writes. Finish each step on all nodes before the next begins.
+/// **Never change the key type of a table.** Lookups would not find the old keys, and iterating
+/// over a sorted table would return errors for them. You may add variants at the end of an enum.
+/// For any other change, including a renamed field or a wider number, copy the records to a new
+/// table.
+///
+/// # Versions of an application
+///
+/// Old and new versions of your application can share a table during a rolling upgrade, if each can
+/// read what the other writes. Change the value type as follows, and deploy each step to all nodes
+/// before you start the next.
 ///
 /// | change | steps |
 /// |---|---|
@@ -79,11 +85,12 @@ use std::time::Duration;
 /// | rename `a` to `b` | 1. give it `#[serde(alias = "b")]`; 2. rename it, with the alias `a` |
 /// | add a variant, or widen a number | 1. change the type; 2. begin to write the new values |
 ///
-/// Keep an alias while records with the old name are left.
+/// Keep an alias as long as any record has the old field name.
 ///
-/// A program that rewrites a value drops the fields that it does not know. A value that does not
-/// fit the type is a [`DecodeError`](crate::DecodeError) with its key, never another value. It
-/// stays in the table: [`Table::take`], [`Table::update`] and transactions that read it fail.
+/// If an old version rewrites a value, it drops the fields that it does not know. Reading a value
+/// that does not fit the type returns a [`DecodeError`](crate::DecodeError) with its key, never a
+/// wrong value. Such a value stays in the table, and [`Table::take`], [`Table::update`] and
+/// transactions that read it fail.
 pub struct Table<K, V, S = ()> {
     source: S,
     raw: RawTable,
@@ -117,8 +124,8 @@ impl<K, V> Table<K, V> {
         Table { source: (), raw, codec, ack, timeout, types: PhantomData }
     }
 
-    /// Returns the same table with other defaults: its writes wait for `ack`, for at most
-    /// `timeout`. [`Write::ack`] and [`Write::timeout`] change that for one write.
+    /// Returns a handle to the same table whose writes wait for the nodes given by `ack`, for at
+    /// most `timeout`. To change this for one write, use [`Write::ack`] and [`Write::timeout`].
     #[must_use]
     pub fn with_ack(&self, ack: Ack, timeout: Duration) -> Table<K, V> {
         Table { ack, timeout, ..self.clone() }
@@ -130,45 +137,56 @@ impl<K, V> Table<K, V> {
         &self.raw
     }
 
-    /// Waits until this node has every write that was acknowledged before the call, if the table is
-    /// strict. A read that follows is then linearizable. It costs a round trip to a majority. Other
-    /// tables return at once, and their reads stay local.
+    /// Makes the next read of a strict table linearizable, as in `table.latest().await?.get(key)`.
+    ///
+    /// Waits until this node has every write that was acknowledged before the call. This costs a
+    /// round trip to a majority of the voters. For a table that is not strict, the call returns at
+    /// once, and reads may still be stale.
     ///
     /// # Errors
     ///
-    /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    /// [`WriteError::NoMajority`] if no majority is reached within the write timeout, or another
+    /// error that a write can return.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn latest(&self) -> Result<&Self, WriteError> {
         self.raw.barrier(self.timeout).await.map(|()| self)
     }
 
-    /// Pauses the table on this node: writes wait in their order until the last guard is dropped,
-    /// and those of other nodes arrive after that. A write whose own timeout ends before changes
-    /// nothing and fails with [`WriteError::Paused`].
+    /// Pauses the table on this node until the returned guard is dropped, so that you can read a
+    /// copy that does not change.
+    ///
+    /// Local writes wait in order until the last guard is dropped, and writes from other nodes are
+    /// applied after that. A local write that times out during the pause changes nothing, and fails
+    /// with [`WriteError::Paused`].
     pub fn pause(&self) -> PauseGuard {
         self.raw.pause()
     }
 
-    /// Checks that this node has every write that is older than `bound`. It takes the locks of node
-    /// and table for a moment, so it is not for every read.
+    /// Checks that this node's copy is at most `bound` out of date: it has every write that was
+    /// made more than `bound` ago. The check briefly takes the locks of the node and the table, so
+    /// do not call it for every read.
     ///
     /// # Errors
     ///
-    /// [`Stale`] if this node's copy may be older than `bound`.
+    /// [`Stale`] if the copy may be older than `bound`.
     pub fn fresh_within(&self, bound: Duration) -> Result<(), Stale> {
         self.raw.fresh_within(bound)
     }
 
-    /// Takes a lease for `term`, or at least 100 ms. The records that are written
-    /// [with it](Write::lease) vanish on all nodes when it ends.
+    /// Creates a [`Lease`]. The records that you [write with the lease](Write::lease) disappear on
+    /// all nodes when the lease ends.
+    ///
+    /// The lease renews itself while you keep it. `term` is how long it lasts without a renewal,
+    /// and is raised to at least 100 ms. Choose a term several seconds longer than the
+    /// [`node_timeout`](crate::NodeBuilder::node_timeout), so that the lease survives a failover.
     ///
     /// # Errors
     ///
-    /// [`WriteError::Invalid`] unless the table has [`OwnerDown::Hide`](crate::OwnerDown::Hide),
-    /// and those of a write.
+    /// [`WriteError::Invalid`] if the table does not have
+    /// [`OwnerDown::Hide`](crate::OwnerDown::Hide), or any other error of a write.
     pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
         self.call("lease").write_alone(move |raw, mut options| async move {
             options.refuse_lease()?;
@@ -177,12 +195,14 @@ impl<K, V> Table<K, V> {
         })
     }
 
-    /// Waits until an earlier write is acknowledged as [`Write::ack`] requires. The receipt comes
-    /// from its [`Acked`](crate::Acked), or from its [`WriteError::Timeout`].
+    /// Waits for acknowledgements of an earlier write. Use [`Write::ack`] on the result to choose
+    /// the nodes to wait for. You get the receipt from the write's [`Acked`](crate::Acked), or from
+    /// its [`WriteError::Timeout`].
     ///
     /// # Errors
     ///
-    /// [`WriteError::Timeout`]. The write goes on replicating.
+    /// [`WriteError::Timeout`] if the acknowledgements do not arrive in time. The write continues
+    /// to replicate.
     pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
         self.call("acknowledged").write_alone(move |raw, it| async move {
             it.refuse_lease()?;

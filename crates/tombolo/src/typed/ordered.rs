@@ -8,10 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, RangeBounds};
 
-/// Reads of tables that are declared `kind=ordered_set`. The order is that of the derived `Ord`:
-/// numbers by size, strings and lists by their items, the shorter one first, `None` before `Some`,
-/// tuples and structs field by field, enums by the order in which their variants are declared,
-/// floats by `total_cmp`. `std::cmp::Reverse` has no effect, because serde does not see it.
+/// Range reads, for tables that are [sorted](crate::Definition::sorted) by key.
+///
+/// Keys sort as a derived `Ord` would sort them: numbers by value, strings and lists
+/// lexicographically, `None` before `Some`, tuples and structs field by field, enums in the order
+/// of their variants, and floats by `total_cmp`. `std::cmp::Reverse` has no effect, because serde
+/// does not see it.
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -22,7 +24,8 @@ where
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered, or a bound cannot be encoded.
+    /// [`ReadError`] if the table is not [sorted](crate::Definition::sorted), or a bound cannot be
+    /// encoded.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -170,29 +170,34 @@ where
     }
 }
 
-/// A write that is made when it is awaited, and resolves when it is acknowledged.
+/// A write that has not started yet. Awaiting it applies the write, and waits for the
+/// acknowledgements of the other nodes.
 ///
-/// Every write of every handle is one of these. It owns its data, so it can be awaited in place,
-/// sent to another task, [waited for](Write::wait) by a thread, or made a part of a
-/// [transaction](Transaction::write). Its options have no effect once it was polled.
+/// All write methods return this type. Before you await it, you can set options such as
+/// [`Write::ttl`], [`Write::ack`] and [`Write::timeout`]. Options have no effect after the first
+/// poll.
 ///
-/// It runs in the `tracing` span `write`, of level `DEBUG`, with the fields `call` and `table`.
+/// A `Write` owns its data. So you can also send it to another task, block a thread on it with
+/// [`Write::wait`], or add it to a [transaction](Transaction::write).
+///
+/// The write runs in the `tracing` span `write`, at level `DEBUG`, with the fields `call` and
+/// `table`.
 ///
 /// # Cancel safety
 ///
 /// - Nothing happens until the write is polled.
-/// - The write first waits if the table is paused or still being filled. Waiting writers proceed in
-///   arrival order. If the write is dropped or times out before its turn, nothing is changed.
-/// - Then the whole write is applied here in one go and sent to the other nodes. If it is dropped
-///   after that, it still takes effect and goes on replicating.
-/// - In an `ordered` table the leader applies it instead. A write that is dropped meanwhile takes
-///   effect as a whole, or not at all.
+/// - If the table is paused or in its initial sync, writes wait in arrival order. A write that is
+///   dropped or times out during this wait changes nothing.
+/// - Then the write is applied atomically on this node, and sent to the other nodes. If it is
+///   dropped after that, it stays applied and continues to replicate.
+/// - In an `ordered` table, the leader applies the write instead. If the write is dropped
+///   meanwhile, it takes effect completely or not at all.
 ///
 /// # Acknowledgements
 ///
-/// The write uses the table's acknowledgement settings
-/// ([`Table::with_ack`](crate::Table::with_ack)), unless [`Write::ack`] or [`Write::timeout`] says
-/// otherwise.
+/// The write uses the acknowledgement settings of its handle (see
+/// [`Table::with_ack`](crate::Table::with_ack)), unless you override them with [`Write::ack`] or
+/// [`Write::timeout`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -217,7 +222,7 @@ where
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "nothing is written before it is awaited"]
+#[must_use = "nothing is written until this is awaited"]
 pub struct Write<'a, T = Acked, E = WriteError> {
     options: Options,
     span: Span,
@@ -259,32 +264,36 @@ impl Call<'_> {
         F: Future<Output = Result<T, E>> + Send + 'a,
     {
         let Call(raw, call, _) = self;
-        self.write(raw.clone(), run, move |_, _, _| panic!("`{call}` cannot join a transaction"))
+        self.write(raw.clone(), run, move |_, _, _| {
+            panic!("`{call}` cannot be part of a transaction")
+        })
     }
 }
 
 impl<T, E> Write<'_, T, E> {
-    /// Sets the nodes that the write waits for.
+    /// Sets which nodes must acknowledge this write before it returns.
     pub fn ack(mut self, ack: Ack) -> Self {
         self.options.ack = ack;
         self
     }
 
-    /// Sets one time limit for both waits: for a paused table, and for acknowledgements. The error
-    /// of a timeout says whether the write was made, and which nodes have it; a write that was made
-    /// stays. A timeout of 200 ms or more may be exceeded by up to 100 ms.
+    /// Sets the time limit for this write. It covers both the wait for a paused table and the wait
+    /// for acknowledgements.
+    ///
+    /// A timeout does not roll the write back. The error says whether the write was applied, and
+    /// which nodes have it. A timeout of 200 ms or more may be exceeded by up to 100 ms.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
         self.options.in_time = true;
         self
     }
 
-    /// Sets the time from the write to the expiry of its values, in place of the table's TTL. In a
-    /// [`Database`](crate::Database) the whole key expires, and gets that expiry in the same step.
-    /// Each node hides a record by itself from its expiry on; nothing is sent for that.
+    /// Makes the written values expire after `ttl`, overriding the table's default TTL. In a
+    /// [`Database`](crate::Database), the TTL applies to the entire key, and is set atomically with
+    /// the write. Each node hides an expired record by its own clock, without any message.
     ///
-    /// Without an expiry, a new value has the table's TTL. A write that depends on the old value,
-    /// such as an update, an increment or a push, keeps the old expiry.
+    /// Without this option, a new value gets the table's default TTL. A write that depends on the
+    /// old value, such as an update, an increment or a push, keeps the old expiry.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -305,13 +314,14 @@ impl<T, E> Write<'_, T, E> {
         self.expiring(Expiry::In(ttl))
     }
 
-    /// Does the same as [`Write::ttl`], with the time at which the values expire.
+    /// Like [`Write::ttl`], but sets the time at which the values expire.
     pub fn until(self, at: SystemTime) -> Self {
         self.expiring(Expiry::At(at))
     }
 
-    /// Keeps the expiry that the key has. [`Write::ttl`] then applies only to a key without one, as
-    /// the window of a rate limiter needs it.
+    /// Keeps the key's existing expiry, like `KEEPTTL` in Redis. If you also set [`Write::ttl`],
+    /// that TTL applies only if the key has no expiry yet. A rate limiter can use this to start its
+    /// window with the first increment.
     pub fn keep_ttl(mut self) -> Self {
         self.options.expiry = match self.options.expiry {
             Expiry::Default | Expiry::Keep => Expiry::Keep,
@@ -321,29 +331,36 @@ impl<T, E> Write<'_, T, E> {
         self
     }
 
-    /// Makes the written values end with `lease`. If that has ended, or is one of another table,
-    /// a write of a value fails with [`WriteError::Invalid`], and changes nothing.
+    /// Attaches the written values to `lease`, so that they disappear when the lease ends. If the
+    /// lease has already ended, or belongs to another table, the write fails with
+    /// [`WriteError::Invalid`], and changes nothing.
     ///
-    /// A removal with a lease removes only what that lease has written. For example, if two chat
-    /// servers have added ada to a room with their leases, `remove_object("hall", "ada")` with the
-    /// first lease leaves her in the room. This applies to [`Bag::remove`](crate::Bag::remove),
-    /// `remove_object` and `remove_objects`, and to [`Table::remove`](crate::Table::remove),
-    /// `remove_many` and the removals of a batch. If nothing was removed, there is no receipt.
+    /// A removal with a lease removes only what that lease has written. For example, two chat
+    /// servers have each added Ada to a room with their own lease. Then
+    /// `remove_object("hall", "ada")` with the first lease leaves her in the room. This applies to
+    /// [`Bag::remove`](crate::Bag::remove), `remove_object` and `remove_objects`, to
+    /// [`Table::remove`](crate::Table::remove) and `remove_many`, and to the removals in a batch.
+    /// If nothing was removed, the result has no receipt.
     ///
-    /// The lease of a whole transaction only owns the values, and restricts no removal. A call that
-    /// has no use for a lease, such as `take` or `touch`, fails with [`WriteError::Invalid`].
+    /// A lease on an entire transaction applies to the values that the transaction writes, but does
+    /// not restrict its removals. Operations that cannot use a lease, such as `take` and `touch`,
+    /// fail with [`WriteError::Invalid`].
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.options.lease = Some(lease.id());
         self.options.has_own_lease = true;
         self
     }
 
-    /// Makes the write, and blocks the thread until it resolves. It needs no runtime. Never call it
-    /// on the runtime of a node that runs [there](crate::NodeBuilder::on_current_runtime).
+    /// Executes the write, and blocks the current thread until it is done. Use this in synchronous
+    /// code; it needs no async runtime.
+    ///
+    /// If the node was started with
+    /// [`NodeBuilder::on_current_runtime`](crate::NodeBuilder::on_current_runtime), never call this
+    /// method on that runtime.
     ///
     /// # Errors
     ///
-    /// Those of the awaited write.
+    /// The same as when you await the write.
     pub fn wait(self) -> Result<T, E> {
         tombolo_platform::task::block_on(self)
     }

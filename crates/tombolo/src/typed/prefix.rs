@@ -9,13 +9,13 @@ use serde::de::DeserializeOwned;
 use std::ops::Bound;
 use tombolo_data::encoding::composite;
 
-/// A key type that supports prefixes of type `P`.
+/// Says that a key type can be searched by a prefix of type `P`, in [`Table::prefix`].
 ///
-/// Tuples begin with tuples of references to their first fields: `(String, u32)` with
-/// `(&str,)`. A `String` begins with a `str`.
+/// The prefix of a `String` is a `str`. The prefix of a tuple is a tuple of references to its first
+/// fields. For example, `(&str,)` is a prefix of `(String, u32)`.
 pub trait BeginsWith<P: ?Sized> {
-    /// Length of the terminator of an encoded prefix, in bytes. Longer keys lack it at that
-    /// position.
+    /// The number of bytes at the end of an encoded prefix that only mark its end. They are left
+    /// out when the prefix is compared with a key.
     const END: usize = 0;
 }
 
@@ -48,11 +48,12 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Iterates over the records of an ordered table whose keys begin with `prefix`, in order.
+    /// Iterates over the records of a sorted table whose keys begin with `prefix`, in order.
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered, or the prefix cannot be encoded.
+    /// [`ReadError`] if the table is not [sorted](crate::Definition::sorted), or the prefix cannot
+    /// be encoded.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tombolo_store::Kept;
 
-/// Reads are local: no lock, no network, no await. So they may be stale. In a strict table, a read
-/// after [`Table::latest`] is linearizable: `table.latest().await?.get(key)`.
+/// Reads use this node's copy of the table. They take no lock and send no message, so they may miss
+/// a recent write on another node. In a strict table, `table.latest().await?.get(key)` is a
+/// linearizable read; see [`Table::latest`].
 impl<K, V, S: Source> Table<K, V, S>
 where
     K: Serialize + DeserializeOwned,
@@ -48,7 +49,7 @@ where
         self.codec.with_key::<K, _, _>(key, read).flatten().transpose()
     }
 
-    /// True if `key` holds a value. The value is not decoded.
+    /// Returns true if `key` exists. The value is not decoded.
     #[doc(alias = "contains_key")]
     pub fn contains<Q>(&self, key: &Q) -> bool
     where
@@ -59,8 +60,8 @@ where
         self.codec.with_key::<K, _, _>(key, read).flatten().is_some()
     }
 
-    /// Returns the time until the value of `key` expires. `None` if the key holds nothing, or if
-    /// its value does not expire.
+    /// Returns the remaining TTL of `key`. Returns `None` if the key does not exist, or does not
+    /// expire.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -92,8 +93,8 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Returns the value of `key` as it is stored, without a copy. [`Ref::decode`] reads it as a
-    /// type that borrows from it, and that may leave out fields.
+    /// Returns the stored value of `key` without copying or decoding it. [`Ref::decode`] can then
+    /// decode it as a type that borrows from the stored bytes, or that has only some of the fields.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -121,16 +122,15 @@ where
         Some(Ref { record, codec: &self.codec })
     }
 
-    /// Iterates over all records.
+    /// Iterates over all keys and values. A sorted table is returned in key order, and other tables
+    /// in no particular order.
     ///
-    /// The iterator takes no lock. It reads and decodes one page of records at a time, so it delays
-    /// no writer and does not copy a large table as a whole. A record that exists during the whole
-    /// iteration comes exactly once, as it is when its page is read. A record that is added or
-    /// deleted meanwhile may come or not. An ordered table comes in the order of its keys, others
-    /// in no order.
+    /// The iterator takes no lock, and decodes one page of records at a time. So it does not delay
+    /// writers, and does not copy the entire table. A key that exists during the entire iteration
+    /// is returned exactly once, with the value that it has when its page is read. A key that is
+    /// added or deleted meanwhile may or may not be returned.
     ///
-    /// An item is an error if its record is of another type. The iteration goes on. Each record
-    /// costs a decode.
+    /// A record that cannot be decoded is returned as an error, and the iteration continues.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -158,12 +158,15 @@ where
         self.walk(|codec, key, _| codec.decode_key(key))
     }
 
-    /// Returns all records of the linked node `node`, read over the link in parts of 256 KiB. The
-    /// table's timeout is the limit for each part. Records of other types are left out.
+    /// Fetches all keys and values from the copy on another node, for example to compare it with
+    /// the local copy. `node` is the name of a connected node.
+    ///
+    /// The records are transferred in parts of 256 KiB, and the table's timeout applies to each
+    /// part. Records of other types are left out.
     ///
     /// # Errors
     ///
-    /// [`DumpError`]; each variant says what to do.
+    /// [`DumpError`]; see its variants for the next step.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -181,28 +184,30 @@ where
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         let records = self.raw.remote_dump(node, self.timeout).await?;
         Ok(self.codec.pairs(&records))
     }
 
-    /// Returns the number of records. An expired record counts until it is swept, some seconds
-    /// later. A record that is hidden, because its owner is down or its lease has ended, does not.
+    /// Returns the number of keys. An expired key still counts until it is removed, a few seconds
+    /// later. A key that is hidden, because its owner is down or its lease has ended, does not
+    /// count.
     ///
-    /// This takes constant time, but walks the table while a node that is down has hidden records,
-    /// and for a moment after a lease with many records has ended.
+    /// This normally takes constant time. It scans the table while a node that is down has hidden
+    /// records, and for a moment after a lease with many records has ended.
     pub fn len(&self) -> usize {
         self.raw.shown_len()
     }
 
-    /// True if no key holds a value.
+    /// Returns true if the table has no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the sum of hashes over the live records. Two nodes that have taken in the same
-    /// writes have the same fingerprint exactly if their tables are equal.
+    /// Returns a checksum of the table's content, to compare the copies on two nodes. If both nodes
+    /// have applied the same writes, their fingerprints are equal exactly if their copies are
+    /// equal.
     pub fn fingerprint(&self) -> u64 {
         self.raw.fingerprint()
     }
@@ -216,7 +221,8 @@ where
     }
 }
 
-/// A value as a table stores it; from [`Table::get_ref`]. It stays as it is when its key changes.
+/// A stored value that has not been decoded, from [`Table::get_ref`]. It keeps its content even if
+/// the key is overwritten or deleted.
 #[derive(Clone)]
 pub struct Ref<'t> {
     record: Kept,

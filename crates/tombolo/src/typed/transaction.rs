@@ -10,11 +10,10 @@ use std::fmt;
 use std::time::Duration;
 use tombolo_data::{self as data, AtomicOp, AtomicResult};
 
-/// Reads and writes of several keys that take effect together; from [`Table::transaction`] and
-/// [`Database::transaction`](crate::Database::transaction).
+/// Reads and writes of several keys that take effect atomically. [`Table::transaction`] and
+/// [`Database::transaction`](crate::Database::transaction) pass it to your closure.
 ///
-/// Reads see the earlier writes of the same transaction. Time stands still in it, so no key expires
-/// in the middle.
+/// Reads see the earlier writes of the same transaction. No key expires during a transaction.
 #[derive(Clone, Copy)]
 pub struct Transaction<'t> {
     table: &'t RawTable,
@@ -101,35 +100,42 @@ pub trait Readable {
 }
 
 impl<'t> Transaction<'t> {
-    /// Returns a handle that reads within the transaction. `handle` is a [`Table`], or one of a key
-    /// of a [`Database`](crate::Database). The result has all its methods that read one key. Reads
-    /// of `handle` itself see neither the transaction's writes, nor does the leader check them.
+    /// Returns a handle that reads inside the transaction, as in `t.read(&table).get(key)`.
+    /// `handle` is a [`Table`], or the handle of a key in a [`Database`](crate::Database), such as
+    /// a counter. The result has all methods of `handle` that read one key.
+    ///
+    /// Always read through this method. A direct read of `handle` does not see the transaction's
+    /// writes, and is not checked for concurrent changes.
     ///
     /// # Panics
     ///
-    /// The reads panic if the handle is one of another table.
+    /// The reads panic if `handle` belongs to another table than the transaction.
     pub fn read<H: Readable>(self, handle: &H) -> H::Within<'t> {
         handle.within(self)
     }
 
-    /// Makes a write as a part of the transaction, and returns its result at once. A write that
-    /// would wait for an element does not. Acknowledgements and timeout are the transaction's, so
-    /// an [`Acked`](crate::Acked) is empty.
+    /// Adds a write to the transaction, as in `t.write(table.insert(key, value))`, and returns its
+    /// result at once. A blocking pop does not wait for an element here.
+    ///
+    /// The transaction's own acknowledgement setting and timeout apply, so an
+    /// [`Acked`](crate::Acked) that this method returns is empty.
     ///
     /// # Errors
     ///
-    /// Those of the write: a value does not fit its key or type, or is too large.
+    /// The errors of the write, for example if a value is too large, or does not fit the type of
+    /// its key.
     ///
     /// # Panics
     ///
-    /// If the write is one of another table, was polled before, or is a transaction itself. So do
-    /// [`Table::lease`], [`Table::acknowledged`], [`Table::resolve`] and [`Table::undo`].
+    /// If the write belongs to another table, has already been polled, or is itself a transaction.
+    /// Also if it comes from [`Table::lease`], [`Table::acknowledged`], [`Table::resolve`] or
+    /// [`Table::undo`].
     pub fn write<T, E>(self, write: Write<'_, T, E>) -> Result<T, E> {
         write.join(self.options, self)
     }
 
     pub(super) fn must_be_of(self, table: &RawTable) {
-        assert_eq!(table.name(), self.table.name(), "a transaction stays in one table");
+        assert_eq!(table.name(), self.table.name(), "a transaction can use only one table");
     }
 
     /// Executes operations, and returns the result of the first.
@@ -173,22 +179,25 @@ async fn transact<R, E: From<WriteError>>(
 }
 
 impl<K, V> Table<K, V> {
-    /// Reads and writes several keys in one step. Returns the result of `run` once the nodes that
-    /// the table's [`Ack`](crate::Ack) asks for have its writes.
+    /// Reads and writes several keys of this table atomically. Returns the result of `run` after
+    /// the writes are [acknowledged](crate::Ack).
     ///
-    /// `run` reads this node's copy, without a lock. The leader of the island makes all writes, if
-    /// every key that `run` has read is unchanged there. Otherwise `run` is called again, so it
-    /// must have no other effects. Each run costs a round trip to the leader. The run whose result
-    /// or error is returned has seen one state of the table.
+    /// Transactions are optimistic, like `WATCH` and `MULTI` in Redis. `run` reads this node's copy
+    /// without a lock. The leader then applies all writes, provided that no key that `run` has read
+    /// has changed. Otherwise `run` is called again, so **it must have no side effects**. Each
+    /// attempt costs a round trip to the leader. The attempt whose result or error is returned has
+    /// seen one consistent state of the table.
     ///
-    /// Transactions and atomic operations are serializable within an island. Plain writes take part
-    /// in that order only in an `ordered` table.
+    /// Transactions and atomic operations are serializable among the nodes that reach each other.
+    /// In a network partition, each side executes its own, unless the table is strict. In an
+    /// `eventual` table, plain writes such as [`Table::insert`] bypass the leader, and are not part
+    /// of this order.
     ///
     /// # Errors
     ///
-    /// The error of `run`, after which nothing is written, or a [`WriteError`]:
-    /// [`Refused::Contended`](crate::Refused::Contended) if other writers were faster until the
-    /// table's timeout.
+    /// The error that `run` returns, in which case nothing is written, or a [`WriteError`]. The
+    /// error is [`Refused::Contended`](crate::Refused::Contended) if other writers kept changing
+    /// the keys until the table's timeout.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -220,8 +229,8 @@ impl<K, V> Table<K, V> {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, the transaction applies all of its writes or none. Its result is
+    /// lost, including any value that it removed.
     pub fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
         &self,
         run: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,

@@ -14,12 +14,14 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Writes a record, and waits until the nodes that the table's [`Ack`](crate::Ack) asks for
-    /// have it. By default these are all linked nodes. It costs one message for each node.
+    /// Sets `key` to `value`, like `SET` in Redis.
+    ///
+    /// Awaiting the result waits for the [acknowledgements](crate::Ack) of the other nodes, by
+    /// default of all connected nodes. The write costs one message to each node.
     ///
     /// # Errors
     ///
-    /// [`WriteError`](crate::WriteError); each variant says whether the write was made.
+    /// [`WriteError`](crate::WriteError). Its variants say whether the write was applied.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -44,8 +46,11 @@ where
         self.call("insert").plain(one, |target, one| target.put(&one.key, &one.rest))
     }
 
-    /// Writes many records and waits once for all of them. They are encoded here and applied in one
-    /// go, so write some thousand at a time. Readers may see some of them before the others.
+    /// Inserts many keys, and waits for the acknowledgements only once. All records are encoded
+    /// first and then applied together, so pass at most a few thousand at a time.
+    ///
+    /// Readers may see some of the keys before the others. Use [`Table::batch`] if they must appear
+    /// together.
     ///
     /// # Errors
     ///
@@ -74,7 +79,8 @@ where
         })
     }
 
-    /// Deletes a key. If it holds nothing, nothing is sent, and there is no receipt.
+    /// Deletes a key. If the key does not exist, nothing is replicated, and the result has no
+    /// [receipt](crate::Acked::receipt).
     ///
     /// # Errors
     ///
@@ -102,7 +108,7 @@ where
         self.call("remove").plain(one, |target, one| target.delete(&one.key))
     }
 
-    /// Deletes many keys and waits once, for all of them.
+    /// Deletes many keys and waits for the acknowledgements only once.
     ///
     /// # Errors
     ///
@@ -112,11 +118,12 @@ where
         self.call("remove_many").each(keys, |_, key, _| key.len(), |to, key, _| to.delete(key))
     }
 
-    /// Makes the value of a key expire after `ttl`. With `None`, the table's TTL applies, or
-    /// it does not expire. If the key holds nothing, nothing is sent, and there is no receipt.
+    /// Sets the TTL of an existing key, like `EXPIRE` in Redis. With `None`, the key gets the
+    /// table's default TTL, or no expiry if the table has none. If the key does not exist, nothing
+    /// is replicated, and the result has no [receipt](crate::Acked::receipt).
     ///
-    /// With the policies `last_writer_wins` and `newest`, a concurrent
-    /// write or delete on another node wins.
+    /// With the policies `last_writer_wins` and `newest`, a concurrent write or delete on another
+    /// node wins over this TTL update.
     ///
     /// # Errors
     ///

@@ -4,11 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 use tombolo_core::{Incarnation, TableId, UnknownWord};
 
-/// Position in the changes of a table on one node. It is valid for as long as the node's process
-/// runs.
+/// A position in the changes of a table on one node, from
+/// [`TableWatch::cursor`](crate::TableWatch::cursor). It is valid until the node's process ends.
 ///
-/// A cursor can be kept as text. [`Table::watch_from`](crate::Table::watch_from)
-/// continues from it without a gap if the changes since are still kept.
+/// You can store a cursor as a string. [`Table::watch_from`](crate::Table::watch_from) resumes from
+/// it without a gap, if the later changes are still buffered.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Cursor {
     pub(super) process: Incarnation,
@@ -36,7 +36,7 @@ impl FromStr for Cursor {
             Some(Cursor { process, table, number })
         };
         parse().ok_or_else(|| {
-            let known = "take the text of a cursor that a watch has given".to_owned();
+            let known = "use the text of a cursor that a watch has returned".to_owned();
             UnknownWord { word: text.to_owned(), what: "cursor of a watch", known }
         })
     }

@@ -14,12 +14,12 @@ const AT_ONCE: usize = 4_096;
 pub struct DatabaseWatch(Watch);
 
 impl DatabaseWatch {
-    /// Waits until the key may have changed since the last call. Many changes may be told as one.
-    /// Returns false once the node has ended, or the database was dropped.
+    /// Waits until the key may have changed since the previous call. Several changes may be
+    /// reported as one. Returns false once the node has stopped, or the database was dropped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call misses no change.
+    /// If the future is dropped, no change is missed.
     pub async fn changed(&mut self) -> bool {
         poll_fn(|context| {
             let first = std::task::ready!(self.0.poll(context));
@@ -34,8 +34,8 @@ impl DatabaseWatch {
 }
 
 impl Database {
-    /// Watches `key` from now on, whatever it holds and whichever node writes it. An expiry is told
-    /// some seconds late, when the key is swept.
+    /// Watches `key` for changes from now on, whatever its data type is, and whichever node writes
+    /// it. An expiry is reported a few seconds late, when the expired key is removed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -21,15 +21,15 @@ use stream::Start;
 use tombolo_core::Millis;
 use tombolo_platform::timer;
 
-/// Event of a [`TableWatch`].
+/// An event of a [`TableWatch`].
 ///
-/// The events are enough to keep a copy of what readers see. Store each value under its key, and
-/// remove the keys of [`Delete`](WatchEvent::Delete) and [`Hidden`](WatchEvent::Hidden). In a bag
-/// the value of an event is one object, to be stored or removed beside the others of its key.
+/// You can use the events to mirror the table: store the value of each event under its key, and
+/// remove the key on [`Delete`](WatchEvent::Delete) and [`Hidden`](WatchEvent::Hidden). In a bag,
+/// each event adds or removes one of the key's values, and leaves the others alone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
-    /// The key shows a value, and showed none before.
+    /// A key was added, or is part of the initial content.
     Insert {
         /// The key.
         key: K,
@@ -38,7 +38,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The key shows a new value instead of a previous one. The two values may be equal.
+    /// A key was overwritten. The new value may equal the old one.
     Update {
         /// The key.
         key: K,
@@ -47,8 +47,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The key no longer has a value: it was deleted, or expired some seconds ago. This may also
-    /// come for a value that was [`Hidden`](WatchEvent::Hidden) before.
+    /// A key was deleted, or expired a few seconds ago. This event may also follow
+    /// [`Hidden`](WatchEvent::Hidden).
     Delete {
         /// The key.
         key: K,
@@ -58,17 +58,17 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// expired.
         expires: Option<SystemTime>,
     },
-    /// The key no longer shows its value, because the node that wrote it is down. Only tables
-    /// declared `owner_down=hide` have this event, and databases: there it comes for each member of
-    /// a large collection, shortly after the delete of the whole.
+    /// A value is hidden from readers, because the node that wrote it is down. This occurs in
+    /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide). In a database, it occurs for each
+    /// element of a large collection, shortly after the collection was deleted.
     Hidden {
         /// The key.
         key: K,
-        /// Value that the key still holds.
+        /// The value that is now hidden.
         value: V,
     },
-    /// The key shows its value again, because the node that wrote it is up. In a database this
-    /// comes only for the lifetime of a collection, when that has expired.
+    /// A hidden value is visible again, because the node that wrote it is up. In a database, this
+    /// occurs only for the TTL record of a collection, when that has expired.
     Shown {
         /// The key.
         key: K,
@@ -77,22 +77,23 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The key has siblings: another value was written concurrently, and differs. The policy
-    /// decides which value is shown until one write replaces them.
+    /// A key has a conflict: another node concurrently wrote a different value. The conflict policy
+    /// decides which value readers see, until a write replaces all conflicting values.
     Conflict {
         /// The key.
         key: K,
-        /// Value that the key shows.
+        /// The value that readers now see.
         value: V,
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The watch missed changes that are no longer kept. Drop the copy that earlier events built:
-    /// the whole content follows, up to the next [`Current`](WatchEvent::Current).
+    /// The watch fell behind, and missed changes that are no longer buffered. Clear your mirror of
+    /// the table. The table's full content follows, and ends with [`Current`](WatchEvent::Current).
     ///
-    /// Also emitted if the cluster time is set back, so that expired values may be visible again.
+    /// This event is also sent if the cluster's time is set back, because expired values may then
+    /// be visible again.
     Reset,
-    /// The whole content has been emitted. The following events are changes.
+    /// The initial content is complete. All following events are changes.
     Current,
 }
 

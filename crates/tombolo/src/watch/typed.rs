@@ -15,8 +15,8 @@ use std::task::{Context, Poll};
 
 /// Stream of the changes of a [`Table`]'s keys; from [`Table::watch`].
 ///
-/// The watch also implements [`Stream`]. It does not keep the node running, and ends with the
-/// node or when the table is dropped.
+/// The watch also implements [`Stream`]. It does not keep the node running, and ends when the node
+/// stops or the table is dropped.
 pub struct TableWatch<K, V> {
     watch: Watch,
     codec: Codec,
@@ -37,7 +37,7 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch: self.watch.with_prompt_expiry(), ..self }
     }
 
-    /// Returns the next event, or `None` once the node has ended.
+    /// Returns the next event, or `None` once the node has stopped.
     ///
     /// # Errors
     ///
@@ -46,14 +46,14 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call takes nothing out of the stream.
+    /// If the future is dropped, no item of the stream is lost.
     pub async fn next(&mut self) -> Option<Result<WatchEvent<K, V>, DecodeError>> {
         let event = self.watch.next().await?;
         Some(self.decode(event))
     }
 
-    /// Returns the position after the events that were taken so far, for [`Table::watch_from`].
-    /// Before the first [`WatchEvent::Current`] it stands for the beginning.
+    /// Returns the position after the last event that you have received, for [`Table::watch_from`].
+    /// Before the first [`WatchEvent::Current`], the cursor stands for the start of the watch.
     pub fn cursor(&self) -> Cursor {
         self.watch.cursor()
     }
@@ -80,22 +80,12 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Watches the table. The stream begins with the content, as [`WatchEvent::Insert`], and a
-    /// [`WatchEvent::Current`]. The changes of all keys follow, on whichever node they are written.
+    /// Returns a stream of the table's content and its changes, whichever node writes them.
     ///
-    /// The content is read without a lock, so a concurrent write may be emitted twice. No write is
-    /// missed. The changes of one key come in their order.
-    ///
-    /// A write to a watched table costs one entry in a buffer, however many watches there are. The
-    /// buffer has the newest 4 MiB of changes, and exists from the first watch on. After 3 s
-    /// without a change it shrinks to the newest 64 KiB, unless a watcher is behind.
-    ///
-    /// A slow watch does not slow down writers or other watches. It holds up to 1,024 changes (or 1
-    /// MiB), and reads further ones from the buffer. If the buffer has dropped them, the watch
-    /// emits [`WatchEvent::Reset`] and starts over.
-    ///
-    /// Readers do not see a value after its expiry. Its [`WatchEvent::Delete`] comes some seconds
-    /// later, when the value is swept, or [on time](TableWatch::with_prompt_expiry).
+    /// The stream starts with one [`WatchEvent::Insert`] for each existing key, followed by
+    /// [`WatchEvent::Current`]. After that, it has one event for each change. No write is missed,
+    /// and the changes of one key arrive in order. A write that happens while the initial content
+    /// is read may be reported twice.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -113,12 +103,24 @@ where
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// A slow watch does not slow down writers or other watches. Each watch queues up to 1,024
+    /// changes or 1 MiB, and reads further changes from a buffer that all watches of the table
+    /// share. If that buffer has already dropped them, the watch sends [`WatchEvent::Reset`] and
+    /// starts over.
+    ///
+    /// The shared buffer is created by the first watch, and keeps the newest 4 MiB of changes. Each
+    /// write adds one entry, however many watches there are. After 3 s without a change, the buffer
+    /// shrinks to 64 KiB, unless a watch is behind.
+    ///
+    /// Readers stop seeing a value as soon as it expires, but its [`WatchEvent::Delete`] arrives a
+    /// few seconds later. [`TableWatch::with_prompt_expiry`] removes this delay.
     #[doc(alias = "subscribe")]
     pub fn watch(&self) -> TableWatch<K, V> {
         TableWatch::new(self.raw().watch(Filter::All), self.raw())
     }
 
-    /// Watches one key.
+    /// Like [`Table::watch`], but only for one key.
     ///
     /// # Errors
     ///
@@ -128,11 +130,12 @@ where
         Ok(TableWatch::new(self.raw().watch(Filter::Key(key)), self.raw()))
     }
 
-    /// Watches the keys of an ordered table that begin with `prefix`; see [`Table::prefix`].
+    /// Watches the keys of a sorted table that begin with `prefix`; see [`Table::prefix`].
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered, or the prefix cannot be encoded.
+    /// [`ReadError`] if the table is not [sorted](crate::Definition::sorted), or the prefix cannot
+    /// be encoded.
     pub fn watch_prefix<P>(&self, prefix: &P) -> Result<TableWatch<K, V>, ReadError>
     where
         K: BeginsWith<P>,
@@ -142,9 +145,10 @@ where
         Ok(TableWatch::new(self.raw().watch(filter), self.raw()))
     }
 
-    /// Continues a watch of the whole table at `cursor`, and emits the changes since. The cursor
-    /// must be from this process, and the changes must still be buffered. Otherwise
-    /// [`WatchEvent::Reset`] comes first, and then the same as from [`Table::watch`].
+    /// Resumes a watch of the entire table at `cursor`, and returns the changes since then.
+    ///
+    /// The cursor must come from this process, and the changes must still be buffered. Otherwise
+    /// the stream starts with [`WatchEvent::Reset`], and continues like [`Table::watch`].
     pub fn watch_from(&self, cursor: &Cursor) -> TableWatch<K, V> {
         TableWatch::new(self.raw().watch_from(Filter::All, cursor), self.raw())
     }
@@ -155,7 +159,7 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Watches the bag as [`Table::watch`] does. Each event has a key and one of its objects.
+    /// Watches the bag, like [`Table::watch`]. Each event has a key and one of its values.
     pub fn watch(&self) -> TableWatch<K, V> {
         self.table.watch()
     }

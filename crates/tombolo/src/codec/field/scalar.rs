@@ -2,11 +2,12 @@
 
 use std::cmp::Ordering;
 
-/// The value of a field, if its type has an order.
+/// A value that can be compared to find the newer of two conflicting records, such as a revision
+/// number or a timestamp.
 ///
-/// The order is total and the same on every node. Values of different kinds are ordered by their
-/// kinds, as these are listed here: a bool comes before every number, a number before every
-/// timestamp, and so on.
+/// The order is total, and is the same on every node. Values of different variants sort in the
+/// order in which the variants are listed here: a boolean before every number, a number before
+/// every timestamp, and so on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scalar {
     /// A boolean; false sorts before true.
@@ -43,6 +44,24 @@ pub struct Timestamp {
 }
 
 impl Scalar {
+    /// Formats the result of [`Scalar::to_bytes`] for display. Returns `None` for any other bytes.
+    pub(crate) fn show_bytes(encoded: &[u8]) -> Option<String> {
+        let (tag, bytes) = encoded.split_first()?;
+        Some(match tag {
+            1 => (bytes == [1]).to_string(),
+            2 => i128::from_be_bytes(bytes.try_into().ok()?).to_string(),
+            3 => f64::from_be_bytes(bytes.try_into().ok()?).to_string(),
+            4 => {
+                let (seconds, nanos) = bytes.split_first_chunk()?;
+                let nanos = u32::from_be_bytes(nanos.try_into().ok()?);
+                format!("{}.{nanos:09}", i64::from_be_bytes(*seconds))
+            }
+            5 => String::from_utf8_lossy(bytes).into_owned(),
+            6 => bytes.escape_ascii().to_string(),
+            _ => return None,
+        })
+    }
+
     /// Returns bytes that are equal for equal values, and different for different ones.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         // The tags keep values of different kinds apart. 0 is not among them: `RawTable::place`
@@ -201,6 +220,18 @@ mod tests {
         fn equal_values_have_equal_bytes_and_others_have_not(a in scalar(), b in scalar()) {
             prop_assert_eq!(a == b, a.to_bytes() == b.to_bytes());
         }
+    }
+
+    #[test]
+    fn the_bytes_of_a_secondary_key_are_shown_as_its_value() {
+        let shown = |scalar: Scalar| Scalar::show_bytes(&scalar.to_bytes()).unwrap();
+        assert_eq!(shown(Scalar::Bool(true)), "true");
+        assert_eq!(shown(Scalar::Number(Number::Integer(-7))), "-7");
+        assert_eq!(shown(Scalar::Number(Number::Float(1.5))), "1.5");
+        assert_eq!(shown(Scalar::Timestamp(Timestamp { seconds: 3, nanos: 4 })), "3.000000004");
+        assert_eq!(shown(Scalar::String("ada".into())), "ada");
+        assert_eq!(shown(Scalar::Bytes(vec![255])), "\\xff");
+        assert_eq!(Scalar::show_bytes(b"\0value"), None);
     }
 
     #[test]
