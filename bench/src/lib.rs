@@ -38,6 +38,8 @@ mod book {
     struct GettingStarted;
     #[doc = include_str!("../../docs/tutorials/rust-service.md")]
     struct Tutorial;
+    #[doc = include_str!("../../docs/how-to/conflict-functions.md")]
+    struct ConflictFunctions;
     #[doc = include_str!("../../docs/how-to/from/cets.md")]
     struct Cets;
     #[doc = include_str!("../../docs/how-to/from/groot.md")]
