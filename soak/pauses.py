@@ -110,7 +110,7 @@ class Cluster:
         """Returns the log messages about peers that went silent."""
         logs = [os.path.join(self.folder, f"n{node}.log") for node in range(3)]
         lines = [line for log in logs for line in open(log, errors="replace")]
-        return [line.strip() for line in lines if "nothing was heard" in line]
+        return [line.strip() for line in lines if "no reply for" in line]
 
 
 def until_empty():

@@ -20,7 +20,7 @@ if hits == 1 then redis.call('PEXPIRE', KEYS[1], 1000) end
 return hits
 """
 # The errors that a command may get while the leader changes.
-NO_ANSWER = ("UNCERTAIN", "NOACK", "node led")
+NO_ANSWER = ("UNCERTAIN", "NOACK", "had no leader")
 
 
 def require(holds, what):

@@ -352,7 +352,7 @@ programs["socket.io (streams)"] = async () => {
     };
     servers[0].to("room").emit("news", "three");
   });
-  const isUnanswered = /^UNCERTAIN .* was asked and has not answered/.test(refusal);
+  const isUnanswered = /^UNCERTAIN .*no reply from/.test(refusal);
   await show("emit", () => (isUnanswered ? talk("three", "four") : talk("four")));
   // The browser gets the message that it has missed from the stream.
   client.io.engine.close();

@@ -46,16 +46,19 @@ impl Budget {
     pub fn risk(self) -> &'static str {
         match self {
             Budget::Leftovers => {
-                "deleted increments may return, renewed keys may lack members, and leases may end"
+                "deleted increments may reappear, keys whose TTL was extended may lack elements, \
+                 and leases may end"
             }
             Budget::Reclaimed => {
-                "keys that a forgotten node has renewed may lose members, and its leases and own \
-                 records may end"
+                "keys whose TTL a forgotten node has extended may lose elements, and that node's \
+                 leases and own records may end"
             }
-            Budget::Tombstones => "deleted keys may return with an older write",
-            Budget::Deletes => "deleted keys may return with a renewal",
-            Budget::Markers => "members of deleted collections may return",
-            Budget::Gaps => "a group may not deliver entries that return",
+            Budget::Tombstones => "deleted keys may reappear with an older value",
+            Budget::Deletes => "deleted keys may reappear if their TTL was extended",
+            Budget::Markers => "elements of deleted collections may reappear",
+            Budget::Gaps => {
+                "a consumer group may not deliver stream entries that arrive with the merge"
+            }
         }
     }
 }

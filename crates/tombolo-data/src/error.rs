@@ -31,7 +31,10 @@ pub enum TransactionError {
         limit: usize,
     },
     /// The writes of the transaction alone exceed the node's memory limit.
-    #[error("the transaction does not fit the memory; split it, or raise max-memory on every node")]
+    #[error(
+        "the transaction does not fit into the free memory; split it, or raise max-memory on \
+         every node"
+    )]
     MemoryFull,
     /// The declaration of the table allows no collections.
     #[error(
@@ -44,10 +47,12 @@ pub enum TransactionError {
     Reserved,
     /// The transaction has used up the work or the memory that it may take. What it has read since
     /// is incomplete, so give it up.
-    #[error("the transaction takes more work or memory than it may; split it")]
+    #[error(
+        "the transaction exceeds the limit on work or memory; split it into smaller transactions"
+    )]
     Halted,
     /// The transaction may only read.
-    #[error("the transaction may only read")]
+    #[error("the transaction is read-only, and cannot write")]
     ReadOnly,
     /// The id is not above those that the stream has.
     #[error("the id must be higher than the last one of the stream")]
@@ -60,32 +65,41 @@ pub enum TransactionError {
     NoGroup,
     /// The transaction has read concurrent values that the table's function has not decided.
     #[error(
-        "the write depends on concurrent values that the table's function has not decided on this \
-         node, so nothing was written; decide with `tombolo resolve`, or unless the policy is \
-         merge_only, try again on a node that has the function"
+        "the write depends on a key with an unresolved conflict, so nothing was written; resolve \
+         the conflict first, or, unless the policy is merge_only, try again on a node that has \
+         the conflict function"
     )]
     Unresolved,
     /// A clean-up after a node would have changed a record that it must spare.
-    #[error("the node has returned and may have written this key since; leave the key as it is")]
+    #[error(
+        "the node that was down has returned, and may have written this key since, so the cleanup \
+         must not change the key; skip it"
+    )]
     Spared,
     /// The table is a bag, and the operation needs another type than a set.
     #[error(
-        "this table is a bag, whose keys are sets: it has no strings, hashes, sorted sets, lists \
-         or streams; use the commands of sets, such as SADD, or a table with KIND set"
+        "this table is a bag, in which every key is a set: it has no strings, hashes, sorted \
+         sets, lists or streams; use set operations, or a table with kind=set"
     )]
     OnlySets,
     /// The table does not hide records, and so has no leases.
-    #[error("leases need a table with owner_down=hide; create one, and select it")]
+    #[error("leases need a table with owner_down=hide, and this table has owner_down=keep")]
     NoLeases,
     /// The lease has ended, was never taken in this table, or belongs to another user.
-    #[error("this user has no such lease in this table; take a new one, and write again")]
+    #[error(
+        "this user has no such lease in this table: it has expired, was revoked, or never \
+         existed; acquire a new lease, and write again"
+    )]
     NoLease,
     /// The user has 100,000 live leases in the table.
-    #[error("this user has 100000 leases in this table; revoke some, or write more with each")]
+    #[error(
+        "this user has reached the limit of 100000 leases in this table; revoke some, or share \
+         one lease among several keys"
+    )]
     TooManyLeases,
     /// A call was given a lease, but has no use for one.
     #[error(
-        "this call neither writes a value nor removes one by its owner, so it takes no lease; \
+        "this call neither writes a value nor removes one by its owner, so it cannot use a lease; \
          nothing was changed; leave `.lease()` out"
     )]
     LeaseUnused,
@@ -96,28 +110,29 @@ pub enum TransactionError {
 #[non_exhaustive]
 pub enum StringsOnly {
     /// The table keeps its keys in order. A bag reports [`TransactionError::OnlySets`] instead.
-    #[error("it has kind=ordered_set, which sorts plain keys; use a table with KIND set")]
+    #[error("it has kind=ordered_set, which sorts plain keys; use a table with kind=set")]
     Kind,
     /// The table has the values of a Rust program.
-    #[error("it has encoding=typed; use a table with ENCODING bytes, or a Database in Rust")]
+    #[error("it has encoding=typed; use a table with encoding=bytes, or a Database in Rust")]
     Typed,
     /// The records of the table end with their node or lease.
     #[error(
-        "it has owner_down=hide, and each record ends with its own node or lease; for sets whose \
-         members end so, create a table with KIND bag OWNER_DOWN hide, or else store the object \
-         as one string"
+        "it has owner_down=hide, so each record disappears with its own node or lease; for sets \
+         whose members disappear that way, use a table with kind=bag and owner_down=hide; \
+         otherwise store the object as one string"
     )]
     Hides,
     /// The policy of the table is not `newest`.
     #[error(
-        "its policy compares whole values, and only the policy newest merges collections member \
-         by member; store the object as one string, such as JSON, or use a table with POLICY newest"
+        "its conflict policy compares entire values, and only the policy newest merges \
+         collections element by element; store the object as one string, such as JSON, or use a \
+         table with policy=newest"
     )]
     Policy,
     /// The table has a default time to live.
     #[error(
-        "it has a default TTL, which would expire each member by itself; use a table without \
-         TTL, and EXPIRE each key"
+        "it has a default TTL, which would expire each element separately; use a table without a \
+         default TTL, and set an expiry on each key"
     )]
     Ttl,
 }

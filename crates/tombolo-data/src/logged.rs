@@ -100,7 +100,7 @@ pub struct Position {
 
 /// Error for an entry that is malformed, or was computed on another state of its table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("an entry of the log does not follow from the state of its table")]
+#[error("an entry of the Raft log does not match the state of its table")]
 pub struct Misplaced;
 
 /// An entry of the log for one table.

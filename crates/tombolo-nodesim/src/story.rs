@@ -23,15 +23,15 @@ const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 const SIGNS: [(&str, Sight); 11] = [
     ("the voters of the strict tables change", Sight::VotersChanged),
     ("installing the leader's snapshot", Sight::SnapshotInstalled),
-    ("has a torn end", Sight::TornEnd),
+    ("ends with an incomplete write", Sight::TornEnd),
     ("restored from a snapshot", Sight::SnapshotLoaded),
-    ("this process has stood still", Sight::StallNoticed),
-    ("the Sentinel's master is", Sight::MasterChanged),
+    ("it does not act as leader until", Sight::StallNoticed),
+    ("the master that Sentinel reports is", Sight::MasterChanged),
     ("does not vote", Sight::DiskGivenUp),
     ("can be used again", Sight::DiskTakenUp),
     ("an operator has removed this node", Sight::NodeRemoved),
-    ("gives way to the strict table", Sight::Shadowed),
-    ("was down, and is forgotten", Sight::NodeForgotten),
+    ("a strict table has the same name", Sight::Shadowed),
+    ("was down, and is now forgotten", Sight::NodeForgotten),
 ];
 
 #[derive(Default)]

@@ -23,7 +23,7 @@ use tombolo_status::StrictStatus;
 
 /// Error of a node that does not lead any more. Its command may be committed all the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this node does not lead the group")]
+#[error("this node is not the leader of the strict tables")]
 pub struct Deposed;
 
 /// A leader that has a majority.
@@ -307,7 +307,7 @@ impl Group {
             *self.recovery.lock() = Some(sender);
             self.need();
             self.roused.notify_one();
-            result.await.unwrap_or_else(|_| Err("another recovery has begun".to_owned()))
+            result.await.unwrap_or_else(|_| Err("another recovery has started".to_owned()))
         })
     }
 }

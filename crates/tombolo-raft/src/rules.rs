@@ -39,17 +39,17 @@ pub(crate) type Present = BTreeMap<String, Standing>;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum Unfounded {
     #[error(
-        "the group of the strict tables is founded by a majority of the {expected} nodes that are \
-         known or expected, and {here} can agree; start or connect the others, or run \
-         `tombolo forget NAME` for those that are gone for good"
+        "bootstrapping the strict tables needs a majority of the {expected} nodes that are known \
+         or expected, and this node reaches only {here}, counting itself; start the other nodes, \
+         or wait for the network partition to heal"
     )]
     Minority { here: usize, expected: usize },
     #[error(
         "strict tables need a data directory on at least {needed} of the nodes, and {here} have \
-         one; start the nodes with --data-dir, or with NodeBuilder::data_dir"
+         one; start the nodes with a data directory (--data-dir, or NodeBuilder::data_dir in Rust)"
     )]
     Disks { here: usize, needed: usize },
-    #[error("{0} has files of a group that it cannot use; see its status")]
+    #[error("{0} has files of strict tables that it cannot use; see the status of that node")]
     Fault(String),
 }
 

@@ -1,38 +1,62 @@
 //! The texts by which a node explains the state of its group.
 
-use crate::rules::Standing;
+use crate::rules::{Present, Standing};
 use crate::voters;
 use std::path::Path;
 use tombolo_status::StrictNode;
 
-/// Explains why a node that belongs to a group hears from no leader.
-pub(crate) fn without_leader(members: &[StrictNode], has_majority: bool) -> String {
+/// Explains why a node that belongs to a group has no leader.
+///
+/// A recovery can lose acknowledged writes, and a voter that is down may only be behind a network
+/// partition. So the text advises a recovery only if waiting cannot help: so many voters are linked
+/// again without their files that the others are no majority.
+pub(crate) fn without_leader(
+    members: &[StrictNode],
+    present: &Present,
+    has_majority: bool,
+) -> String {
     let voters = members.iter().filter(|member| member.votes);
     let missing: Vec<&str> = voters.clone().filter(|it| !it.up).map(|it| &*it.name).collect();
     let voters = voters.count();
-    let remedy = "If a majority is lost for good, run `tombolo recover`";
     if voters == 0 {
-        format!("the group has no leader that has taken this node in. {remedy}")
-    } else if !has_majority {
-        let of = if 2 * missing.len() < voters { " of both the old and the new ones" } else { "" };
-        format!(
-            "this node reaches {} of {voters} voters, which is no majority{of}; start or connect \
-             {}. {remedy}",
-            voters - missing.len(),
-            missing.join(", ")
-        )
-    } else {
-        "the voters are electing a leader, or this node has no link to it; try again".to_owned()
+        return NOT_ADDED.to_owned();
     }
+    if has_majority {
+        return "the voters are electing a leader, or this node has no link to the leader; try \
+                again"
+            .to_owned();
+    }
+    // A voter that is linked but not up has another Raft member id, so its files are gone.
+    let is_wiped = |name: &&str| present.get(*name).is_some_and(|node| !node.has_fault);
+    let wiped: Vec<&str> = missing.iter().copied().filter(is_wiped).collect();
+    let reached = voters - missing.len();
+    if 2 * wiped.len() >= voters {
+        return format!(
+            "this node reaches {reached} of {voters} voters, which is no majority, because {} \
+             came back without the files of the strict tables. If these files are permanently \
+             lost, run `tombolo recover`, which can lose acknowledged writes",
+            wiped.join(", ")
+        );
+    }
+    let of = if 2 * missing.len() < voters { " of both the old and the new voters" } else { "" };
+    format!(
+        "this node reaches {reached} of {voters} voters, which is no majority{of}; strict tables \
+         refuse reads and writes here until a majority is back. Check that this node can reach {}",
+        missing.join(", ")
+    )
 }
+
+/// The reason of a node that is new or has lost its files, and has not met a leader since.
+const NOT_ADDED: &str = "this node has no copy of the strict tables yet, and reaches no leader to \
+                         get one from; try again, and if this lasts, see the status of a voter";
 
 /// The alarm of a node that cannot use its files.
 pub(crate) fn fault(dir: &Path, error: &str) -> String {
     let dir = dir.display();
     format!(
-        "this node does not vote, because it cannot use {dir}: {error}. If the disk is full, make \
-         room: the node then votes again by itself. If the files are damaged and the other voters \
-         have a majority, stop the node, remove {dir}, and start it again"
+        "this node does not vote, because it cannot use {dir}: {error}. If the disk is full, free \
+         some space: the node then votes again automatically. If the files are damaged and the \
+         other voters have a majority, stop the node, remove {dir}, and start it again"
     )
 }
 
@@ -59,16 +83,16 @@ pub(crate) fn vital_zone(members: &[StrictNode]) -> Option<String> {
 pub(crate) fn of_peer(name: &str, theirs: &Standing, mine: &Standing) -> Option<String> {
     if theirs.has_fault {
         return Some(format!(
-            "{name} does not vote, because it cannot use its files; see its status"
+            "{name} does not vote, because it cannot use its files; see the status of that node"
         ));
     }
     let (own, other) = mine.charter.as_ref().zip(theirs.charter.as_ref())?;
     let is_recovery = own.id == other.id && own.recoveries != other.recoveries;
     (own != other && !is_recovery).then(|| {
         format!(
-            "{name} belongs to another group, so its strict tables are not this node's. Back up \
-             the group to give up, stop its nodes, remove `strict` from their data directories, \
-             and start them again"
+            "{name} belongs to another Raft group, so it has other strict tables than this node. \
+             Choose the group to discard, and back up its tables. Then stop its nodes, remove \
+             `strict` from their data directories, and start them again"
         )
     })
 }
@@ -78,9 +102,52 @@ pub(crate) fn recovered(name: &str, members: &[StrictNode]) -> String {
     let lost = members.iter().filter(|member| member.votes && !member.up);
     let lost: Vec<&str> = lost.map(|member| &*member.name).collect();
     format!(
-        "{name} is now the only voter, and the other nodes take its state as they link. Writes \
-         that only {} had are lost, also acknowledged ones: locks may be free, and ids and jobs \
-         may be given out again",
+        "{name} is now the only voter, and the other nodes copy its strict tables when they link. \
+         Writes that only {} had are lost, even acknowledged writes: locks may be free, and ids \
+         and jobs may be given out again",
         lost.join(", ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::Unfounded;
+
+    /// Returns the reason of n1, which reaches neither of the voters n2 and n3 with their files.
+    fn reason(linked: &[(&str, bool)]) -> String {
+        let voters = ["n1", "n2", "n3"].map(|name| StrictNode {
+            name: name.to_owned(),
+            zone: None,
+            votes: true,
+            up: name == "n1",
+            lag: None,
+        });
+        let standing = |has_fault| Standing { has_fault, ..Standing::default() };
+        let present = linked.iter().map(|(name, fault)| ((*name).to_owned(), standing(*fault)));
+        without_leader(&voters, &present.collect(), false)
+    }
+
+    #[test]
+    fn no_advice_in_a_partition_or_at_the_first_start_can_lose_data() {
+        let texts = [
+            reason(&[]),
+            // n3 may be behind a partition, and would complete the majority.
+            reason(&[("n2", false)]),
+            // A full disk can be fixed.
+            reason(&[("n2", true), ("n3", true)]),
+            without_leader(&[], &Present::new(), false),
+            Unfounded::Minority { here: 1, expected: 3 }.to_string(),
+        ];
+        for text in texts {
+            assert!(!text.contains("recover") && !text.contains("forget"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_recovery_is_advised_once_most_voters_have_lost_their_files() {
+        let text = reason(&[("n2", false), ("n3", false)]);
+        assert!(text.contains("n2, n3 came back without the files"), "{text}");
+        assert!(text.contains("`tombolo recover`, which can lose acknowledged writes"), "{text}");
+    }
 }

@@ -14,7 +14,7 @@ pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 2\n";
 pub(crate) fn obstacle(file: &Path, known: &[u8]) -> Option<String> {
     match is_of_another_version(file, known) {
         Ok(true) => Some(format!(
-            "it is of another version, not {}. Start the release that wrote it",
+            "its format version is not {}. Start the release that wrote it",
             known.trim_ascii_end().escape_ascii()
         )),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

@@ -32,7 +32,7 @@ pub enum Problem {
     #[error("the value {0} is unknown")]
     Unknown(u64),
     /// A sequence number or start time that is implausibly large.
-    #[error("{0} is beyond what any node can have reached")]
+    #[error("{0} is larger than any value that a node can have reached")]
     Beyond(u64),
     /// A string that is not UTF-8.
     #[error("it is not UTF-8")]
@@ -60,7 +60,7 @@ pub enum Problem {
         limit: usize,
     },
     /// A policy whose text would not parse to the same policy.
-    #[error("a word in it is empty or has a character that no policy's text may have")]
+    #[error("a name in it is empty, or has a character that is not allowed in a policy")]
     Policy,
     /// An invalid compressed set.
     #[error("it is not a well-formed set")]

@@ -24,8 +24,8 @@ pub(crate) const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
 pub enum FrameError {
     /// A frame above the size limit.
     #[error(
-        "a frame of {length} bytes was announced, more than the {limit} allowed here: \
-         the sender is no Tombolo node, or is not of this release"
+        "a frame of {length} bytes was announced, more than the {limit} allowed here: the sender \
+         is not a Tombolo node, or runs another release"
     )]
     TooLong {
         /// The announced length.
@@ -34,7 +34,7 @@ pub enum FrameError {
         limit: usize,
     },
     /// An empty frame, which lacks even the kind byte.
-    #[error("a frame of no bytes was announced: the sender is no Tombolo node")]
+    #[error("an empty frame was announced: the sender is not a Tombolo node")]
     Empty,
 }
 

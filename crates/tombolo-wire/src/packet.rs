@@ -26,8 +26,8 @@ pub const LARGE_PACKET: usize = 512 << 10;
 pub enum PacketError {
     /// The checksum or the length is wrong.
     #[error(
-        "the data was changed on its way (wrong checksum): check the memory and the network \
-         between the two nodes, and what relays the connection"
+        "the data was corrupted in transit (wrong checksum): check the memory of the two nodes, \
+         the network between them, and any proxy"
     )]
     Damaged,
     /// The checksum is right, but the frames do not fill the packet exactly: the sender is at

@@ -133,7 +133,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         insider.send(lane, |out| out.extend_from_slice(&frame)).await;
         let named = || {
             let refusals = a.status().refusals;
-            refusals.iter().any(|it| it.peer == name && it.reason.starts_with("cut off"))
+            refusals.iter().any(|it| it.peer == name && it.reason.starts_with("blocked for"))
         };
         until(name, named).await;
         let again = Insider::link(&a, name).await.err();

@@ -25,8 +25,8 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
                 tracing::warn!(
                     table = table.name(),
                     key = %String::from_utf8_lossy(key),
-                    "two islands wrote different types under one key: the conflict ledger has the \
-                     members that were dropped"
+                    "two sides of a network partition wrote different types to one key; the \
+                     conflict log has the elements that were discarded"
                 );
             }
             if step.needs_leader && table.is_strict() {

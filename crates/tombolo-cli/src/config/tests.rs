@@ -94,7 +94,7 @@ fn several_secrets_are_taken_from_anywhere_and_none_is_cut_at_a_comma() {
     assert_eq!(one.secrets, ["new,er"]);
     for wrong in ["secret = []", "secret = ['new', '']"] {
         let error = config(Flags::default(), &[], Some(wrong)).unwrap_err();
-        assert!(error.contains("a text that is not empty"), "{error}");
+        assert!(error.contains("a string that is not empty"), "{error}");
     }
 }
 
@@ -133,7 +133,7 @@ fn the_file_may_be_named_by_a_variable() {
 
 #[test]
 fn an_error_names_the_place_of_the_value() {
-    let words = "`7379` is not accepted. Accepted is IP:PORT, such as";
+    let words = "`7379` is not valid. Expected IP:PORT, such as";
     let error = |args, variables: &[_], file| config(args, variables, file).unwrap_err();
     let by_flag = error(Flags::from([("resp", "7379")]), &[], None);
     assert!(by_flag.starts_with(&format!("--resp: {words}")), "{by_flag}");
@@ -169,7 +169,7 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_LOG", "tombolo=loud", value::FILTER.accepted),
     ] {
         let error = config(Flags::default(), &[(variable, wrong)], None).unwrap_err();
-        let words = format!("{variable}: `{wrong}` is not accepted. Accepted is {accepted}");
+        let words = format!("{variable}: `{wrong}` is not valid. Expected {accepted}");
         assert_eq!(error, words);
     }
 }
@@ -210,24 +210,23 @@ fn discovery_takes_several_sources() {
     assert!(error.contains("file:PATH") && error.contains("postgres://"), "{error}");
     let wrong = "postgres://me:geheim@db/shop?sslmode=verify-ca";
     let error = config(Flags::from([("discovery", wrong)]), &[], None).unwrap_err();
-    assert!(error.starts_with("--discovery: sslmode is one of disable"), "{error}");
+    assert!(error.starts_with("--discovery: sslmode must be disable"), "{error}");
     assert!(!error.contains("geheim"), "{error}");
 }
 
 #[test]
 fn a_secret_does_not_appear_in_errors() {
     let error = config(Flags::from([("secret", "")]), &[], None).unwrap_err();
-    assert!(error.starts_with("--secret: the given value is not accepted"), "{error}");
+    assert!(error.starts_with("--secret: the given value is not valid"), "{error}");
     let misplaced = Flags::from([("join", "postgres://user:hunter2@host/db")]);
     let error = config(misplaced, &[], None).unwrap_err();
     assert!(!error.contains("hunter2"), "{error}");
 }
 
 #[test]
-fn an_unknown_key_is_named_with_the_known_ones() {
+fn an_unknown_key_is_named_with_the_similar_one() {
     let error = config(Flags::default(), &[], Some("lisen = 'x'")).unwrap_err();
-    let beginning = "node.toml: there is no key `lisen`. The keys are name, zone, cluster-name, ";
-    assert!(error.starts_with(beginning) && error.ends_with(", log-json"), "{error}");
+    assert_eq!(error, "node.toml: there is no key `lisen`. Did you mean listen?");
 }
 
 #[test]
@@ -298,7 +297,7 @@ fn every_setting_that_another_source_overrules_is_named_without_its_value() {
         let is_named = |flag| {
             let value = |asked: &str| (asked == variable).then(|| "one".to_owned());
             let sources = Sources::collect(None, &[(*name, flag)].into(), value).unwrap();
-            let line = format!("{variable} does not apply: --{name} overrules it");
+            let line = format!("{variable} is ignored: --{name} overrides it");
             sources.overruled(&config).contains(&line)
         };
         assert!(is_named("two") && !is_named("one"), "{name}");
@@ -332,13 +331,13 @@ fn a_mistake_in_the_tables_is_named_with_its_source() {
         ("tables = 'a colour=red'", "no option `colour`"),
         ("tables = 'a b'", "Put a `;` between"),
         ("tables = 'a index=1 index=2'", "given twice"),
-        ("tables = 'a; a'", "declared twice"),
+        ("tables = 'a; a'", "configured twice"),
         ("tables = 'a index=3; b index=3'", "a has the index 3 too"),
         ("tables = 'a index=0'", "from 1 to 15"),
-        ("tables = 'a ttl=5'", "`ttl=5` is not accepted"),
-        ("tables = 'a kind=bag consistency=ordered'", "do not go together"),
-        ("tables = 'db4'", "the server creates"),
-        ("tables = 'tombolo:users'", "the server creates"),
+        ("tables = 'a ttl=5'", "`ttl=5` is not valid"),
+        ("tables = 'a kind=bag consistency=ordered'", "cannot be combined"),
+        ("tables = 'db4'", "reserved for a built-in table"),
+        ("tables = 'tombolo:users'", "reserved for a built-in table"),
         ("tables = 'a consistency=strict'", "Add --data-dir"),
         ("data-dir = 'd'\nstrict-databases = '3'\ntables = 'a index=3'", "consistency=strict"),
         ("[tables.a.b]\nindex = 1", "needs quotes"),
@@ -349,4 +348,53 @@ fn a_mistake_in_the_tables_is_named_with_its_source() {
         let error = config(Flags::default(), &[], Some(file)).unwrap_err();
         assert!(error.starts_with("`tables` in node.toml: ") && error.contains(part), "{error}");
     }
+}
+
+#[test]
+fn every_setting_is_under_one_heading_of_the_help() {
+    let mut grouped =
+        Vec::from_iter(setting::GROUPS.iter().flat_map(|(_, names)| names.split(' ')));
+    let mut all = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
+    grouped.sort_unstable();
+    all.sort_unstable();
+    assert_eq!(grouped, all);
+}
+
+#[test]
+fn former_names_work_as_flags_variables_and_keys_but_are_not_in_the_help() {
+    use clap::{Args, FromArgMatches};
+
+    type Check = fn(&Config) -> bool;
+    let cases: [(&str, &str, Check); 6] = [
+        ("begin", "true", |it| it.begin),
+        ("begin-after", "7s", |it| it.bootstrap_timeout == Some(Duration::from_secs(7))),
+        ("silence-timeout", "7s", |it| it.node_timeout == Duration::from_secs(7)),
+        ("ledger-bytes", "7KiB", |it| it.conflict_log_bytes == 7 << 10),
+        ("drills", "true", |it| it.drills),
+        ("snapshot-dir", "old", |it| it.data_dir.as_deref() == Some(Path::new("old"))),
+    ];
+    let command = || Flags::augment_args(clap::Command::new("serve"));
+    let help = command().render_long_help().to_string();
+    for (old, value, is_set) in cases {
+        assert!(!is_set(&config(Flags::default(), &[], None).unwrap()), "{old}");
+        let matches = command().try_get_matches_from(["serve", &format!("--{old}={value}")]);
+        let flags = Flags::from_arg_matches(&matches.unwrap()).unwrap();
+        let variable = setting::variable(old);
+        for given in [
+            config(flags, &[], None),
+            config(Flags::default(), &[(&variable, value)], None),
+            config(Flags::default(), &[], Some(&format!("{old} = '{value}'"))),
+        ] {
+            assert!(is_set(&given.unwrap()), "{old}");
+        }
+        assert!(!help.contains(&format!("--{old}")), "{old}");
+    }
+}
+
+#[test]
+fn former_values_of_table_options_are_read_and_printed_with_their_new_names() {
+    let flags = Flags::from([("tables", "a merge=hold; b policy=yield_island")]);
+    let specs = config(flags, &[], None).unwrap().table_specs().unwrap();
+    assert!(specs[0].declaration().to_string().contains("merge=manual"));
+    assert!(specs[1].declaration().to_string().contains("policy=larger_side_wins"));
 }

@@ -18,7 +18,7 @@ import redis
 from redis.exceptions import LockError, ResponseError
 
 DOOMED, *PORTS = (int(port) for port in sys.argv[1:])
-UNKNOWN = ("has not answered", "NOACK", "no node led")
+UNKNOWN = ("no reply from", "NOACK", "had no leader")
 failures = []
 
 

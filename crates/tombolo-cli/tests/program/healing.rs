@@ -309,7 +309,7 @@ fn tombstones_beyond_their_budget_raise_an_alarm() {
         let writes = keys.iter().flat_map(|key| [vec!["SET", key, "v"], vec!["DEL", key]]);
         client.pipeline(&writes.collect::<Vec<_>>()).unwrap();
     }
-    nodes[0].process.wait_for_output("deleted keys may return with an older write");
+    nodes[0].process.wait_for_output("deleted keys may reappear with an older value");
     let metrics = nodes[0].request("GET", "/metrics").body;
     assert!(
         metrics.contains("tombolo_table_budget_exceeded_total{table=\"default\"} 0"),

@@ -15,7 +15,7 @@ fn a_discovery_file_may_appear_late_and_contain_a_wrong_line() {
         wait_until("an answer", || node.status().is_some());
         assert_eq!(node.status().unwrap().cluster_state, ClusterState::Joining);
         let ready = node.request("GET", "/ready");
-        assert_eq!((ready.code, ready.body.contains("not there yet")), (503, true));
+        assert_eq!((ready.code, ready.body.contains("does not exist yet")), (503, true));
     }
     let lines = format!(
         "# the nodes\nthis is no address\n{}\n\n{} # the second\n",
@@ -106,7 +106,7 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
     assert!(code == Some(1) && error.contains("\"n3\" is up"), "{error}");
     drop(three);
     for node in [&one, &two] {
-        wait_until("down", || status(node).1.starts_with("degraded: n3 is down for "));
+        wait_until("down", || status(node).1.starts_with("degraded: n3 has been down for "));
     }
     let join = two.cluster();
     let pod = Node::start("pod", &["--join", &join]);
@@ -120,9 +120,9 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
         assert_eq!(status(node).0, 0);
     }
     for node in &nodes[..2] {
-        node.process.wait_for_output("the tables give up what they have kept for it");
+        node.process.wait_for_output("the tables discard the tombstones that they kept for it");
     }
-    assert!(forget(&nodes[2]).1.contains("no member is called \"n3\""));
+    assert!(forget(&nodes[2]).1.contains("has no node named n3"));
 }
 
 /// Runs `tombolo status` on a node. Returns its exit status and first line.
@@ -136,7 +136,7 @@ fn status(node: &Node) -> (i32, String) {
 fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     let nodes = trio(&["--fault-injection"]);
     let (code, line) = status(&nodes[0]);
-    assert_eq!((code, line.starts_with("healthy: 3 nodes")), (0, true), "{line}");
+    assert_eq!((code, line.starts_with("healthy: all 3 nodes")), (0, true), "{line}");
 
     let unknown = nodes[0].request("POST", "/api/v1/fault-injection/cut?peer=n9");
     assert_eq!((unknown.code, unknown.body.contains("Known: n2, n3")), (404, true));
@@ -147,7 +147,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     // n2 is linked to both others, and learns from them that they have no link to each other.
     wait_until("split", || status(&nodes[1]).0 == 1);
     let (_, line) = status(&nodes[1]);
-    assert!(line.contains("n1 and n3 cannot hear each other"), "{line}");
+    assert!(line.contains("n1 and n3 cannot reach each other"), "{line}");
     // A write at one end reaches the other end through the node in the middle.
     assert_eq!(nodes[0].call(&["SET", "far", "away"]), Reply::Simple("OK".into()));
     wait_until("relayed", || nodes[2].call(&["GET", "far"]) == Reply::Bulk(Some("away".into())));
@@ -164,7 +164,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     let output = tombolo().args(["status", "--http", &nowhere]).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(error.contains("no node answers at") && error.contains("--http"), "{error}");
+    assert!(error.contains("cannot reach a node at") && error.contains("--http"), "{error}");
     assert!(request(&nowhere, "GET", "/", PATIENCE).is_err());
 }
 

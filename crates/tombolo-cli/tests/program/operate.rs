@@ -94,7 +94,7 @@ fn a_conflict_is_listed_resolved_and_undone() {
     let nodes = trio(&["--fault-injection"]);
     assert_eq!(
         done(&nodes[0], &["conflicts"]),
-        "no conflict was noted, and no key waits for somebody\n"
+        "no unresolved conflicts, and the conflict log is empty\n"
     );
     create(&nodes, &["notes", "--policy", "merge_only"]);
     create(&nodes, &["news", "--policy", "newest"]);
@@ -109,17 +109,17 @@ fn a_conflict_is_listed_resolved_and_undone() {
     for table in ["notes", "news"] {
         wait_for_value(&nodes, table, "it's", "right");
     }
-    wait_until("the alarm", || done(&nodes[1], &["conflicts"]).starts_with("1 key waits"));
+    wait_until("the alarm", || done(&nodes[1], &["conflicts"]).starts_with("1 key has an"));
     let shown = done(&nodes[1], &["conflicts", "--table", "notes"]);
-    assert!(shown.contains("table notes, key it's, for "), "{shown}");
-    assert!(shown.contains("decide: tombolo resolve notes 'it'\\''s' --take n3:"), "{shown}");
+    assert!(shown.contains("table notes, key it's, unresolved for "), "{shown}");
+    assert!(shown.contains("to resolve: tombolo resolve notes 'it'\\''s' --take n3:"), "{shown}");
     assert!(shown.contains(&format!("--http {}", nodes[1].http())), "{shown}");
     let (_, status, _) = run(&nodes[1], &["status"]);
-    assert!(status.contains("table notes: 1 key waits for somebody to decide"), "{status}");
+    assert!(status.contains("table notes: 1 key has an unresolved conflict"), "{status}");
 
     let error = refused(&nodes[1], &["resolve", "notes", "it's", "--take", "n9:1"]);
     assert!(error.contains("n9:1") && error.contains("n1:"), "{error}");
-    assert!(error.contains("see `tombolo conflicts"), "{error}");
+    assert!(error.contains("`tombolo conflicts"), "{error}");
     // The value that lost against the newest is recorded once every node is known to have both.
     let view = wait_for("both entries", || {
         let json = done(&nodes[1], &["conflicts", "--json"]);
@@ -129,15 +129,15 @@ fn a_conflict_is_listed_resolved_and_undone() {
     let left = |value: &Option<Vec<u8>>| value.as_deref() == Some(b"left");
     let sibling = view.unresolved[0].siblings.iter().find(|one| left(&one.value)).unwrap();
     let said = done(&nodes[1], &["resolve", "notes", "it's", "--take", &sibling.dot]);
-    assert!(said.contains(&format!("holds the value of {} now", sibling.dot)), "{said}");
+    assert!(said.contains(&format!("now has the value of the write {}", sibling.dot)), "{said}");
     wait_for_value(&nodes, "notes", "it's", "left");
-    wait_until("no alarm", || done(&nodes[2], &["conflicts"]).starts_with("no key waits"));
+    wait_until("no alarm", || done(&nodes[2], &["conflicts"]).starts_with("no unresolved"));
 
     let lost = view.conflicts.iter().find(|one| one.table == "news").unwrap();
     assert!(done(&nodes[1], &["undo", &lost.id, "--table", "news"]).contains("undone"));
     wait_for_value(&nodes, "news", "it's", "left");
     let error = refused(&nodes[1], &["undo", &lost.id, "--table", "news"]);
-    assert!(error.contains("written since"), "{error}");
+    assert!(error.contains("written after the conflict"), "{error}");
 
     let key = ["resolve", "notes", "aXQncw==", "--base64"];
     done(&nodes[0], &[&key[..], &["--value", "Ym90aA=="]].concat());
@@ -152,8 +152,8 @@ fn a_held_table_is_previewed_before_it_merges() {
     create(&nodes, &["plans", "--policy", "newest", "--merge", "manual"]);
     set(&nodes[0], "plans", "old", "1");
     let none = done(&nodes[0], &["preview"]);
-    assert!(none.starts_with("no table of n1 is kept apart from a node"), "{none}");
-    assert!(refused(&nodes[0], &["approve", "plans"]).contains("not kept apart"));
+    assert!(none.starts_with("no table on n1 has a blocked merge"), "{none}");
+    assert!(refused(&nodes[0], &["approve", "plans"]).contains("has no blocked merge"));
 
     split(&nodes);
     set(&nodes[0], "plans", "both", "left");
@@ -172,7 +172,7 @@ fn a_held_table_is_previewed_before_it_merges() {
     assert!(shown.contains(&format!("tombolo approve plans --http {}", nodes[0].http())));
     let (code, out, _) = run(&nodes[0], &["verify", "--table", "plans", "--within", "300ms"]);
     assert_eq!(code, 1, "{out}");
-    assert!(out.contains("n1 is behind by ") && out.contains("n1 keeps it apart from"), "{out}");
+    assert!(out.contains("n1 is behind by ") && out.contains("the merge between n1 and"), "{out}");
 
     done(&nodes[0], &["approve", "plans"]);
     wait_for_value(&nodes, "plans", "both", "right");
@@ -202,7 +202,10 @@ fn tables_are_altered_while_the_cluster_runs() {
     let nodes = trio(&[]);
     create(&nodes, &["list", "--kind", "ordered_set", "--policy", "newest", "--ttl", "1h"]);
     let altered = done(&nodes[1], &["alter", "list", "--owner-down", "hide", "--ttl", "none"]);
-    assert_eq!(altered, "table list: kind=ordered_set policy=newest owner_down=hide epoch=1\n");
+    assert_eq!(
+        altered,
+        "table list: kind=ordered_set policy=newest owner_down=hide config_version=1\n"
+    );
     wait_until("altered everywhere", || {
         run(&nodes[2], &["status"]).1.lines().any(|line| {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -215,7 +218,7 @@ fn tables_are_altered_while_the_cluster_runs() {
         &nodes[0],
         &["create", "x", "--owner-down", "hide", "--policy", "last_writer_wins"],
     );
-    assert!(error.contains("declare policy=newest"), "{error}");
+    assert!(error.contains("use policy=newest"), "{error}");
 }
 
 #[test]
@@ -227,7 +230,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     assert_eq!((&value["equal"], value["nodes"].as_array().unwrap().len()), (&true.into(), 3));
     assert_eq!(value["tables"]["default"]["result"], "equal");
     let error = refused(&nodes[0], &["verify", "--table", "nothing"]);
-    assert!(error.contains("no node has a table nothing. There are: default"), "{error}");
+    assert!(error.contains("no node has a table nothing. The tables are: default"), "{error}");
 
     let [one, two, mut three] = nodes;
     three.process.signal(rustix::process::Signal::KILL);
@@ -239,7 +242,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     let both = format!("{},{}", one.http(), two.http());
     let (code, out, _) = run_at(&both, &["verify"]);
     assert_eq!(code, 1, "{out}");
-    assert!(out.contains("n3 was not compared: it is down or cut off"), "{out}");
+    assert!(out.contains("n3 was not compared: it is down"), "{out}");
 
     // A node with another distance between its ports is only compared if its HTTP address is given.
     let ports = free_ports(3);
@@ -251,8 +254,8 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     let _four = Process::start(command);
     wait_until("n4", || run(&one, &["status"]).1.contains("\nn4 "));
     let (_, out, _) = run_at(&one.http(), &["verify", "--within", "1ms"]);
-    assert!(out.contains("n4 was not compared: no node answers at"), "{out}");
-    assert!(out.contains("name its HTTP address too, with --http"), "{out}");
+    assert!(out.contains("n4 was not compared: cannot reach a node at"), "{out}");
+    assert!(out.contains("add its HTTP address to --http"), "{out}");
     let named = format!("{},{http}", one.http());
     let (_, out, _) = run_at(&named, &["verify"]);
     assert!(!out.contains("n4 was not compared"), "{out}");
@@ -267,7 +270,7 @@ fn a_cluster_is_not_whole_while_another_node_is_being_filled() {
     let _second = Node::start("n2", &["--join", &first.cluster()]);
     wait_until("n1 names n2", || {
         let (code, out, _) = run(&first, &["status"]);
-        code == 1 && out.contains("converging: n2 is being filled")
+        code == 1 && out.contains("converging: n2 is in its initial sync")
     });
 }
 
@@ -298,7 +301,8 @@ fn the_status_fails_with_fewer_nodes_than_expected() {
     nodes[2].process.signal(rustix::process::Signal::TERM);
     nodes[2].process.wait();
     let (code, out, _) = wait_for("the node has left", || {
-        Some(run(&nodes[0], &["status"])).filter(|(_, out, _)| out.starts_with("healthy: 2 nodes"))
+        Some(run(&nodes[0], &["status"]))
+            .filter(|(_, out, _)| out.starts_with("healthy: all 2 nodes"))
     });
     assert!(code == 1 && out.contains("only 2 of 3 expected nodes are up"), "{code}: {out}");
 }
@@ -313,7 +317,7 @@ fn wrong_arguments_are_refused_before_any_request() {
         (&["alter", "t", "--ttl", "5"], "500ms, 5s or 2m, or none"),
         (&["create", "t", "--kind", "list"], "set, ordered_set or bag"),
         (&["resolve", "t", "k"], "--take"),
-        (&["resolve", "t", "k", "--value", "?", "--base64"], "`k` is no base64"),
+        (&["resolve", "t", "k", "--value", "?", "--base64"], "`k` is not valid base64"),
         (&["verify", "--within", "soon"], "500ms, 5s or 2m"),
     ] {
         let (code, out, error) = run_at("127.0.0.1:1", arguments);
@@ -339,7 +343,7 @@ fn an_unreachable_node_is_reported_with_advice() {
     ] {
         let (code, out, error) = run_at(&nowhere, arguments);
         assert_eq!((code, out.as_str()), (2, ""), "{arguments:?}: {error}");
-        assert!(error.contains("no node answers at") && error.contains("--http"), "{error}");
+        assert!(error.contains("cannot reach a node at") && error.contains("--http"), "{error}");
     }
 }
 

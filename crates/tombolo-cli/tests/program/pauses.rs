@@ -139,8 +139,8 @@ fn read_while_waking(nodes: &[Node; 3], meanwhile: impl FnOnce()) {
 fn writers_skip_a_suspended_follower_that_stays_linked_and_it_shows_their_writes() {
     let nodes = led_trio(&LINKS_LAST);
     read_while_waking(&nodes, || {});
-    nodes[0].process.wait_for_output("writers wait for it");
-    assert!(!nodes[0].process.output().contains("nothing was heard"));
+    nodes[0].process.wait_for_output("writes wait for its acknowledgement again");
+    assert!(!nodes[0].process.output().contains("no reply for"));
 }
 
 #[test]
@@ -283,7 +283,8 @@ fn a_leader_lacks_a_majority_as_soon_as_it_writes_without_one() {
         // The signal takes effect a moment later, so the first write may still be acknowledged.
         wait_until("writers skip the frozen node", || {
             assert_eq!(nodes[0].call(&["SET", "lock", "taken"]), ok());
-            let skipped = format!("writers do not wait for it peer=\"n{}\"", frozen + 1);
+            let skipped =
+                format!("writes no longer wait for its acknowledgement peer=\"n{}\"", frozen + 1);
             nodes[0].process.output().contains(&skipped)
         });
         assert_eq!(passes(), [code; 2]);

@@ -112,8 +112,8 @@ fn forgetting_a_dead_machine_lets_the_others_begin_despite_expect() {
     for _ in 0..2 {
         let mut nodes = [0, 1].map(start);
         wait_for("a status", || nodes[0].status());
-        let advice = "2 of 3 expected nodes are there; if a member is gone for good, run `tombolo \
-                      forget NAME`";
+        let advice = "2 of 3 expected nodes are linked, counting this one; this node continues \
+                      automatically";
         wait_until("advice", || nodes[0].request("GET", "/ready").body.contains(advice));
         assert_eq!(run(&nodes[0], &["forget", "stranger"]).0, 1);
         assert_eq!(run(&nodes[0], &["forget", "n3"]).0, 0);
@@ -175,7 +175,7 @@ fn snapshots_age_only_while_they_fail_and_the_status_fails_with_them() {
     assert_eq!(node.call(&["SET", "k", "v"]), ok());
     let failing = wait_for("a failure", || Some(snapshots()).filter(|it| it.error.is_some()));
     let (code, shown) = run(&node, &["status"]);
-    assert!(code == 1 && shown.contains("no snapshot can be written"), "{code}: {shown}");
+    assert!(code == 1 && shown.contains("cannot write snapshots"), "{code}: {shown}");
     assert_eq!(snapshots().saved_until, failing.saved_until);
 
     std::fs::rename(folder.path().join("away"), &dir).unwrap();
@@ -203,15 +203,15 @@ fn a_backup_is_taken_and_restored() {
     assert_eq!(run(&node, &["create", "objects", "--kind", "bag"]).0, 0);
     let (code, said) = run(&node, &["backup", path]);
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("MiB in"), "{said}");
+    assert!(said.contains("MiB to"), "{said}");
     assert_eq!(run(&node, &["backup", path, "--table", "none"]).0, 1);
 
     client.call(&["DEL", "7"]).unwrap();
     client.call(&["SET", "8", "changed"]).unwrap();
     let (code, said) = run(&node, &["restore", path, "--dry-run"]);
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("would be done"), "{said}");
-    let line = "table default: 1 added, 1 changed, 38 the same, 0 expired";
+    assert!(said.contains("A restore would do this"), "{said}");
+    let line = "table default: 1 added, 1 changed, 38 unchanged, 0 expired";
     assert!(said.contains(line), "{said}");
     assert_eq!(node.call(&["EXISTS", "7"]), Reply::Integer(0));
     let (code, said) = run(&node, &["restore", path, "--table", "default"]);
@@ -370,7 +370,7 @@ fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
     // The node may end the connection in either way.
     let _ = stalled.read_to_end(&mut answer);
     assert!(!answer.ends_with(b"\r\n0\r\n\r\n"), "the answer must not look complete");
-    node.process.wait_for_output("a backup was given up");
+    node.process.wait_for_output("the backup was cancelled");
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
     assert_eq!(old.call(&["TOMBOLO", "CREATE", "jobs", "INDEX", "7"]), ok());
     assert_eq!(run(&old, &["set", "id", "100", "--table", "jobs"]).0, 0);
     assert_eq!(run(&old, &["backup", path]).0, 0);
-    assert!(run(&old, &["backup", folder.path().to_str().unwrap()]).1.contains("is a folder"));
+    assert!(run(&old, &["backup", folder.path().to_str().unwrap()]).1.contains("is a directory"));
 
     let nodes = crate::common::trio(&[]);
     crate::common::wait_until_whole(&nodes);
@@ -397,7 +397,7 @@ fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
     drop(three);
     wait_until("n3 is away", || one.status().is_some_and(|it| it.unavailable == ["n3"]));
     let (code, said) = run(&one, &["restore", path]);
-    assert!(code == 1 && said.contains("n3 is away"), "{said}");
+    assert!(code == 1 && said.contains("n3 is down"), "{said}");
     wait_until("n3 is forgotten", || run(&one, &["forget", "n3"]).0 == 0);
     assert_eq!(run(&one, &["restore", path]).0, 0);
     // Nobody has written to `db7`, so the early client follows its number to the restored table.

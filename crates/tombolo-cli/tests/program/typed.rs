@@ -49,7 +49,7 @@ fn the_commands_for_records_show_and_take_json() {
     assert_eq!(ask(&["scan", "sign*"]), "\"signup\"\n");
     let refused = run(&daemon, &["set", "signup", "five", "--table", "flags"]);
     assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("takes its values as JSON"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("values must be JSON"));
     ask(&["del", "signup"]);
     wait_until("the program has lost it", || flags.is_empty());
 }

@@ -135,11 +135,13 @@ pub enum LinkFailure {
 impl fmt::Display for LinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LinkFailure::Silent { millis } => write!(f, "nothing was heard for {millis} ms"),
+            LinkFailure::Silent { millis } => write!(f, "no reply for {millis} ms"),
             LinkFailure::DataLaneSilent => {
-                f.write_str("the data lane brings nothing that can be read")
+                f.write_str("nothing readable arrives on the replication connection")
             }
-            LinkFailure::DataLaneBlocked => f.write_str("the data lane takes nothing"),
+            LinkFailure::DataLaneBlocked => {
+                f.write_str("the replication connection accepts no data")
+            }
             LinkFailure::QueueOverflowed => {
                 f.write_str("the send queue overflowed while the peer was unresponsive")
             }

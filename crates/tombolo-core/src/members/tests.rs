@@ -255,7 +255,7 @@ fn only_a_member_that_is_down_can_be_forgotten() {
     assert_eq!(members.forget("b", |_| true), Err(AdminError::Up("b".to_string())));
     assert_eq!(members.forget("a", |_| false), Err(AdminError::OneSelf("a".to_string())));
     let unknown = members.forget("c", |_| false).unwrap_err().to_string();
-    assert_eq!(unknown, "no member is called \"c\", or it is forgotten already; there is b");
+    assert_eq!(unknown, "no node is called \"c\", or it is forgotten already; other nodes: b");
 }
 
 #[test]

@@ -293,7 +293,10 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
         return Err(damaged(format!("the flushed frame at byte {at} has a wrong checksum")));
     }
     if header_at(at).is_some() {
-        tracing::info!("the log of the strict tables has a torn end, which is cut off");
+        tracing::info!(
+            "the Raft log of the strict tables ends with an incomplete write, which is normal \
+             after a crash; discarding that write"
+        );
     }
     Ok(at)
 }

@@ -110,7 +110,7 @@ impl Log {
         let stopped = self.0.stopped.clone().drop_guard();
         task::spawn_thread("tombolo-log", move || {
             if let Err(error) = shared.run(files) {
-                tracing::error!(%error, "cannot write the log of strict tables");
+                tracing::error!(%error, "cannot write the Raft log of the strict tables");
             }
             drop(stopped);
         })?;

@@ -139,7 +139,7 @@ impl Manager {
                 self.standing.charter.as_ref()?;
                 let present = self.present.values().map(|node| node.seat).collect();
                 let has_majority = metrics.is_some_and(|it| spare(it, &present).is_some());
-                Some(status::without_leader(&members, has_majority))
+                Some(status::without_leader(&members, &self.present, has_majority))
             }),
         };
         StrictStatus {

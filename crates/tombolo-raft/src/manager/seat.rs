@@ -90,7 +90,8 @@ impl Manager {
                 self.fault = Some(Fault { alarm, directory, check, pause });
             }
             None => {
-                tracing::error!(%error, "the copy of the strict tables begins anew");
+                tracing::error!(%error, "this node's copy of the strict tables has failed, and is \
+                                         rebuilt from the leader");
                 sleep(PATIENCE).await;
             }
         }
@@ -129,7 +130,10 @@ impl Manager {
     pub(super) async fn bind(&mut self, charter: Charter) -> io::Result<()> {
         self.stop_replica().await;
         if self.standing.charter.replace(charter.clone()).is_some() {
-            tracing::warn!("this node gives up its strict tables, and takes those of its peers");
+            tracing::warn!(
+                "this node discards its copy of the strict tables, and replaces it with the copy \
+                 of its peers"
+            );
             self.standing.seat = random();
         }
         self.standing.has_entries = false;
@@ -144,7 +148,7 @@ impl Manager {
     pub(super) fn may_recover(&self, metrics: Option<&Metrics>) -> Result<(), String> {
         if let Some(leader) = &*self.group.leader.borrow() {
             return Err(format!(
-                "{} leads the group, with a majority: nothing is lost",
+                "no recovery is needed: {} is the leader, and has a majority",
                 leader.name
             ));
         }
@@ -155,12 +159,17 @@ impl Manager {
         let hellos = linked.filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
         let own = hellos.filter(|(_, it)| it.standing.charter == self.standing.charter);
         if let Some((name, _)) = own.clone().find(|(_, it)| it.has_leader) {
-            return Err(format!("{name} has a leader with a majority; mend this node's links"));
+            return Err(format!(
+                "no recovery is needed: {name} has a leader with a majority; fix this node's \
+                 network connections"
+            ));
         }
         let longest =
             own.filter(|(_, it)| it.standing.can_vote).max_by_key(|(_, it)| it.last_entry);
         if let Some((name, _)) = longest.filter(|(_, it)| it.last_entry > self.told.0.last_entry) {
-            return Err(format!("{name} has a longer log; recover there"));
+            return Err(format!(
+                "{name} has a longer log, so fewer writes are lost if you recover there"
+            ));
         }
         let Some(metrics) = metrics.filter(|_| self.standing.can_vote && self.standing.has_entries)
         else {
@@ -171,7 +180,9 @@ impl Manager {
         let is_reached = |name: &String| *name == self.group.name || links.contains_key(name);
         let reached = self.present.iter().filter(|(name, _)| is_reached(name));
         if spare(metrics, &reached.map(|(_, node)| node.seat).collect()).is_some() {
-            return Err("this node reaches a majority of the voters: nothing is lost".to_owned());
+            return Err(
+                "no recovery is needed: this node reaches a majority of the voters".to_owned()
+            );
         }
         Ok(())
     }

@@ -78,7 +78,10 @@ impl Manager {
         if let (Some(replica), Some(metrics)) = (&replica, &metrics)
             && self.has_lost_its_partner(replica, metrics).await?
         {
-            tracing::warn!("the other voter has lost its files, and this one has all writes");
+            tracing::warn!(
+                "the other voter has lost its files, and this node has all writes; recovering the \
+                 strict tables automatically"
+            );
             return self.recover().await;
         }
         let Some(recovery) = self.group.recovery.lock().take() else { return Ok(()) };
@@ -106,7 +109,7 @@ impl Manager {
     async fn settle_charter(&mut self) -> io::Result<()> {
         let seat = self.standing.seat;
         if self.present.values().filter(|node| node.seat == seat).count() > 1 {
-            let text = "another node runs with a copy of these files";
+            let text = "another node is running with a copy of these files";
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
         if let Some(charter) = rules::better_charter(&self.standing, &self.present) {
@@ -139,7 +142,7 @@ impl Manager {
             // It is refused if another founder was first.
             && replica.raft.initialize(charter.founders.clone()).await.is_ok()
         {
-            tracing::info!("founded the group of the strict tables");
+            tracing::info!("bootstrapped the Raft group of the strict tables");
         }
     }
 

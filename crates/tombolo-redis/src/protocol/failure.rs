@@ -38,22 +38,24 @@ pub enum Failure {
     TooLarge { size: usize, limit: usize },
     #[error("ERR {size} bytes in one request are over the limit of {limit}; nothing was done")]
     RequestTooLarge { size: usize, limit: usize },
-    #[error("ERR the pattern takes too long to match; use a shorter one, or fewer stars")]
+    #[error(
+        "ERR the pattern takes too long to match; use a shorter pattern, or fewer '*' wildcards"
+    )]
     Pattern,
-    #[error("ERR the reply is over the limit of {0} bytes; ask for less at a time")]
+    #[error("ERR the reply is over the limit of {0} bytes; request less data at a time")]
     ReplyTooLarge(usize),
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
     #[error("OOM command not allowed when used memory > 'maxmemory'.")]
     MemoryFull,
     #[error(
-        "OOM the command takes more memory than this node can give to one client; nothing was \
-         written. Ask for less at a time"
+        "OOM the command needs more memory than this node can give to one client; nothing was \
+         written; request less data at a time"
     )]
     OverBudget,
     #[error(
-        "ERR the command takes work out of proportion to its data; nothing was written. Name each \
-         key once, and choose smaller counts and simpler patterns"
+        "ERR the command needs too much CPU time for the amount of data; nothing was written; pass \
+         each key only once, and use smaller counts and simpler patterns"
     )]
     TooMuchWork,
     /// The command has used up a fixed allowance of work. Run it again with a proportional one, on
@@ -61,20 +63,24 @@ pub enum Failure {
     #[error("ERR the command takes too long for the thread that serves clients")]
     Long,
     /// Other clients go first. Run the command again in a moment. No client gets this error.
-    #[error("TRYAGAIN other clients have been waiting for the key")]
+    #[error("TRYAGAIN other clients are ahead in the wait queue of this key; try again")]
     Behind,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
     Paused,
-    #[error("ERR this node has stopped and accepts no more writes")]
+    #[error("ERR this node has stopped and accepts no more writes; connect to another node")]
     Stopped,
     #[error("ERR '{0}' cannot be part of a transaction or script")]
     NotInside(&'static str),
     /// A script selected another database before using any key, and must be run again there.
     #[error(
-        "ERR a transaction works in one database; SELECT {0} before it, or call the script alone"
+        "ERR a transaction can use only one database; SELECT {0} before MULTI, or call the script \
+         outside of the transaction"
     )]
     Elsewhere(u8),
-    #[error("ERR a transaction or script works in one database; make one for each")]
+    #[error(
+        "ERR a transaction or script can use only one database; use a separate one for each \
+         database"
+    )]
     OneDatabase,
     #[error("NOSCRIPT No matching script. Please use EVAL.")]
     NoScript,
@@ -126,8 +132,12 @@ impl From<TransactionError> for Failure {
             TransactionError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
             TransactionError::MemoryFull => Failure::MemoryFull,
             TransactionError::OnlyStrings(_) | TransactionError::OnlySets => {
-                Failure::Other(format!("WRONGTYPE {error}"))
+                Failure::Other(format!("WRONGTYPE {error} (see TOMBOLO CREATE)"))
             }
+            // The texts of the data layer are shared with the Rust API, so they name no command.
+            TransactionError::NoLeases => Failure::Other(format!(
+                "ERR {error}; run TOMBOLO CREATE name OWNER_DOWN hide, and SELECT that table"
+            )),
             TransactionError::NoLease => Failure::Other(format!("NOLEASE {error}")),
             _ => Failure::Other(format!("ERR {error}")),
         }

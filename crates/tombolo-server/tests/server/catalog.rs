@@ -38,8 +38,8 @@ fn has_table(fleet: &Fleet, node: &str, table: &str) -> bool {
 fn a_number_is_not_given_while_a_member_is_cut_off() {
     let fleet = Fleet::new("n1 n2 n3");
     fleet.isolate("n3");
-    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is away", "tombolo forget n3"]);
-    fleet["n1"].connect().refused("tombolo create db7 consistency strict", &["n3 is away"]);
+    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is down", "when it is back"]);
+    fleet["n1"].connect().refused("tombolo create db7 consistency strict", &["n3 is down"]);
     fleet.database("n3", 7).ask("set lock bob nx", "+OK|");
     fleet.heal();
     fleet["n1"].connect().refused(LOCKS, &["database 7 is the table db7"]);
@@ -68,7 +68,7 @@ fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
 fn a_number_is_not_given_while_a_member_is_stopped_that_knows_of_no_strict_table() {
     let mut fleet = Fleet::new("n1 n2 n3");
     fleet.stop("n3");
-    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is away"]);
+    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 has shut down", "tombolo forget n3"]);
     fleet.start("n3");
     insist(&mut fleet["n1"].connect(), LOCKS);
 }
@@ -204,7 +204,7 @@ fn a_fixed_number_needs_no_absent_member_and_is_never_another_table() {
     insist(&mut fleet.database("n1", 7), "set lock ada nx");
     let mut alone = fleet["n3"].connect();
     alone.refused("select 7", &["TRYAGAIN"]);
-    alone.refused("tombolo create db7", &["database 7 strict"]);
+    alone.refused("tombolo create db7", &["database 7, which the settings reserve for a strict"]);
     alone.refused("tombolo create cache index 7", &["strict-databases"]);
     fleet.heal();
     assert_eq!(fleet.database("n3", 7).call("set lock bob nx"), Value::Null);
@@ -219,7 +219,7 @@ fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
     fleet.until_whole();
     fleet.isolate("n3");
     for line in ["select 7", LOCKS] {
-        fleet["n1"].connect().refused(line, &["TRYAGAIN", "n3 is away"]);
+        fleet["n1"].connect().refused(line, &["TRYAGAIN", "n3 is down"]);
     }
 }
 
@@ -275,7 +275,7 @@ fn a_table_with_the_name_of_a_dropped_one_is_kept_until_the_log_knows_better() {
     fleet.stop("n1");
     fleet.start("n3");
     let advises = |what| fleet.group("n2").alarms.iter().any(|it| it.contains(what));
-    until("n2 hears of the dropped table", || advises("keep it"));
+    until("n2 hears of the dropped table", || advises("do not drop it"));
     assert!(!advises("tombolo drop"));
     fleet["n2"].connect().refused("select locks", &["TRYAGAIN"]);
     fleet.start("n1");
@@ -433,7 +433,9 @@ fn a_dropped_start_keeps_others_from_the_log_that_it_still_reads() {
     let start = || Node::builder().name("n1").listen(any_port()).data_dir(dir.path()).start();
     task::block_on(async {
         assert!(tokio::time::timeout(Duration::from_secs(1), start()).await.is_err());
-        assert!(start().await.is_err_and(|error| error.to_string().contains("another node")));
+        assert!(
+            start().await.is_err_and(|error| error.to_string().contains("another running node"))
+        );
         tokio::time::sleep(Duration::from_secs(10)).await;
         start().await.unwrap();
     });

@@ -72,11 +72,11 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
     client.refused("tombolo resolve t k TAKE n9:1", &["n9:1", dot]);
     client.refused("tombolo resolve t k KEEP x", &["TAKE dot, VALUE value or DELETE"]);
     client.refused("tombolo resolve nothing k DELETE", &["no table \"nothing\"", "t"]);
-    client.refused("tombolo resolve t absent DELETE", &["holds nothing"]);
+    client.refused("tombolo resolve t absent DELETE", &["has no value"]);
     let id = listed["conflicts"][0]["id"].as_str().unwrap();
     client.refused(
         &format!("tombolo undo {id}"),
-        &["no decision that could be undone", "resolve it"],
+        &["no resolution that could be undone", "resolve it"],
     );
     assert_eq!(client.call("tombolo siblings k"), siblings);
 
@@ -111,8 +111,8 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     assert_eq!(noted["lost"][0]["value"], "first");
     let id = noted["id"].as_str().unwrap();
     clients[1] = servers[1].connect();
-    clients[1].refused("tombolo undo 0123456789abcdef", &["0123456789abcdef", "no ledger"]);
-    clients[1].refused("tombolo undo nonsense", &["nonsense", "no ledger"]);
+    clients[1].refused("tombolo undo 0123456789abcdef", &["0123456789abcdef", "there is no entry"]);
+    clients[1].refused("tombolo undo nonsense", &["nonsense", "there is no entry"]);
     clients[1].ask("tombolo receipt", "$-1|");
     until("n2 noted it, too", || clients[1].call(&format!("tombolo undo {id}")) == "OK");
     // The write was to another table than the selected one, and is this connection's latest.
@@ -121,14 +121,14 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     clients[1].ask("tombolo waitfor stable 10000", "*1|$2|n1|");
     clients[1].ask("select t", "+OK|");
     both_read(&mut clients, "k", &json!("first"));
-    clients[0].refused(&format!("tombolo undo {id}"), &["was written since"]);
+    clients[0].refused(&format!("tombolo undo {id}"), &["was written after the conflict"]);
 }
 
 #[apply(simulated)]
 fn a_held_table_previews_its_merge_and_merges_on_approval() {
     let (servers, mut clients) = declared("policy newest merge manual");
     clients[0].ask("set before 0", "+OK|");
-    clients[0].refused("tombolo approve t", &["is not kept apart"]);
+    clients[0].refused("tombolo approve t", &["has no blocked merge"]);
     clients[0].refused("tombolo approve nothing", &["no table \"nothing\""]);
     cut(&servers);
     clients[0].ask("set one 1", "+OK|");
@@ -148,7 +148,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
     assert_eq!(held["preview"], preview);
     assert_eq!(metric(&servers[0], "merge_blocked"), "1");
     let summary = clients[0].call("tombolo status")["summary"].clone();
-    assert!(summary.as_str().unwrap().contains("kept apart"), "{summary}");
+    assert!(summary.as_str().unwrap().contains("is blocked"), "{summary}");
     // Meanwhile each island serves its clients.
     let (code, ready) = web::get(servers[0].http, "/ready");
     assert_eq!((code, &ready["ready"]), (200, &json!(true)), "{ready}");
@@ -178,7 +178,7 @@ fn one_side_of_a_held_table_is_chosen() {
     until("nobody is held", || {
         clients.iter_mut().all(|client| table(client)["pending_merges"] == json!([]))
     });
-    clients[0].refused("tombolo choose t", &["is not kept apart"]);
+    clients[0].refused("tombolo choose t", &["has no blocked merge"]);
 }
 
 #[apply(simulated)]
@@ -194,7 +194,8 @@ fn bags_of_two_islands_are_united() {
     heal(&servers);
     whole(&servers);
     until("both are united", || bags.iter().all(|bag| bag.objects(b"k") == [b"one", b"two"]));
-    clients[0].refused("tombolo resolve t k VALUE x", &["in a bag", "others are added"]);
+    clients[0]
+        .refused("tombolo resolve t k VALUE x", &["in a bag", "add the new value separately"]);
 }
 
 #[apply(simulated)]
@@ -238,7 +239,8 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
     assert_eq!(clients[0].call("tombolo progress"), json!([]));
     cut(&servers);
     clients[0].ask("set k x", "+OK|");
-    clients[0].refused("tombolo waitfor 2 50", &["NOACK applied here", "within 50 ms"]);
+    clients[0]
+        .refused("tombolo waitfor 2 50", &["NOACK the write was applied here", "within 50 ms"]);
     clients[0].refused("tombolo waitfor stable 50", &["NOACK"]);
     until("n2 is behind", || clients[0].call("tombolo converged t")["t"]["nodes"][0]["lacks"] == 1);
     assert_eq!(clients[0].call("get k"), "x");
@@ -251,7 +253,10 @@ fn a_resolution_is_acknowledged_like_any_write() {
     let server = Server::start(settings);
     let mut client = server.connect();
     client.ask("tombolo create t", "+OK|");
-    client.refused("tombolo resolve t k value v", &["NOACK applied here", "within 100 ms"]);
+    client.refused(
+        "tombolo resolve t k value v",
+        &["NOACK the write was applied here", "within 100 ms"],
+    );
     client.ask("get k", "$-1|");
     client.ask("select t", "+OK|");
     client.ask("get k", "$1|v|");

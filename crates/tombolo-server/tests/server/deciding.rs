@@ -141,7 +141,7 @@ fn clients_cannot_publish_on_the_channels_of_the_server() {
     subscriber.call("hello 3");
     subscriber.call("psubscribe __tombolo__:*");
     subscriber.call("ssubscribe __tombolo__:node");
-    let reason = "belongs to the server";
+    let reason = "reserved for the server";
     for command in ["publish", "spublish"] {
         for channel in ["__tombolo__:node", "__tombolo__:conflict:t", "\0shard:__tombolo__:node"] {
             let words = [command, channel, "forged"].map(str::as_bytes);
@@ -329,7 +329,7 @@ fn a_table_is_created_again_after_its_library_was_edited() {
     clients[1].ask(CREATE, "+OK|");
     assert!(table.declaration() == first && !table.was_altered());
     assert_eq!(fleet["n2"].node.raw_table("tombolo:policies").unwrap().len(), 1);
-    clients[1].refused("tombolo create t policy lua(union) ttl 5000", &["is declared"]);
+    clients[1].refused("tombolo create t policy lua(union) ttl 5000", &["configuration mismatch"]);
     clients[1].refused("tombolo create t policy lua(other)", &["no function"]);
 
     load(&mut clients[1], "return 'edited'");

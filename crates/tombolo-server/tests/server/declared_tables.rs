@@ -121,7 +121,7 @@ fn a_strict_table_that_must_wait_delays_no_other_and_gets_no_stand_in() {
     let mut client = fleet["n2"].connect();
     insist(&mut client, "select 4");
     insist(&mut client, "sadd hall ada");
-    client.refused("select 7", &["LOADING table locks is being created", "n3 is away"]);
+    client.refused("select 7", &["LOADING table locks is being created", "n3 is down"]);
     assert!(!fleet["n2"].node.status().ready);
     fleet.heal();
     assert_eq!(table_of(&fleet, "n2", 7), "locks");

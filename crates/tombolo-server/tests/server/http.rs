@@ -82,13 +82,17 @@ fn tables_are_created_and_altered() {
     assert_eq!(code, 200, "{table}");
     wanted.as_object().unwrap().iter().for_each(|(field, value)| assert_eq!(table[field], *value));
     assert_eq!(create(wanted).0, 200, "it is there and declared equally");
-    refused(create(json!({ "name": "t", "kind": "bag" })), 409, &["declared", "ordered_set"]);
+    refused(
+        create(json!({ "name": "t", "kind": "bag" })),
+        409,
+        &["configuration mismatch", "ordered_set"],
+    );
 
     refused(create(json!({ "name": "x", "policy": "lww" })), 400, &["not a policy", "newest"]);
     let lossy = json!({ "name": "x", "policy": "last_writer_wins", "owner_down": "hide" });
     refused(create(lossy), 400, &["policy=newest"]);
     refused(create(json!({ "name": "x", "kind": "list" })), 400, &["ordered_set or bag"]);
-    refused(create(json!({ "name": "x", "ttl_ms": 0 })), 400, &["leave it out"]);
+    refused(create(json!({ "name": "x", "ttl_ms": 0 })), 400, &["leave the ttl out"]);
     refused(create(json!({ "name": "x", "ttl_ms": -5 })), 400, &["ttl_ms", "-5"]);
     refused(create(json!({ "name": "x", "ttl_ms": u64::MAX })), 400, &["too long"]);
     refused(create(json!({ "name": "x", "color": 1 })), 400, &["unknown field `color`", "kind"]);
@@ -96,9 +100,9 @@ fn tables_are_created_and_altered() {
     refused(create(json!({ "name": "x", "fragments": 4 })), 400, &["fragments were removed"]);
     refused(create(json!({})), 400, &["missing field `name`"]);
     refused(create(Value::Null), 400, &["missing field `name`"]);
-    refused(create(json!(["x"])), 400, &["does not begin with {"]);
+    refused(create(json!(["x"])), 400, &["does not start with {"]);
     let wrong = web::request(server.http, "POST", "/api/v1/tables/create", "", "{name: x");
-    assert!(wrong.0 == 400 && wrong.1.contains("is not the JSON object"), "{wrong:?}");
+    assert!(wrong.0 == 400 && wrong.1.contains("is not a valid JSON object"), "{wrong:?}");
     assert!(server.node.raw_table("x").is_none());
 
     let (code, table) = post(server.http, "/api/v1/tables/alter?name=t&merge=auto", Value::Null);
@@ -108,9 +112,9 @@ fn tables_are_created_and_altered() {
     assert_eq!(alter(json!({ "name": "t", "ttl_ms": 0 })).1["ttl_ms"], Value::Null);
     refused(alter(json!({ "name": "t", "kind": "bag" })), 409, &["cannot be altered"]);
     let lww = json!({ "name": "t", "policy": "last_writer_wins" });
-    refused(alter(lww), 400, &["declare policy=newest"]);
+    refused(alter(lww), 400, &["use policy=newest"]);
     refused(alter(json!({ "name": "t", "policy": "lww" })), 400, &["not a policy"]);
-    refused(alter(json!({ "name": "t" })), 400, &["say what to alter"]);
+    refused(alter(json!({ "name": "t" })), 400, &["nothing to alter"]);
     refused(alter(json!({ "name": "x", "policy": "newest" })), 404, &["\"x\"", "default, t"]);
     let declaration = server.node.raw_table("t").unwrap().declaration().to_string();
     assert_eq!(declaration, "kind=ordered_set policy=newest owner_down=hide");
@@ -168,12 +172,12 @@ fn an_unresolved_conflict_is_listed_and_resolved() {
     refused(resolve(wrong), 400, &["one of take, value, value_base64 and delete"]);
     refused(resolve(json!({ "table": "t", "delete": true })), 400, &["key and key_base64"]);
     let wrong = json!({ "table": "t", "key": "k", "key_base64": key, "delete": true });
-    refused(resolve(wrong), 400, &["one of key and key_base64"]);
+    refused(resolve(wrong), 400, &["one of the parameters key and key_base64"]);
     let wrong = json!({ "table": "t", "key_base64": "a/8", "delete": true });
     refused(resolve(wrong), 400, &["not base64"]);
     refused(resolve(json!({ "table": "t", "key": 5 })), 400, &["expected a string"]);
     let absent = json!({ "table": "t", "key": "absent", "delete": true });
-    refused(resolve(absent), 409, &["holds nothing"]);
+    refused(resolve(absent), 409, &["has no value"]);
     assert_eq!(listed(&servers, "unresolved")["unresolved"][0]["siblings"], open["siblings"]);
 
     let dot = sibling["dot"].clone();
@@ -205,13 +209,13 @@ fn a_decided_conflict_is_undone() {
     let undo = |body| post(servers[0].http, "/api/v1/conflicts/undo", body);
     refused(undo(json!({ "id": "nonsense" })), 404, &["nonsense", "default, t"]);
     let id = noted["id"].clone();
-    refused(undo(json!({ "id": id, "table": "default" })), 404, &["no ledger of default"]);
+    refused(undo(json!({ "id": id, "table": "default" })), 404, &["conflict log of default"]);
     refused(undo(json!({ "id": id, "table": "x" })), 404, &["no table \"x\""]);
     refused(undo(json!({})), 400, &["missing field `id`"]);
     let (code, written) = undo(json!({ "id": id }));
     assert_eq!(code, 200, "{written}");
     both_hold(&servers, b"k\xff", Some(b"one\xff"));
-    refused(undo(json!({ "id": id, "table": "t" })), 409, &["was written since"]);
+    refused(undo(json!({ "id": id, "table": "t" })), 409, &["was written after the conflict"]);
     refused(get(servers[0].http, "/api/v1/conflicts?limit=0"), 400, &["from 1 to 100000"]);
     refused(get(servers[0].http, "/api/v1/conflicts?limit=x"), 400, &["limit", "invalid digit"]);
     refused(get(servers[0].http, "/api/v1/conflicts?table=x"), 404, &["no table \"x\""]);
@@ -252,12 +256,12 @@ fn joins_are_previewed_approved_and_chosen() {
     let approve =
         |name: &str| post(servers[0].http, "/api/v1/tables/approve", json!({ "name": name }));
     refused(approve("x"), 404, &["\"x\""]);
-    refused(approve("t"), 409, &["is not kept apart"]);
+    refused(approve("t"), 409, &["has no blocked merge"]);
     let choose = |number: usize, name: &str| {
         post(servers[number].http, "/api/v1/tables/choose", json!({ "name": name }))
     };
     refused(choose(0, "x"), 404, &["\"x\""]);
-    refused(choose(0, "t"), 409, &["is not kept apart"]);
+    refused(choose(0, "t"), 409, &["has no blocked merge"]);
     cut(&servers);
     put(&servers[0], "t", b"one", b"1");
     put(&servers[1], "t", b"\xff", b"2");
@@ -368,8 +372,71 @@ fn drills_cut_heal_and_rehearse() {
     both_hold(&servers, b"one", Some(b"1"));
     refused(drill("rehearse"), 400, &["missing field `on`"]);
     refused(drill("rehearse?on=maybe"), 400, &["on"]);
-    refused(drill("cut?peer=n9"), 404, &["no member is called `n9`", "n2"]);
-    refused(drill("cut"), 400, &["name the peer to cut off"]);
+    refused(drill("cut?peer=n9"), 404, &["there is no node `n9`", "n2"]);
+    refused(drill("cut"), 400, &["the parameter `peer` is missing"]);
+}
+
+#[apply(simulated)]
+fn the_old_paths_of_renamed_routes_work_but_are_not_listed() {
+    let servers = pair();
+    let call = |path: &str| post(servers[0].http, &format!("/api/v1/{path}"), Value::Null);
+    assert_eq!(call("drills/rehearse?on=true").1["rehearsing"], true);
+    assert_eq!(call("drills/rehearse?on=false").1["rehearsing"], false);
+    assert_eq!(call("drills/cut?peer=n2").1["cuts"], json!(["n2"]));
+    assert_eq!(call("drills/heal").1["cuts"], json!([]));
+    for action in ["forget", "remove"] {
+        refused(call(&format!("members/{action}?name=n9")), 404, &["n9", "n2"]);
+    }
+    let listed = get(servers[0].http, "/nothing").1.to_string();
+    assert!(listed.contains("/nodes/remove") && listed.contains("/fault-injection/cut"));
+    assert!(!listed.contains("/members/") && !listed.contains("/drills/"), "{listed}");
+}
+
+#[apply(simulated)]
+fn removing_an_unknown_node_is_an_error_that_lists_the_nodes() {
+    let servers = pair();
+    let parts = ["there is no node \"n9\"", "nothing was removed", "n1, n2"];
+    refused(post(servers[0].http, "/api/v1/nodes/remove?name=n9", Value::Null), 404, &parts);
+    servers[0].connect().refused("tombolo remove n9", &parts);
+    assert_eq!(servers[0].node.status().nodes.len(), 2);
+}
+
+#[apply(simulated)]
+fn the_status_gives_the_database_number_of_each_table() {
+    let server = server();
+    let mut client = server.connect();
+    client.ask("select 4", "+OK|");
+    client.ask("select 0", "+OK|");
+    client.ask("tombolo create rooms index 4", "+OK|");
+    client.ask("tombolo create unnumbered", "+OK|");
+    let over_http = get(server.http, "/api/v1/status").1["tables"].clone();
+    client.call("hello 3");
+    for tables in [over_http, client.call("tombolo tables")] {
+        let number = |name: &str| {
+            let table = tables.as_array().unwrap().iter().find(|it| it["name"] == name);
+            table.map(|it| it["database"].clone())
+        };
+        assert_eq!(number("default"), Some(json!(0)));
+        assert_eq!(number("rooms"), Some(json!(4)));
+        assert_eq!(number("unnumbered"), Some(Value::Null));
+        // `SELECT 4` has created `db4`, which has lost the number to `rooms`.
+        assert_ne!(number("db4"), Some(json!(4)));
+    }
+}
+
+#[apply(simulated)]
+fn the_old_values_of_table_options_are_accepted_and_shown_as_the_new_ones() {
+    let server = server();
+    let mut client = server.connect();
+    client.ask("tombolo create a merge hold", "+OK|");
+    client.ask("tombolo create b policy yield_island", "+OK|");
+    client.ask("tombolo create c", "+OK|");
+    client.ask("tombolo alter c merge HOLD", "+OK|");
+    let created = post(server.http, "/api/v1/tables/create?name=d&merge=hold", Value::Null);
+    assert_eq!(created.1["merge"], "manual");
+    let config = |name: &str| server.node.raw_table(name).unwrap().declaration().to_string();
+    assert!(config("a").contains("merge=manual") && config("c").contains("merge=manual"));
+    assert!(config("b").contains("policy=larger_side_wins"));
 }
 
 #[apply(simulated)]
@@ -410,10 +477,10 @@ fn large_bodies_and_cross_site_requests_are_refused() {
         "",
         &large.to_string()[..1_100_000],
     );
-    assert!(answer.0 == 400 && answer.1.contains("at most 1048576 bytes"), "{answer:?}");
+    assert!(answer.0 == 400 && answer.1.contains("the limit is 1048576 bytes"), "{answer:?}");
     let foreign = "Origin: http://evil.example\r\n";
     let answer = web::request(server.http, "POST", create, foreign, r#"{"name":"x"}"#);
-    assert!(answer.0 == 403 && answer.1.contains("another site"), "{answer:?}");
+    assert!(answer.0 == 403 && answer.1.contains("cross-site request"), "{answer:?}");
     assert!(server.node.raw_table("x").is_none());
     let own = format!("Origin: http://{}\r\n", server.http);
     let answer = web::request(server.http, "POST", create, &own, r#"{"name":"x"}"#);

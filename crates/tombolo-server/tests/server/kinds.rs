@@ -36,8 +36,8 @@ fn ordered_tables_are_read_by_ranges() {
     client.ask("tombolo previous b", "*2|$1|a|$1|1|");
     client.ask("tombolo previous a", "$-1|");
     client.ask("type a", "+string|");
-    client.refused("tombolo range a b", &["'a' is not the end of a range", "[key"]);
-    client.refused("tombolo range + -", &["the lower end of a range comes first"]);
+    client.refused("tombolo range a b", &["'a' is not a valid range bound", "[key"]);
+    client.refused("tombolo range + -", &["the lower bound of a range must come first"]);
 }
 
 #[test]
@@ -82,15 +82,15 @@ fn commands_for_another_kind_say_what_to_do() {
     client.ask("tombolo create t policy last_writer_wins", "+OK|");
     client.ask("select t", "+OK|");
     for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x"] {
-        client.refused(line, &["WRONGTYPE", "POLICY newest"]);
+        client.refused(line, &["WRONGTYPE", "policy=newest"]);
     }
     client.ask("incr n", ":1|");
     client.ask("setbit k 1 1", ":0|");
     client.ask("select 0", "+OK|");
     for line in ["tombolo range - +", "tombolo first", "tombolo last", "tombolo next k"] {
-        client.refused(line, &["WRONGTYPE", "kind=set", "declare it kind=ordered_set"]);
+        client.refused(line, &["WRONGTYPE", "kind=set", "KIND ordered_set"]);
     }
-    client.refused("tombolo previous k", &["WRONGTYPE", "declare it kind=ordered_set"]);
+    client.refused("tombolo previous k", &["WRONGTYPE", "KIND ordered_set"]);
     client.ask("get k", "$1|v|");
     client.ask("select b", "+OK|");
     client.ask("sadd k x", ":1|");
@@ -118,15 +118,15 @@ fn tables_are_created_and_altered() {
     client.reply();
     let first = "kind=ordered_set policy=last_version(/V) owner_down=hide merge=manual ttl=60000ms";
     assert_eq!(declared(&mut client), first);
-    client.refused("tombolo create t kind bag", &["declared", "ordered_set"]);
+    client.refused("tombolo create t kind bag", &["configuration mismatch", "ordered_set"]);
     client.ask("tombolo alter t POLICY newest MERGE auto", "+OK|");
     let second = "kind=ordered_set policy=newest owner_down=hide ttl=60000ms";
     assert_eq!(declared(&mut client), second);
-    client.refused("tombolo alter t policy last_writer_wins", &["declare policy=newest"]);
+    client.refused("tombolo alter t policy last_writer_wins", &["use policy=newest"]);
     client.refused("tombolo alter t kind bag", &["cannot be altered", "create another table"]);
     client.refused("tombolo alter t policy lww", &["\"lww\" is not a policy", "merge_only"]);
     client.refused("tombolo alter t ttl soon", &["TTL 'soon'"]);
-    client.refused("tombolo alter t", &["say what to alter", "policy"]);
+    client.refused("tombolo alter t", &["nothing to alter", "policy"]);
     client.refused("tombolo alter t foo bar", &["'foo'", "POLICY"]);
     client.refused("tombolo alter nothing policy newest", &["no table \"nothing\"", "default"]);
     assert_eq!(declared(&mut client), second);
@@ -140,7 +140,7 @@ fn a_refused_creation_changes_nothing() {
     client.refused("tombolo create x policy lww", &["\"lww\" is not a policy", "newest"]);
     client.refused("tombolo create x policy last_writer_wins owner_down hide", &["policy=newest"]);
     client.refused("tombolo create x kind list", &["\"list\" is not a kind", "ordered_set"]);
-    client.refused("tombolo create x ttl 0", &["leave it out"]);
+    client.refused("tombolo create x ttl 0", &["leave the ttl out"]);
     client.refused("tombolo create x policy last_version(no:path)", &["no:path"]);
     client.refused("tombolo create 5", &["must not be a number"]);
     client.refused("select x", &["there is no table 'x'", "TOMBOLO CREATE x"]);
@@ -176,7 +176,7 @@ fn a_named_table_has_its_number_on_every_node() {
     one.ask("select 9", "+OK|");
     one.ask("set k v", "+OK|");
     two.refused("tombolo create third index 9", &["database 9 is the table db9"]);
-    two.refused("tombolo alter third index 9", &["CREATE gives a table its INDEX"]);
+    two.refused("tombolo alter third index 9", &["use CREATE with INDEX"]);
     one.ask("flushall", "+OK|");
     two.ask("get job", "$-1|");
 }

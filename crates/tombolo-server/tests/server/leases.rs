@@ -81,7 +81,8 @@ fn records_last_as_long_as_their_lease_and_leave_nothing() {
             assert_eq!(client.call("mget a b c"), json!([null, null, "mine"]));
             client.ask("dbsize", ":1|");
             client.ask(&format!("tombolo lease ttl {id}"), ":-2|");
-            client.refused(&format!("tombolo lease renew {id}"), &["NOLEASE", "take a new one"]);
+            client
+                .refused(&format!("tombolo lease renew {id}"), &["NOLEASE", "acquire a new lease"]);
             client.refused(&format!("tombolo with {id} set a 1"), &["NOLEASE"]);
         }
         until("only c is stored", || servers.iter().all(|it| stored(it) == 1));
@@ -205,9 +206,9 @@ fn a_lease_belongs_to_its_user_and_gives_no_rights() {
         (format!("tombolo with {own} mset ada:2 v bob:1 v"), "NOPERM"),
         (format!("tombolo with {own} del ada:2 bob:1"), "NOPERM"),
         (format!("tombolo with {own} append ada:1 v"), "NOPERM"),
-        (format!("tombolo with {own} lpush ada:1 v"), "only these commands"),
+        (format!("tombolo with {own} lpush ada:1 v"), "the supported commands are"),
         (format!("tombolo with {own} set ada:1"), "wrong number"),
-        ("tombolo with x set ada:1 v".to_owned(), "'x' is not an id"),
+        ("tombolo with x set ada:1 v".to_owned(), "'x' is not a lease id"),
         ("tombolo lease grant 0".to_owned(), "100 to"),
         ("tombolo lease keep 1".to_owned(), "GRANT, RENEW"),
     ];
@@ -482,7 +483,7 @@ fn a_bag_answers_the_commands_of_sets() {
         assert_eq!(client.call(line), expected, "{line}");
     }
     for line in ["set k v", "hset k f v", "incr k", "lpush k v"] {
-        client.refused(line, &["WRONGTYPE", "commands of sets"]);
+        client.refused(line, &["WRONGTYPE", "use set operations"]);
     }
 }
 

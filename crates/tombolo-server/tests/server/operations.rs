@@ -385,7 +385,7 @@ fn an_altered_bag_keeps_its_members() {
     }
     for (options, reason) in [
         ("kind set", "kind"),
-        ("policy last_version(/v,per=/id)", "second key"),
+        ("policy last_version(/v,per=/id)", "secondary key"),
         ("evict allkeys-lru", "kind=bag"),
         ("consistency ordered", "kind=bag"),
     ] {
@@ -420,7 +420,7 @@ fn conflicts_are_decided_beside_a_dead_node_and_written_once_it_is_forgotten() {
         all_reply(&fleet, "get k", json!(shown));
         let mut writer = client(&fleet["n2"]);
         if case == MERGE_ONLY {
-            writer.refused("append j z", &["has not decided"]);
+            writer.refused("append j z", &["unresolved conflict"]);
             writer.ask("del j", ":1|");
         } else {
             insist(&mut writer, "append j z");

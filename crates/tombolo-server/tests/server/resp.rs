@@ -298,7 +298,7 @@ fn errors_match_redis() {
         ("select -1", "ERR DB index is out of range"),
         (
             "select nothing",
-            "ERR there is no table 'nothing'; TOMBOLO CREATE nothing would create it",
+            "ERR there is no table 'nothing'; create it with TOMBOLO CREATE nothing",
         ),
         ("wait 0 -1", "ERR timeout is negative"),
         ("blpop k -1", "ERR timeout is negative"),
@@ -492,8 +492,10 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     let settings = Settings { ack: Ack::Count(3), ack_timeout, ..Settings::default() };
     let server = Server::start(settings);
     let mut client = server.connect();
-    let refusal = "-NOACK applied here, but acknowledged only by [] within 1000 ms, missing []; \
-                   3 nodes are wanted and 1 is there, counting this one; replication continues\r\n";
+    let refusal = "-NOACK the write was applied here, but acknowledged only by [] within 1000 ms, \
+                   missing []; 3 nodes are required and only 1 is linked, counting this one; \
+                   replication continues, \
+                   so do not repeat the write\r\n";
     // After its first write the node leads. Before, a pipeline would be one request, with one
     // answer.
     client.ask("set a 0", refusal);

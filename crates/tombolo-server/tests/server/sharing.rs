@@ -54,7 +54,7 @@ fn a_table_that_a_program_cannot_share_is_refused_with_the_remedy() {
     let node = &server.node;
     client.ask("tombolo create t kind ordered_set\r\nselect t\r\nset a text", "+OK|+OK|+OK|");
     let error = block_on(node.open::<Table<String, u32>>("t")).unwrap_err().to_string();
-    assert!(error.contains("String takes any text"), "{error}");
+    assert!(error.contains("read text as String"), "{error}");
     // As JSON, these keys would not be in the order of their values.
     let sorted = Definition::<Table<u32, String>>::new("t").sorted();
     let error = block_on(node.open(sorted)).unwrap_err().to_string();

@@ -45,7 +45,8 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     sleep(2 * BOOTSTRAP_TIMEOUT);
     assert!(reasons(&fleet["n2"]).starts_with("1 of 4 expected"), "an empty node keeps waiting");
     fleet.start("n1@eu");
-    assert!(reasons(&fleet["n1"]).contains("this site serves from its snapshots"));
+    assert!(reasons(&fleet["n1"]).contains("this site starts serving from its snapshots"));
+    assert!(!reasons(&fleet["n1"]).contains("forget"));
     let mut eu = fleet.database("n2", 1);
     assert_eq!(eu.call("get kept"), "1");
     eu.ask("incrby visits 100", ":101|");

@@ -560,7 +560,7 @@ fn the_tables_of_the_server_cannot_be_dropped() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.ask("tombolo create locks index 7", "+OK|");
-    client.refused("tombolo drop tombolo:databases", &["belongs to the server"]);
+    client.refused("tombolo drop tombolo:databases", &["reserved for the server"]);
 }
 
 #[test]
@@ -584,12 +584,12 @@ fn a_table_without_collections_names_the_reason_and_the_alternative() {
     let mut client = servers[1].connect();
     client.ask("hset h f 1", ":1|");
     let cases = [
-        ("kind ordered_set", ["kind=ordered_set", "KIND set"]),
-        ("owner_down hide", ["owner_down=hide", "KIND bag OWNER_DOWN hide"]),
-        ("policy merge_only", ["its policy", "POLICY newest"]),
-        ("policy last_writer_wins consistency ordered", ["its policy", "POLICY newest"]),
-        ("ttl 900000", ["default TTL", "EXPIRE"]),
-        ("kind bag", ["is a bag", "KIND set"]),
+        ("kind ordered_set", ["kind=ordered_set", "a table with kind=set"]),
+        ("owner_down hide", ["owner_down=hide", "kind=bag and owner_down=hide"]),
+        ("policy merge_only", ["its conflict policy", "policy=newest"]),
+        ("policy last_writer_wins consistency ordered", ["its conflict policy", "policy=newest"]),
+        ("ttl 900000", ["default TTL", "an expiry on each key"]),
+        ("kind bag", ["is a bag", "a table with kind=set"]),
     ];
     for (number, (options, parts)) in (1..).zip(cases) {
         client.ask(&format!("tombolo create t{number} {options} index {number}"), "+OK|");

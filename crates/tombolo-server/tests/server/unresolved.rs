@@ -76,7 +76,10 @@ fn an_unresolved_key_fails_its_transaction_and_nothing_else_of_a_pipeline() {
             client.send(format!("set n 1\r\nstrlen 0\r\n{refused}\r\nincr n\r\n"));
             client.expect("+OK\r\n:1\r\n");
             let replies: Vec<_> = refused.lines().map(|_| client.reply().to_string()).collect();
-            assert!(replies.last().unwrap().contains("has not decided"), "{refused}: {replies:?}");
+            assert!(
+                replies.last().unwrap().contains("unresolved conflict"),
+                "{refused}: {replies:?}"
+            );
             client.expect(":2\r\n");
         }
     }

@@ -124,7 +124,7 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(next_id(&fleet, "n1"), 2);
     let mut operator = fleet["n1"].connect();
     operator.refused("tombolo remove n2", &["no majority", "nothing was done"]);
-    operator.refused("tombolo remove n1", &["ask another node"]);
+    operator.refused("tombolo remove n1", &["send the request to another node"]);
     assert_eq!(next_id(&fleet, "n2"), 3);
     operator.ask("tombolo remove n3", ":1|");
     fleet.until_voters("n2", "n1 n2");
@@ -182,7 +182,7 @@ fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
     fleet.stop("n2 n3");
     let create = "tombolo create ids consistency strict";
     let mut operator = fleet["n1"].connect();
-    operator.refused(create, &["TRYAGAIN", "majority of the 3 nodes", "tombolo forget"]);
+    operator.refused(create, &["TRYAGAIN", "majority of the 3 nodes", "start the other nodes"]);
     for name in ["n2", "n3"] {
         insist(&mut operator, &format!("tombolo forget {name}"));
     }
@@ -262,7 +262,30 @@ fn assert_no_recovery_without(fleet: &mut Fleet, leader: &str) {
     fleet.wipe(leader);
     fleet.start(leader);
     sleep(Duration::from_secs(10));
-    fleet[leader].connect().refused("select ids", &["TRYAGAIN", "tombolo recover"]);
+    fleet[leader].connect().refused("select ids", &["TRYAGAIN", "see the status of a voter"]);
+    let follower = if leader == "n1" { "n2" } else { "n1" };
+    let reason = fleet.group(follower).unavailable.unwrap();
+    assert!(reason.contains("tombolo recover"), "{reason}");
+}
+
+#[apply(simulated)]
+fn no_advice_in_a_partition_names_forget_or_recover() {
+    let fleet = counting("n1 n2 n3");
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet.isolate("n3");
+    until("n3 has no majority of the voters", || {
+        fleet.group("n3").unavailable.is_some_and(|why| why.contains("1 of 3 voters"))
+    });
+    let mut texts: Vec<String> =
+        fleet.servers().map(|server| format!("{:?}", server.node.status())).collect();
+    texts.push(fleet["n3"].node.lacks_majority().unwrap());
+    for name in ["n1", "n3"] {
+        let reply = fleet[name].connect().call("tombolo create more consistency strict index 7");
+        texts.push(reply["error"].as_str().unwrap().to_owned());
+    }
+    for text in texts {
+        assert!(!text.contains("tombolo forget") && !text.contains("tombolo recover"), "{text}");
+    }
 }
 
 #[apply(simulated)]

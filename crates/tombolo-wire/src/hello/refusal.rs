@@ -52,19 +52,20 @@ pub enum Refusal {
     },
     /// No proof is valid, so the nodes have no secret in common.
     #[error(
-        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); while \
-         the secret of a running cluster is changed, every node accepts the old one too"
+        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); to \
+         change the secret of a running cluster, every node must accept both the old and the new \
+         secret for a while"
     )]
     Secret,
     /// The refusing node only links with nodes that have a certificate.
     #[error(
-        "the refusing node takes certificates and no secret: start the refused node with \
+        "the refusing node accepts only certificates, and no secret: start the refused node with \
          --link-cert, --link-key and --link-ca"
     )]
     Certificate,
     /// Another running node has the refused node's name.
     #[error(
-        "the name {name:?} is taken by a node at {address:?} that started at {} and was heard \
+        "the name {name:?} is taken by a node at {address:?} that started at {} and was last seen \
          {heard_millis_ago} ms ago: give the refused node another --name, or stop the other node",
         utc(*.started)
     )]
@@ -80,8 +81,8 @@ pub enum Refusal {
     },
     /// A newer process has the refused node's name.
     #[error(
-        "a newer process of the name {name:?} is known, started at {}: the refused node must \
-         stop; start it again if it is the one to stay",
+        "a newer process with the name {name:?} is known, started at {}: the refused node must \
+         stop; restart it if it is the one that should keep the name",
         utc(*.by)
     )]
     Superseded {
@@ -106,20 +107,20 @@ pub enum Refusal {
     },
     /// A node dialled itself.
     #[error(
-        "the address leads back to the node that dialled it: nothing to do, the node leaves its \
-         own address out from here on"
+        "the address belongs to the connecting node itself: nothing to do, the node skips its own \
+         address from now on"
     )]
     OneSelf,
     /// A failure drill has cut the nodes off from each other.
     #[error(
-        "a drill has cut these two nodes from each other: end it with \
-         POST /api/v1/fault-injection/heal on the refusing node"
+        "fault injection has cut the link between these two nodes: end it with POST \
+         /api/v1/fault-injection/heal on the refusing node"
     )]
     Cut,
     /// The refused node violated the protocol on an earlier link.
     #[error(
-        "the refused node sent what no node sends, and is kept out for a minute: the status of \
-         the refusing node has the details; run the same release of Tombolo on both"
+        "the refused node sent an invalid message, and is blocked for a minute: the status of the \
+         refusing node has the details; run the same release of Tombolo on both nodes"
     )]
     Barred,
     /// The nodes are already linked by another connection.
@@ -138,8 +139,8 @@ pub enum Refusal {
     },
     /// The checksum of the handshake is wrong.
     #[error(
-        "the handshake was changed on its way (wrong checksum): check the memory and the network \
-         between the two nodes, and what relays the connection"
+        "the handshake was corrupted in transit (wrong checksum): check the memory of the two \
+         nodes, the network between them, and any proxy"
     )]
     Damaged,
     /// A frame of the handshake is invalid.
@@ -177,12 +178,12 @@ impl From<DecodeError> for Refusal {
 fn protocol_advice(ours: u16, theirs: u16) -> String {
     if ours.min(theirs) < FIRST_UPGRADABLE_PROTOCOL {
         return format!(
-            "the node with the lower one runs Tombolo 0.3.0 or older, which cannot be upgraded \
-             node by node. {MOVE_DATA_BY_BACKUP}"
+            "the node with the lower version runs Tombolo 0.3.0 or older, which cannot be \
+             upgraded node by node. {MOVE_DATA_BY_BACKUP}"
         );
     }
-    "upgrade the node with the lower one, release by release, with `tombolo upgrade finish` after \
-     each"
+    "upgrade the node with the lower version, release by release, with `tombolo upgrade finish` \
+     after each"
         .to_owned()
 }
 

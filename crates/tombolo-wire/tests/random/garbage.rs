@@ -291,8 +291,7 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
     }
     let text = refusal_of(&[b"\x02\x01t", &resolve("a b")[..]].concat()).to_string();
     assert!(text.ends_with(
-        "policy: a word in it is empty or has a character that no policy's \
-        text may have"
+        "policy: a name in it is empty, or has a character that is not allowed in a policy"
     ));
 }
 

@@ -47,13 +47,13 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     match bytes.split_first() {
         Some((&TABLE, rest)) => read_table(rest),
         Some((&PIECE, rest)) => read_piece(rest).ok_or_else(|| content("a key is malformed")),
-        _ => Err(content("something is neither a table nor a key")),
+        _ => Err(content("it contains an item that is neither a table nor a key")),
     }
 }
 
 fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     let frame = tombolo_wire::split(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
-    let (frame, length) = frame.ok_or_else(|| content("a table has no declaration"))?;
+    let (frame, length) = frame.ok_or_else(|| content("a table has no configuration"))?;
     let table = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
     Ok((Item::Table(table), &bytes[length..]))
 }

@@ -123,10 +123,10 @@ impl Target {
                 Open { comparison: self.compare(piece), pieces: Vec::new(), bytes: 0 }
             }
             Some(open) if !piece.is_first => open,
-            _ => return Err(content("the pieces of a key are not in their order").into()),
+            _ => return Err(content("the parts of a key are out of order").into()),
         };
         if !open.comparison.add(piece) {
-            return Err(content("a key has a piece of another one").into());
+            return Err(content("the parts of two keys are mixed up").into());
         }
         open.bytes += encoded.len();
         if !self.dry_run {

@@ -88,26 +88,28 @@ fn find_node_file(dir: &Path) -> io::Result<Option<PathBuf>> {
 fn read_level(file: &Path, speaks: &RangeInclusive<u16>) -> Result<u16, String> {
     let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
     let Ok(level) = String::from_utf8_lossy(&text).trim().parse() else {
-        return Err("it holds no number. Copy it from another node".to_owned());
+        return Err(
+            "it does not contain a protocol version. Copy the file from another node".to_owned()
+        );
     };
     if speaks.contains(&level) {
         return Ok(level);
     }
     if level < FIRST_UPGRADABLE_PROTOCOL {
         return Err(old_release_reason(&format!(
-            "the data directory is at protocol level {level}"
+            "the data directory is at protocol version {level}"
         )));
     }
     let lowest = speaks.start();
     let highest = speaks.end();
     let remedy = if level < *lowest {
-        "Start the release before, and run `tombolo upgrade finish` first"
+        "Start the previous release, and run `tombolo upgrade finish` first"
     } else {
         "The upgrade to a newer release was finished, so start that release"
     };
     Err(format!(
-        "the cluster is at protocol level {level}, and Tombolo {RELEASE} speaks {lowest} to \
-         {highest}. {remedy}"
+        "the cluster is at protocol version {level}, and Tombolo {RELEASE} supports versions \
+         {lowest} to {highest}. {remedy}"
     ))
 }
 

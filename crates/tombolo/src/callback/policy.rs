@@ -35,9 +35,10 @@ pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String 
     let remedy = match policy {
         Policy::Lua(function) => {
             let name = function.split_once('@').map_or(function.as_str(), |(name, _)| name);
-            format!("on a daemon, run FUNCTION LOAD, then TOMBOLO ALTER {table} POLICY lua({name})")
+            format!("on a server, run FUNCTION LOAD, then TOMBOLO ALTER {table} POLICY lua({name})")
         }
-        _ => "start a program that opens the table with it, or alter the policy".to_owned(),
+        _ => "start an application that opens the table with this function, or alter the policy"
+            .to_owned(),
     };
     format!("the function of policy={policy} is missing, so conflicts stay unresolved; {remedy}")
 }
@@ -155,7 +156,7 @@ impl Judge {
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
                 Verdict::Keep(best.unwrap_or_default())
             }
-            Err(panic) => Verdict::Unresolved(format!("the version's function panicked: {panic}")),
+            Err(panic) => Verdict::Unresolved(format!("the version function panicked: {panic}")),
         }
     }
 
@@ -221,7 +222,8 @@ impl Judge {
     fn resolved(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
         let Some(resolver) = self.functions.resolver(name, &self.table) else {
             return Verdict::Unresolved(format!(
-                "no resolver {name:?} is registered on this node; open the table with it"
+                "no resolver {name:?} is registered on this node; open the table with \
+                 `Definition::resolve`"
             ));
         };
         let shown: Vec<Sibling<'_>> = siblings.iter().map(sibling).collect();
@@ -231,12 +233,13 @@ impl Judge {
                 Verdict::Unresolved(format!("the resolver {name:?} panicked: {panic}"))
             }
             (Ok(one), Ok(other)) if one != other => Verdict::Unresolved(format!(
-                "the resolver {name:?} answered the same question differently"
+                "the resolver {name:?} is not deterministic: it returned different results for \
+                 the same values"
             )),
             (Ok(Resolution::Value(value)), _) => Verdict::Value(value),
             (Ok(Resolution::Delete), _) => Verdict::Delete,
             (Ok(Resolution::KeepBoth), _) => {
-                Verdict::Unresolved(format!("the resolver {name:?} keeps both"))
+                Verdict::Unresolved(format!("the resolver {name:?} keeps both values"))
             }
         }
     }

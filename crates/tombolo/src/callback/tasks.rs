@@ -112,7 +112,12 @@ impl Tasks {
             count: 1,
         });
         drop(faults);
-        tracing::error!(what, table, cause, "a callback of the program failed; the node goes on");
+        tracing::error!(
+            what,
+            table,
+            cause,
+            "a callback of the application failed; the node keeps running"
+        );
         self.events.tell(NodeEvent::Fault { what, table, cause });
     }
 

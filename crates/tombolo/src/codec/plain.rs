@@ -60,7 +60,10 @@ where
         }
         let mut reader = Reader { rest: &packed };
         if std::iter::from_fn(|| reader.item()).any(|item| matches!(item, Item::Extension(..))) {
-            return Err(EncodeError::unreadable("value", "in JSON, `Some(None)` is `None`"));
+            return Err(EncodeError::unreadable(
+                "value",
+                "JSON cannot distinguish `Some(None)` from `None`",
+            ));
         }
     }
     Ok(bytes)

@@ -205,10 +205,16 @@ impl Engine {
             *link.may_be_unresponsive.lock() = is_unresponsive;
             let peer = &link.peer.name;
             if is_unresponsive && !was_unresponsive {
-                tracing::warn!(peer, "the peer is silent; writers do not wait for it");
+                tracing::warn!(
+                    peer,
+                    "the peer is unresponsive; writes no longer wait for its acknowledgement"
+                );
                 self.membership.peer_lost().notify_waiters();
             } else if was_unresponsive && !is_unresponsive {
-                tracing::info!(peer, "the peer is heard again; writers wait for it");
+                tracing::info!(
+                    peer,
+                    "the peer responds again; writes wait for its acknowledgement again"
+                );
             }
         }
     }
@@ -227,7 +233,7 @@ pub(super) async fn catch_up_after_pauses(engine: Arc<Engine>) {
         pauses.note_caught_up(woken, steady());
         if !pauses.is_behind(steady()) {
             let millis = steady().since(woken);
-            tracing::info!(millis, missing, "this process has paused, and serves again");
+            tracing::info!(millis, missing, "this process was paused, and is serving again");
         }
         tokio::select! {
             biased;

@@ -16,8 +16,18 @@ use tombolo_status::ClockOffset;
 fn warn_of_other_cluster(peer: &str) {
     tracing::warn!(
         peer,
-        "two clusters that never met are merging: the peer's and this node's share no member, and \
-         both have data. If they should stay apart, give each its own cluster-name and secret"
+        "two separate clusters are merging: the peer's cluster and this node's cluster have no \
+         node in common, and both have data. If they should stay separate, give each its own \
+         cluster-name and secret"
+    );
+}
+
+fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableConfigMismatch) {
+    tracing::warn!(
+        table,
+        peer,
+        "the table now has the peer's configuration, {theirs}; its configuration on this node was \
+         {ours}"
     );
 }
 
@@ -33,24 +43,26 @@ impl Engine {
     pub(super) fn notice(self: &Arc<Self>, machine: &Node<Host>, notice: Notice) {
         match notice {
             Notice::Joined { begun: true } => {
-                tracing::info!("began a cluster: there is none at any address that is known");
+                tracing::info!(
+                    "bootstrapped a new cluster, because no running cluster was found at any \
+                     known address"
+                );
             }
             Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
             Notice::SiteRestarted => self.on_site_restarted(),
             Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
-            Notice::Adopted { table, peer } => tracing::info!(table, peer, "a table appeared"),
-            Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
-            Notice::Overruled(TableConfigMismatch { table, peer, ours, theirs }) => {
-                tracing::warn!(
-                    table,
-                    peer,
-                    "the peer declares the table {theirs}, which holds from now on; it was \
-                     declared {ours} here"
-                );
+            Notice::Adopted { table, peer } => {
+                tracing::info!(table, peer, "added a table that the peer has")
             }
+            Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
+            Notice::Overruled(mismatch) => warn_of_overruled(mismatch),
             Notice::Refused { table, peer, error } => {
                 if self.links.refuse_table(&peer, &table) {
-                    tracing::error!(table, peer, "the peer's table is refused: {error}");
+                    tracing::error!(
+                        table,
+                        peer,
+                        "cannot add the peer's table on this node: {error}"
+                    );
                 }
             }
             Notice::Flood { peer } => self.end_flood(&peer),
@@ -71,7 +83,7 @@ impl Engine {
             Notice::Forgotten { node, has_left } => self.forgotten(&node.name, has_left),
             Notice::Altered { table, declaration } => {
                 let table = self.tables.name_of(table);
-                tracing::info!(table, %declaration, "the table was altered");
+                tracing::info!(table, config = %declaration, "the table was altered");
                 self.tables.save_soon(&table);
                 let declaration = declaration.to_string();
                 self.callbacks.tell(NodeEvent::Altered { table, declaration });
@@ -81,20 +93,15 @@ impl Engine {
                 self.tables.note_dropped();
                 self.callbacks.tell(NodeEvent::Dropped { table });
             }
-            Notice::Apart { table, peer } => {
-                let (table, peer) = self.names(table, peer);
-                tracing::warn!(
-                    table,
-                    peer,
-                    "the table and the peer's were written without each other: they are kept \
-                     apart until you join them"
-                );
-                self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
-            }
+            Notice::Apart { table, peer } => self.merge_blocked(table, peer),
             Notice::Short { table, peer, shortage } => self.short(table, peer, shortage),
             Notice::Rejoined { table, peer } => {
                 let (table, peer) = self.names(table, peer);
-                tracing::info!(table, peer, "the table joins the peer's");
+                tracing::info!(
+                    table,
+                    peer,
+                    "the merge is no longer blocked; merging the table with the peer's copy"
+                );
                 self.callbacks.tell(NodeEvent::MergeUnblocked { table, peer });
             }
         }
@@ -119,6 +126,18 @@ impl Engine {
         self.callbacks.tell(NodeEvent::NodeDown { node: node.name, left });
     }
 
+    fn merge_blocked(&self, table: TableId, peer: Incarnation) {
+        let (table, peer) = self.names(table, peer);
+        tracing::warn!(
+            table,
+            peer,
+            "the merge is blocked: this node and the peer both wrote to the table while they \
+             could not reach each other. Each side keeps serving its own data; run `tombolo \
+             preview` to see what the merge would change"
+        );
+        self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
+    }
+
     fn short(&self, table: TableId, peer: Incarnation, shortage: Shortage) {
         let (table, peer) = self.names(table, peer);
         let node = if shortage.is_here { &self.me().name } else { &peer };
@@ -128,14 +147,19 @@ impl Engine {
 
     fn differs(&self, table: TableId, peer: Incarnation) {
         let (table, peer) = self.names(table, peer);
-        tracing::warn!(table, peer, "the table differs from the peer's; comparing both");
+        tracing::warn!(
+            table,
+            peer,
+            "the table differs from the peer's copy although both have seen the same writes; \
+             comparing the copies to repair the difference"
+        );
     }
 
     fn lost(&self, table: TableId) {
         tracing::warn!(
             table = self.table(table).map(|table| table.name().to_owned()),
             "the table has stopped catching up, because no running node has the missing writes; \
-             it may hold parts of their transactions"
+             it may contain only parts of their transactions"
         );
     }
 
@@ -144,8 +168,9 @@ impl Engine {
         if has_left {
             tracing::info!(node, "the node is forgotten");
         } else {
-            let text = "the node was down, and is forgotten: the tables give up what they have \
-                        kept for it. If it was written to and returns, deleted keys may return too";
+            let text = "the node was down, and is now forgotten: the tables discard the \
+                        tombstones that they kept for it. If the node accepted writes meanwhile \
+                        and returns, deleted keys may reappear";
             tracing::warn!(node, "{text}");
         }
         self.membership.downs().forget(node);
@@ -156,18 +181,19 @@ impl Engine {
     }
 
     fn end_flood(&self, peer: &NodeId) {
-        self.admission.bar(&peer.name, "it reports more members than a cluster can have");
+        self.admission.bar(&peer.name, "it reports more nodes than a cluster can have");
         // The node is locked here, so the link's own tasks take it down.
         self.mesh().link(peer.incarnation()).iter().for_each(|link| link.closed.cancel());
     }
 
     fn clock_judged(&self, node: String, ahead: i64, wrong: bool) {
         if wrong {
-            let text = "the clock of the node's machine differs from the others': set it right. \
-                        Until then the node goes by the others' clocks";
+            let text = "the node's clock differs from the clocks of the other nodes; synchronize \
+                        it, for example with NTP. Until then, the node uses the time of the other \
+                        nodes";
             tracing::error!(node, ahead_ms = ahead, "{text}");
         } else {
-            tracing::info!(node, "the clock of the node's machine is right again");
+            tracing::info!(node, "the node's clock is correct again");
         }
         self.callbacks.tell(NodeEvent::Clock {
             node,

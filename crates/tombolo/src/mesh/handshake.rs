@@ -141,19 +141,19 @@ pub(crate) enum HandshakeError {
     #[error("{0}")]
     Tls(String),
     /// There is no connection, and it is not known whether a process listens at the address.
-    #[error("nobody answers: {0}")]
+    #[error("cannot connect: {0}")]
     Unreachable(String),
     /// The machine answers that no process listens at that port.
-    #[error("nobody listens there: {0}")]
+    #[error("nothing is listening at the address: {0}")]
     Closed(io::Error),
     /// The other side answered the hello, but not the larger message after it.
     #[error(
-        "small packets pass, large ones do not: check the MTU of the path. If that is right, the \
-         process at the other end hangs"
+        "small packets arrive, but large packets do not: check the MTU of the network path. If \
+         the MTU is correct, the process at the other end hangs"
     )]
     LargePackets,
     /// The other side was silent, or too slow.
-    #[error("the handshake did not end within {} s", TIME_LIMIT.as_secs())]
+    #[error("the handshake timed out after {} s", TIME_LIMIT.as_secs())]
     Timeout,
 }
 
@@ -380,7 +380,7 @@ fn out_of_turn(heard: &Handshake, expected: &str) -> HandshakeError {
         Handshake::Refuse(_) => "a refusal",
         Handshake::Sealed { .. } => "an encrypted message",
     };
-    Refusal::Garbled { what: format!("{heard} came instead of {expected}") }.into()
+    Refusal::Garbled { what: format!("received {heard} instead of {expected}") }.into()
 }
 
 /// One side of a handshake, with the state of its connection.

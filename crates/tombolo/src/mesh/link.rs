@@ -421,7 +421,10 @@ impl Link {
             return self.failure.get().map_or_else(|| why.to_owned(), LinkFailure::to_string);
         }
         let peer = &self.peer.name;
-        format!("large packets do not pass, small ones do: check the MTU of the path to {peer}")
+        format!(
+            "small packets arrive, but large packets do not: check the MTU of the network path to \
+             {peer}"
+        )
     }
 
     /// Records the answer to the data lane ping sent at `sent`. All that the peer wrote before then
@@ -497,7 +500,11 @@ impl Link {
             // The streams of messages notice their gaps by themselves.
             self.topics.announce_gaps(|_| {
                 let peer = &self.peer.name;
-                tracing::warn!(peer, "the peer was too slow: its queue of topics has overflowed");
+                tracing::warn!(
+                    peer,
+                    "the queue of Pub/Sub messages for the peer has overflowed, because the peer \
+                     is too slow; its subscribers miss messages"
+                );
             });
         }
     }

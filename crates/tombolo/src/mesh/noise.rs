@@ -35,8 +35,8 @@ pub(crate) const MAX_CLEAR: usize = MAX_RECORD - TAG_BYTES;
 /// Error for an encrypted record or a key that was altered in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "encrypted bytes were changed, repeated or left out on their way: if that happens again, \
-     somebody interferes with the connection"
+    "encrypted data was changed, repeated or dropped in transit; if this happens again, somebody \
+     may be tampering with the connection"
 )]
 pub(crate) struct Forged;
 

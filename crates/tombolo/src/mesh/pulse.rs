@@ -90,7 +90,10 @@ fn hear_from(
     mut peers: BTreeSet<String>,
 ) {
     let woken = steady();
-    tracing::warn!("this process has stood still; it leads again once it has heard its peers");
+    tracing::warn!(
+        "this process was paused, for example by a suspended VM; it does not act as leader until \
+         its peers have replied"
+    );
     let mut ends = woken;
     while !peers.is_empty() && ends.since(woken) < millis(timeouts.node_timeout) {
         for link in peers.iter().filter_map(|name| mesh.named(name)) {

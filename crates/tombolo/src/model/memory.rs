@@ -3,17 +3,25 @@
 use tombolo_status::MemoryStatus;
 
 /// Percentage of the memory limit at which a node starts to warn.
-const WARNS_AT: u64 = 80;
+pub(crate) const WARNS_AT: u64 = 80;
 
 /// Returns the memory warning as a suffix for the verdict line; empty if there is none.
-pub(crate) fn remark(memory: &MemoryStatus) -> String {
-    warning(memory).map_or_else(String::new, |warning| format!("; {warning}"))
+pub(crate) fn remark(memory: &MemoryStatus, has_caches: bool) -> String {
+    warning(memory, has_caches).map_or_else(String::new, |warning| format!("; {warning}"))
 }
 
-/// Returns a warning if the memory is full or nearly so.
-pub(crate) fn warning(memory: &MemoryStatus) -> Option<String> {
+/// Returns a warning if the memory is full or nearly so. `has_caches` is true if a table has an
+/// eviction policy: such a node is meant to run with its memory nearly full.
+pub(crate) fn warning(memory: &MemoryStatus, has_caches: bool) -> Option<String> {
     let percent = memory.percent().filter(|percent| *percent >= WARNS_AT)?;
-    let next = if percent >= 100 { "writes that grow are refused" } else { "delete records" };
+    let next = if percent >= 100 {
+        "writes that need more memory are refused; raise max-memory, or delete keys"
+    } else if has_caches {
+        "tables with an eviction policy free memory automatically, so nothing needs to be done \
+         unless keys that cannot be evicted fill the memory"
+    } else {
+        "at 100 %, writes will be refused; raise max-memory, or delete keys"
+    };
     let used = mebibytes(memory.used);
     let limit = mebibytes(memory.limit?);
     Some(format!("memory is {percent} % full ({used} of {limit}): {next}"))
@@ -25,7 +33,7 @@ pub(crate) fn warning_while_joining(memory: &MemoryStatus) -> String {
     let limit = mebibytes(memory.limit.unwrap_or_default());
     format!(
         "{used} of {limit} are used, and this node is still joining. If the tables do not fit, \
-         it ends or is killed: give it as much memory as the other nodes have"
+         the node stops or is killed; give it as much memory as the other nodes have"
     )
 }
 
@@ -34,8 +42,8 @@ pub(crate) fn warning_while_joining(memory: &MemoryStatus) -> String {
 pub(crate) fn cannot_merge(table: &str, peer: &str, node: &str, bytes: u64) -> String {
     let missing = mebibytes(bytes);
     format!(
-        "table {table} cannot merge with {peer}'s: {node} lacks at least {missing}, so raise its \
-         max-memory or delete records"
+        "table {table} cannot merge with the copy on {peer}: {node} lacks at least {missing} of \
+         memory, so raise its max-memory or delete keys"
     )
 }
 
@@ -51,13 +59,24 @@ mod tests {
     #[test]
     fn a_node_warns_long_before_its_memory_is_full() {
         let at = |used: u64, limit: Option<u64>| {
-            warning(&MemoryStatus { used, limit, ..MemoryStatus::default() })
+            warning(&MemoryStatus { used, limit, ..MemoryStatus::default() }, false)
         };
         let limit = Some(200 << 20);
         assert_eq!(at(159 << 20, limit), None);
-        let text = "memory is 80 % full (160 MiB of 200 MiB): delete records";
+        let text = "memory is 80 % full (160 MiB of 200 MiB): at 100 %, writes will be \
+                    refused; raise max-memory, or delete keys";
         assert_eq!(at(160 << 20, limit).as_deref(), Some(text));
-        assert!(at(201 << 20, limit).unwrap().ends_with("writes that grow are refused"));
+        assert!(at(201 << 20, limit).unwrap().contains("writes that need more memory are refused"));
         assert_eq!(at(u64::MAX, None), None);
+    }
+
+    #[test]
+    fn a_cache_is_not_told_to_delete_keys_while_eviction_keeps_up() {
+        let at = |used: u64| {
+            let memory = MemoryStatus { used, limit: Some(100), ..MemoryStatus::default() };
+            warning(&memory, true).unwrap()
+        };
+        assert!(at(94).contains("nothing needs to be done") && !at(94).contains("delete"));
+        assert!(at(100).ends_with("raise max-memory, or delete keys"));
     }
 }

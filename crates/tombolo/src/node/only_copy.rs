@@ -15,8 +15,8 @@ pub(super) fn report<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a N
         return;
     }
     tracing::error!(
-        "DATA IS LOST: this node stops with what may be the only copy of its tables. It has no \
-         data directory, and no linked node stays. To keep the data next time, set `data-dir`, or \
-         run `tombolo backup` first"
+        "DATA IS LOST: this node is stopping with what may be the only copy of its tables. It has \
+         no data directory, and no linked node keeps running. To keep the data next time, set \
+         `data-dir`, or run `tombolo backup` first"
     );
 }

@@ -32,13 +32,16 @@ impl Node {
         let node = Node { handle: self.handle.lend(None), ..self.clone() };
         self.engine().spawn(async move {
             node.handle.strict.removed().await;
-            tracing::warn!("an operator has removed this node: it leaves its cluster for good");
+            tracing::warn!("an operator has removed this node: it leaves its cluster permanently");
             let mark = move || dir.map_or(Ok(()), |dir| disk::save(&dir.join(FILE), &[]));
             // A disk that hangs must not keep the node in its cluster.
             let marked =
                 timer::timeout(LEAVES_WITHIN / 4, node.engine().runtime().spawn_blocking(mark));
             if !matches!(marked.await, Ok(Ok(Ok(())))) {
-                tracing::error!("cannot mark the data directory: do not start the node with it");
+                tracing::error!(
+                    "cannot mark the data directory as that of a removed node; do not start a \
+                     node with this directory"
+                );
             }
             node.leave_for(StopReason::Removed).await;
         });
@@ -47,7 +50,8 @@ impl Node {
     /// See [`Admin::remove`](crate::admin::Admin::remove).
     pub(super) async fn remove_other(&self, name: &str) -> Result<bool, AdminError> {
         if name == self.name() {
-            let text = format!("{name} is this node; ask another node to remove it");
+            let text =
+                format!("{name} is this node; send the request to another node to remove it");
             return Err(AdminError::Cluster(text));
         }
         let is_member = self.status().nodes.iter().any(|member| member.name == name);
@@ -66,8 +70,9 @@ impl Node {
             Ok::<_, AdminError>(is_member || had_seat)
         };
         timer::timeout(LEAVES_WITHIN, forgotten).await.unwrap_or_else(|_| {
-            let text =
-                format!("{name} has no vote, but has not left; stop it, and remove it again");
+            let text = format!(
+                "{name} is no longer a voter, but is still running; stop it, and remove it again"
+            );
             Err(AdminError::Cluster(text))
         })
     }

@@ -72,7 +72,8 @@ pub(crate) fn of(
     let judged = joined.then(|| verdict::of(&members, &tables, &unfilled, steady_moment()));
     let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
-    let line = line + &wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
+    let line = line + &wrong_clocks(&clocks, &engine.me().name);
+    let line = line + &remark(&memory, engine.tables().has_caches());
     let line = line + &verdict::of_functions(&tables);
     let summary = members::of(engine, &members, &tables);
     Status {
@@ -169,8 +170,8 @@ fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
     let seconds = crate::clock::steady().since(hanging.since) / 1_000;
     let me = &engine.me().name;
     let line = format!(
-        "stuck: a call on table {table} has made no progress for {seconds} s, and was given up; \
-         restart {me} if that lasts"
+        "stuck: a call on table {table} has made no progress for {seconds} s, and was cancelled; \
+         restart {me} if this state lasts"
     );
     Some((ClusterState::Stuck, line))
 }
@@ -182,7 +183,7 @@ fn started(process: &NodeId) -> SystemTime {
 
 fn joining(engine: &Engine) -> (ClusterState, String) {
     let name = &engine.me().name;
-    (ClusterState::Joining, format!("joining: {name} is in no cluster yet"))
+    (ClusterState::Joining, format!("joining: {name} has not joined a cluster yet"))
 }
 
 /// The clocks of this node and the linked ones, this node's first.
@@ -205,7 +206,10 @@ fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
         let ahead = clock.offset.as_secs_f64();
         let side = if ahead > 0.0 { "ahead of" } else { "behind" };
         let seconds = ahead.abs();
-        format!("; the clock of {whose} is {seconds:.1} s {side} the others: set it right")
+        format!(
+            "; the clock of {whose} is {seconds:.1} s {side} the others: correct it, for example \
+             with NTP"
+        )
     });
     texts.collect()
 }
@@ -274,7 +278,7 @@ fn table(
 ) -> Option<TableStatus> {
     let shared = engine.table(view.id)?;
     let conflict = view.mismatches.first().map(|(peer, theirs)| {
-        format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
+        format!("configured as {} here and {theirs} on {}", view.declaration, names.name(*peer))
     });
     let syncs = engine.tables().syncs(view.id);
     let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
@@ -292,6 +296,7 @@ fn table(
         }
         TableStatus {
             name: shared.name().to_owned(),
+            database: None,
             config: view.declaration.clone(),
             records: table.len(),
             bytes: table.store().bytes(),

@@ -13,8 +13,8 @@ pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
     let broken = doubted.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
         let problem = format!(
-            "the link broke {breaks} times, the last time because: {cause}. No write waits for \
-             {peer} until it has caught up"
+            "the link broke {breaks} times, most recently because: {cause}. Writes do not wait \
+             for {peer} until it has caught up"
         );
         PathStatus { peer, problem }
     });
@@ -32,8 +32,8 @@ fn slowness(link: &Link) -> Option<String> {
     let took = link.slowest.took().max(link.unanswered_millis());
     (took >= SLOW).then(|| {
         format!(
-            "answers took up to {}.{} s in the last minute, and writes wait for them, except those \
-             of zonal tables in other sites: check the CPU of {} and the network",
+            "replies took up to {}.{} s in the last minute, and writes wait for these replies \
+             (except writes to zonal tables in other sites); check the CPU of {} and the network",
             took / 1_000,
             took % 1_000 / 100,
             link.peer.name,

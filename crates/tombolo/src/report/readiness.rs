@@ -62,7 +62,7 @@ pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
         texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
     }
     if engine.mesh().pauses().is_behind(crate::clock::steady()) {
-        texts.push("the process has paused, and is catching up with its peers".to_owned());
+        texts.push("the process was paused, and is catching up with its peers".to_owned());
     }
     if texts.is_empty() { required_tables(engine) } else { texts }
 }
@@ -77,37 +77,40 @@ fn text(engine: &Engine, unready: &Unready) -> String {
     let table = |id: &TableId| engine.tables().name_of(*id);
     match unready {
         Unready::NameTaken => {
-            format!("another living process has the name {}", engine.me().name)
+            format!(
+                "another running process has the name {}; give each node a unique name",
+                engine.me().name
+            )
         }
         Unready::Discovery => match engine.discovery().discovered().error {
-            Some(error) => format!("discovery has not named the other nodes yet: {error}"),
-            None => "discovery has not named the other nodes yet".to_owned(),
+            Some(error) => format!("discovery has not found the other nodes yet: {error}"),
+            None => "discovery has not found the other nodes yet".to_owned(),
         },
         Unready::Address { address, met } => {
             let cause = match engine.discovery().reach(address) {
                 Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
-                _ => "being dialled".to_owned(),
+                _ => "still connecting".to_owned(),
             };
             let who = if *met { "the process at " } else { "" };
             format!("{who}{address} is not linked: {cause}")
         }
         Unready::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
         Unready::Expected { here, expected } => format!(
-            "{here} of {expected} expected nodes are there; if a member is gone for good, run \
-             `tombolo forget NAME` on this node"
+            "waiting for more nodes: {here} of {expected} expected nodes are linked, counting this \
+             one; this node continues automatically once the others are running and reachable"
         ),
         Unready::SiteRestart { timeout } => format!(
-            "no running node of the cluster is reachable; after {:?} of that (bootstrap-timeout), \
-             this site serves from its snapshots",
+            "no running node of the cluster is reachable; if that lasts for {:?} \
+             (bootstrap-timeout), this site starts serving from its snapshots automatically",
             Duration::from_millis(*timeout)
         ),
         Unready::Filling(id) => match progress(engine, *id) {
             Some(progress) => {
                 let short = lack_of_memory(engine, &progress);
-                format!("table {} is filled: {}{short}", table(id), how_far(&progress))
+                format!("table {} is syncing: {}{short}", table(id), how_far(&progress))
             }
             None => shortage(engine, *id)
-                .unwrap_or_else(|| format!("table {} is not filled yet", table(id))),
+                .unwrap_or_else(|| format!("table {} is waiting for its initial sync", table(id))),
         },
         Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
         Unready::Mismatch(id) => {
@@ -117,7 +120,7 @@ fn text(engine: &Engine, unready: &Unready) -> String {
                 Some(format!("{} here and {theirs} on {peer}", view.declaration))
             });
             let declared = declared.unwrap_or_default();
-            format!("table {} is declared differently elsewhere: {declared}", table(id))
+            format!("table {} has a configuration mismatch: {declared}", table(id))
         }
     }
 }

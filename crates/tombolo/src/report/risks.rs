@@ -124,8 +124,8 @@ fn one_zone(voters: &[Voter<'_>], is_founded: bool) -> Option<Risk> {
     let least = if is_founded && all > 2 { all.div_ceil(2) } else { all.max(2) };
     let zone = voters.iter().filter_map(|voter| voter.1).find(|zone| count(zone) >= least)?;
     let danger = format!(
-        "The zone {zone} has {} of the {all} voters. While it is down, strict tables refuse every \
-         read and write. If its disks are lost, acknowledged writes can be lost too.",
+        "The zone {zone} has {} of the {all} voters. While that zone is down, strict tables \
+         refuse every read and write. If its disks are lost, acknowledged writes can be lost too.",
         count(zone)
     );
     Some(risk("one_zone", danger, "Run nodes with a data directory in three zones."))
@@ -138,9 +138,9 @@ fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
     }
     let names = some_of(&lacking);
     let danger = format!(
-        "Discovery is used without --expect on {names}. Such a node begins a second cluster if it \
-         starts and finds no other. Its clients then miss data, and their writes can be lost when \
-         the clusters meet."
+        "Discovery is used without --expect on {names}. Such a node bootstraps a second cluster \
+         if it starts and finds no other node. Its clients then miss data, and their writes can \
+         be lost when the clusters merge."
     );
     let remedy = format!("Restart {names} with --expect and the number of nodes.");
     Some(risk("no_expect", danger, remedy))
@@ -172,7 +172,7 @@ fn unequal_failover(status: &Status, profiles: &Profiles) -> Option<Risk> {
         ("their site", members_with(status, profiles, has_site_scope)),
         ("the voters", members_with(status, profiles, Profile::fails_over_with_voters)),
         (
-            "all members",
+            "all nodes",
             members_with(status, profiles, |it| {
                 !has_site_scope(it) && !it.fails_over_with_voters()
             }),
@@ -221,7 +221,8 @@ fn small_site(status: &Status, profiles: &Profiles, sites: &BTreeMap<&str, usize
     let danger = format!(
         "With --failover-scope site, clients fail over only within their site, and these sites \
          have fewer than three nodes: {}. The loss of one machine can leave such a site without a \
-         master. The only node of a site stays its master even when it is cut off.",
+         master. The only node of a site stays its master even when it cannot reach any other \
+         node.",
         some_of(&small)
     );
     let remedy = "Run three nodes in each site. If the zones are meant to be one site, name them \
@@ -236,7 +237,8 @@ fn zonal_without_site_scope(status: &Status, profiles: &Profiles) -> Option<Risk
     }
     let danger = format!(
         "The failover scope is the cluster, although there are zonal tables: {}. Sentinels send \
-         the clients of all sites to one node, and a site that is cut off fails /ready?majority.",
+         the clients of all sites to one node, and in a network partition a site without a \
+         majority fails /ready?majority.",
         some_of(&tables)
     );
     let remedy = "If each site should keep its clients, restart all nodes with --failover-scope \
@@ -272,11 +274,11 @@ fn unfinished_upgrade(status: &Status) -> Option<Risk> {
     let mut behind: Vec<String> = older.map(|member| member.name.clone()).collect();
     behind.sort();
     let danger = format!(
-        "The upgrade to protocol {goal} is not finished. Until it is, the new features are \
-         refused, and the next release cannot start."
+        "The upgrade to protocol version {goal} is not finished. Until it is, the new features \
+         are refused, and the next release cannot start."
     );
     let remedy = if behind.is_empty() {
-        "Run `tombolo upgrade finish`. No node can go back after that.".to_owned()
+        "Run `tombolo upgrade finish`. After that, no node can be downgraded.".to_owned()
     } else {
         format!(
             "Start {} with the new release, and run `tombolo upgrade finish`.",

@@ -149,7 +149,10 @@ impl<B: Backend> Round<B> {
             }
             idle = if long.progress.take_news() { Duration::ZERO } else { idle + LOOK };
         }
-        tracing::error!(table = table.name(), "a call hangs: it is given up");
+        tracing::error!(
+            table = table.name(),
+            "a call, such as a script or procedure, has stopped making progress and was cancelled"
+        );
         let hanging = procedures.hang(table, idle);
         backend.note_hanging(table);
         refuse(Refused::Overdue);

@@ -61,8 +61,8 @@ impl Keeper {
         let shown = Arc::clone(engine);
         let saved = engine.runtime().spawn_blocking(move || keeper.save_dropped(&shown));
         if let Ok(Err(error)) = saved.await {
-            let text = "the list of dropped tables cannot be written: a table may come back when \
-                        all nodes start anew";
+            let text = "cannot save the list of dropped tables; a dropped table may reappear if \
+                        all nodes restart";
             tracing::error!(%error, "{text}");
         }
     }

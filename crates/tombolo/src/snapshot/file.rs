@@ -34,11 +34,11 @@ pub(super) enum Unusable {
     Io(#[from] io::Error),
     #[error(transparent)]
     Damage(#[from] Damage),
-    #[error("it is of the cluster {0:?}")]
+    #[error("it belongs to the cluster {0:?}")]
     OtherCluster(String),
-    #[error("its pieces are not in the order in which they were written")]
+    #[error("its parts are out of order")]
     Order,
-    #[error("it is of the table {0:?}, whose snapshot has another name")]
+    #[error("it contains the table {0:?}, whose snapshot has another file name")]
     OtherTable(String),
     #[error("its table cannot be created: {0}")]
     TableConfig(tombolo_core::DeclareError),
@@ -153,13 +153,13 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
             (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
             | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
             (Stage::Walk, Message::Sync { body: SyncBody::Done(_), .. }) => Stage::End,
-            _ => Err(content(format!("another message stands where its {stage:?} should")))?,
+            _ => Err(content(format!("it has an unexpected message in place of its {stage:?}")))?,
         };
         Ok(())
     })?;
     // Valid checksums do not prove that the sync is complete.
     let (Stage::End, Some((name, declaration, epochs))) = (stage, table) else {
-        return Err(content("its sync has no end").into());
+        return Err(content("its end marker is missing").into());
     };
     Ok(Checked { header, name, declaration, epochs, members })
 }
@@ -203,13 +203,13 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> 
     if bytes.is_empty() {
         return Ok(None);
     }
-    let cut = || Damage::Content("a message does not end with its block".to_owned());
+    let cut = || Damage::Content("a message extends beyond its block".to_owned());
     let (frame, length) =
         tombolo_wire::split(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
     // Only ops are decoded relative to their sender, and a snapshot has none.
     match tombolo_wire::decode_frame(frame, Incarnation::NOBODY, &mut Vec::new()) {
         Ok(Frame::Message(message)) => Ok(Some((message, &bytes[length..]))),
-        Ok(_) => Err(Damage::Content("a frame is no message".to_owned())),
+        Ok(_) => Err(Damage::Content("a frame does not contain a valid message".to_owned())),
         Err(error) => Err(content(error)),
     }
 }

@@ -81,7 +81,10 @@ impl Keeper {
                     self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
                 }
                 Err(Unusable::TableConfig(DeclareError::Dropped(table))) => {
-                    tracing::info!(table, "not restored: the table was dropped later");
+                    tracing::info!(
+                        table,
+                        "skipping the snapshot, because the table was dropped after it was written"
+                    );
                     useless.push(path);
                 }
                 Err(error) => return Err(error.at(&path)),
@@ -115,7 +118,7 @@ fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable
         id
     };
     let Some(table) = engine.table(id) else {
-        return Err(io::Error::other("the table was not made").into());
+        return Err(io::Error::other("the table could not be created").into());
     };
     let mut complete = None;
     let walked = walk(path, &[header.cluster], &mut |message| {

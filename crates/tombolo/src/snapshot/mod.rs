@@ -46,7 +46,8 @@ const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 /// That share lets a snapshot outlast a write which replaces the whole table at once.
 const LEAST_ROOM: usize = 64 << 20;
 
-const TOO_SLOW: &str = "the table changes far faster than the disk takes it; use a faster disk";
+const TOO_SLOW: &str = "the table changes much faster than the disk can write it; use a faster \
+                        disk";
 
 /// Writes the snapshots of a node.
 pub(crate) struct Keeper {
@@ -188,7 +189,7 @@ impl Keeper {
         let saved = engine
             .runtime()
             .spawn_blocking(move || keeper.save_changed(&running, catching_up, meant));
-        saved.await.inspect_err(|_| tracing::error!("writing snapshots panicked"))?
+        saved.await.inspect_err(|_| tracing::error!("the task that writes snapshots panicked"))?
     }
 
     fn save_changed(
@@ -241,13 +242,14 @@ impl Keeper {
         let mut errors = self.errors.lock();
         let Some(error) = error else {
             if errors.remove(&table).is_some() && errors.is_empty() {
-                tracing::info!("snapshots are written again");
+                tracing::info!("writing snapshots works again");
             }
             return;
         };
         // A full disk fails for every table, at every interval. Only the first failure is logged.
         if errors.is_empty() {
-            let text = "a snapshot cannot be written; the node goes on, and the one before stays";
+            let text = "cannot write a snapshot; the node keeps running, and the previous \
+                        snapshot is kept";
             tracing::error!(dir = %self.dir.display(), error, "{text}");
         }
         errors.insert(table, error.clone());
@@ -343,7 +345,7 @@ fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
                 task::sleep(Duration::from_millis(20));
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other("another node that runs keeps its snapshots there"));
+                return Err(io::Error::other("another running node keeps its snapshots there"));
             }
             Err(TryLockError::Error(error)) => return Err(error),
         }

@@ -19,7 +19,7 @@ impl Keeper {
             Err(_) => sites.values().all(String::is_empty),
         };
         if !is_current && let Err(error) = disk::save(&path, text.as_bytes()) {
-            tracing::warn!(%error, "the sites of the members cannot be saved");
+            tracing::warn!(%error, "cannot save the sites of the nodes in the data directory");
         }
     }
 

@@ -14,7 +14,8 @@ use std::time::Duration;
 use tombolo_core::{Epochs, Reply, TableConfig};
 use tombolo_status::StrictStatus;
 
-const ABSENT: &str = "this program has no strict tables; turn on the feature `strict` of `tombolo`";
+const ABSENT: &str = "this application was built without strict tables; enable the Cargo feature \
+                      `strict` of `tombolo`";
 
 pub(crate) struct Strict;
 

@@ -134,16 +134,24 @@ impl Strict {
         number: u8,
         patience: Duration,
     ) -> Result<Reservation, Unchanged> {
-        let away = |name: &String| {
-            Unchanged::NoMajority(format!(
-                "{name} is away, and would give its clients another table as database {number}; \
-                 start it, or run `tombolo forget {name}` if it is gone for good"
-            ))
+        let refusal = |name: &str, state: &str, advice: &str| {
+            Err(Unchanged::NoMajority(format!(
+                "{name} {state}, and could give its clients another table as database {number}; \
+                 {advice}"
+            )))
         };
-        let mut absent = self.staying();
-        absent.retain(|name| self.engine.mesh().named(name).is_none());
-        absent.extend(self.left_uninformed());
-        absent.first().map(away).map_or(Ok(()), Err)?;
+        let is_down = |name: &&String| self.engine.mesh().named(name).is_none();
+        if let Some(name) = self.staying().iter().find(is_down) {
+            return refusal(name, "is down", "try again when it is back");
+        }
+        // A node that has shut down cleanly is not behind a network partition.
+        if let Some(name) = self.left_uninformed().first() {
+            let advice = format!(
+                "start it, or run `tombolo forget {name}` if it will never return. If a forgotten \
+                 node does return, deleted keys may reappear"
+            );
+            return refusal(name, "has shut down", &advice);
+        }
         let token = random();
         let reservation = Reservation { strict: Arc::clone(self), token: Some(token) };
         let version = match self.change(Change::Reserve { token, number }, patience).await {
@@ -157,7 +165,10 @@ impl Strict {
         let mut lacking = self.lacking(version, CONFIRMED_WITHIN).await;
         // A member may have said goodbye meanwhile.
         lacking.extend(self.left_uninformed());
-        lacking.first().map(away).map_or(Ok(reservation), Err)
+        match lacking.first() {
+            Some(name) => refusal(name, "is down", "try again when it is back"),
+            None => Ok(reservation),
+        }
     }
 
     /// Returns the members that have said goodbye, and could serve another table under a number
@@ -207,9 +218,9 @@ impl Strict {
             }
             Void::Taken(by) => taken(&by),
             Void::Full => Unchanged::Declared(DeclareError::TooMany(name.to_owned())),
-            Void::Outdated => {
-                Unchanged::NoMajority("the reservation of the number has lapsed; try again".into())
-            }
+            Void::Outdated => Unchanged::NoMajority(
+                "the reservation of the database number has expired; try again".into(),
+            ),
         })
     }
 
@@ -288,8 +299,8 @@ impl Strict {
         while seats.iter().any(|seat| self.group.votes(*seat)) {
             if began.elapsed() >= RETIRED_WITHIN {
                 return Err(Unchanged::Refused(format!(
-                    "{name} leaves once it has lost its vote, which takes a majority of the other \
-                     voters; start them, and remove it again"
+                    "{name} leaves once it is no longer a voter, and that change needs a majority \
+                     of the other voters; start them, and remove {name} again"
                 )));
             }
             sleep(SHOWN_WITHIN / 50).await;
@@ -330,7 +341,7 @@ impl Strict {
 
 fn taken(by: &str) -> Unchanged {
     Unchanged::Refused(format!(
-        "the number is that of the table {by}: choose another, or run `tombolo drop {by}` if \
-         nobody needs its keys"
+        "the database number is already used by the table {by}: choose another number, or run \
+         `tombolo drop {by}` if nobody needs its keys"
     ))
 }

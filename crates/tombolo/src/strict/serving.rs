@@ -110,14 +110,14 @@ impl Strict {
             let [now, name] = [table.name(), table.declared_name()];
             if !is_current {
                 return format!(
-                    "the table {name} is called {now} while a strict table may have its name; \
-                     keep it, and bring back a majority of the voters"
+                    "the table {name} is renamed to {now}, because a strict table may have the \
+                     same name; do not drop it, and bring back a majority of the voters"
                 );
             }
             format!(
-                "a node that did not know the strict table {name} has created another of that \
-                 name, which is now called {now}; copy the keys that you need, and run `tombolo \
-                 drop {now}`"
+                "a node that did not know the strict table {name} has created another table of \
+                 that name, which is now called {now}; copy the keys that you need, and run \
+                 `tombolo drop {now}`"
             )
         }));
         Some(status)
@@ -170,17 +170,17 @@ impl Strict {
         if let Some(catalog) = shown.catalog.as_ref().filter(|_| is_current) {
             let is_reserved = catalog.facts.reserved.values().any(|reserved| *reserved == number);
             return is_reserved
-                .then(|| format!("database {number} is being given to a strict table"));
+                .then(|| format!("database {number} is being assigned to a strict table"));
         }
         let has_group = shown.stage == Stage::Loading || shown.told.is_some();
         // The files of the group may be lost on all nodes.
         shown.told.as_ref().inspect(|_| self.group.want());
         drop(shown);
         let remedy = if !is_current && (has_group || self.group.is_bound()) {
-            "start or connect a majority of the voters"
+            "start a majority of the voters, or wait for the network partition to heal"
         } else if self.engine.membership().check_unsure(self.engine.driver()) {
-            "start or connect a majority of the nodes, or start this one with --bootstrap \
-             if they are gone"
+            "start a majority of the nodes, or wait for the network partition to heal. Only if \
+             they are permanently gone, restart this node with --bootstrap"
         } else {
             return None;
         };

@@ -22,7 +22,7 @@ use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 ///
 /// A batch has no limit but memory. It holds the table's lock on every node for as long as its
 /// writes take.
-#[must_use = "nothing is written before `write`"]
+#[must_use = "nothing is written until `write` is called"]
 #[derive(Clone)]
 pub struct RawBatch {
     table: RawTable,

@@ -202,6 +202,7 @@ impl RawTable {
 
     fn report_loss(&self, stray: &Stray, error: &WriteError) {
         let key = self.key_text(&stray.op.key);
-        tracing::error!(table = self.name(), key, %error, "a dropped call may have lost a value");
+        tracing::error!(table = self.name(), key, %error, "a cancelled call removed a value and \
+            could not put it back; the value may be lost");
     }
 }

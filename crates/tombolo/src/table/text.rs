@@ -60,8 +60,8 @@ impl RawTable {
         let bare = bare.as_deref().filter(|_| json.is_none() || !self.is_empty());
         json.into_iter().chain(bare).find_map(write).ok_or_else(|| {
             WriteError::Json(format!(
-                "table {:?} is typed, and has no key of this form: write it as `tombolo scan` \
-                 shows the keys, or let the program write the first key of this form",
+                "table {:?} is typed, and has no key of this form: write the key as `tombolo \
+                 scan` shows keys, or let the application write the first key of this form",
                 self.name()
             ))
         })
@@ -79,19 +79,18 @@ impl RawTable {
         }
         let refused = |why: &dyn std::fmt::Display| {
             WriteError::Json(format!(
-                "table {:?} is typed, and takes its values as JSON, strings in double quotes: \
-                 {why}",
+                "table {:?} is typed, so values must be JSON, with strings in double quotes: {why}",
                 self.name()
             ))
         };
         let json = serde_json::from_str(text).map_err(|error| refused(&error))?;
         if let Some(kind) = self.other_kind_than(text) {
-            return Err(refused(&format_args!("its values are {kind}, and this one is not")));
+            return Err(refused(&format_args!("its values are {kind}, and this value is not")));
         }
         let held = self.get(key).map(|value| value.to_vec());
         let example = held.or_else(|| self.find_example(1, |_, value| Some(value.to_vec())));
         let value = json::write_value(self.kind(), json, example.as_deref());
-        value.ok_or_else(|| refused(&"this one is nested too deeply, or has an invalid string"))
+        value.ok_or_else(|| refused(&"this value is nested too deeply, or has an invalid string"))
     }
 
     /// Returns the kind of the table's values, if none of its examples is of the kind of `json`.

@@ -761,7 +761,7 @@ impl RawTable {
             Reply::Refused(refused) => Ok(LeaderReply::Refused(refused)),
             Reply::Again => Err(WriteError::NoLeader),
             Reply::Uncertain => {
-                let asked = leader.unwrap_or_else(|| "a leader that is gone".to_owned());
+                let asked = leader.unwrap_or_else(|| "the previous leader".to_owned());
                 Err(WriteError::Uncertain { asked })
             }
         }

@@ -64,7 +64,7 @@ async fn a_table_fails_while_the_discovery_file_is_missing_and_opens_once_it_is_
     let second = second.start().await.unwrap();
     let opened = tokio::time::timeout(3 * PATIENCE, second.open::<Database>("d")).await;
     let error = opened.unwrap().unwrap_err().to_string();
-    assert!(error.contains("not there yet"), "{error}");
+    assert!(error.contains("does not exist yet"), "{error}");
     std::fs::write(&path, first.status().address).unwrap();
     second.wait_for_ready(PATIENCE).await.unwrap();
     second.open::<Database>("d").await.unwrap();
@@ -214,6 +214,8 @@ async fn nodes_that_start_together_begin_one_cluster() {
 async fn a_cluster_of_an_expected_size_begins_when_all_are_there() {
     let first = builder("n1").expect(2).start().await.unwrap();
     waits(&first, "1 of 2 expected nodes").await;
+    let advice = first.status().missing.join("; ");
+    assert!(!advice.contains("forget") && !advice.contains("recover"), "{advice}");
     let second = builder("n2").expect(2).join([first.status().address]).start().await.unwrap();
     for node in [&first, &second] {
         node.wait_for_ready(PATIENCE).await.unwrap();

@@ -266,5 +266,5 @@ async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     assert_eq!(new.raw().declaration().consistency, Consistency::Ordered);
     let strings = b.open::<Database>("plain").await.unwrap();
     let error = strings.set::<String>("s").insert("a").await.unwrap_err().to_string();
-    assert!(error.contains("only strings") && error.contains("POLICY newest"), "{error}");
+    assert!(error.contains("only strings") && error.contains("policy=newest"), "{error}");
 }

@@ -103,11 +103,11 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     node.open::<Table<u8, u8>>(Definition::from_config("t", minute)).await.unwrap();
     let refused =
         node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
-    assert!(refused.contains("another name"), "{refused}");
+    assert!(refused.contains("another table name"), "{refused}");
 
     let odd = TableConfig { ttl: Some(Duration::from_nanos(1)), ..TableConfig::last_writer_wins() };
     let refused = node.raw_table_with("odd", odd).await.unwrap_err().to_string();
-    assert!(refused.contains("whole milliseconds, not 1ns"), "{refused}");
+    assert!(refused.contains("whole number of milliseconds, not 1ns"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -117,7 +117,7 @@ async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
     let node = start("a", &[]).await;
     let seats = node.open::<Table<Seat, u8>>("seats").await.unwrap();
     let refused = set(seats.raw(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
-    assert!(refused.contains("let the program write the first key"), "{refused}");
+    assert!(refused.contains("let the application write the first key"), "{refused}");
     let names = node
         .open::<Table<String, u8>>(Definition::from_config("names", of_kind(Kind::OrderedSet)))
         .await
@@ -188,7 +188,7 @@ async fn a_table_keeps_its_encoding() {
         node.open::<Database>("typed").await.unwrap_err(),
     ];
     for error in errors {
-        assert!(error.to_string().contains("open it as it was created"), "{error}");
+        assert!(error.to_string().contains("open the table as it was created"), "{error}");
     }
     let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
     assert!(node.admin().alter("bytes", typed).await.is_err());

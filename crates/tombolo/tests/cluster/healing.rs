@@ -64,7 +64,7 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap();
     until("it is undone", || read_everywhere(&tables, b"both", Some(b"first"))).await;
     let again = tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap_err();
-    assert!(again.to_string().contains("was written since"), "{again}");
+    assert!(again.to_string().contains("was written after the conflict"), "{again}");
 }
 
 #[apply(simulated)]
@@ -213,7 +213,7 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
         read_everywhere(&tables[0], b"k", Some(b"a,b,c")) && tables[0][1].siblings(b"k").len() == 1
     })
     .await;
-    for (table, cause) in [(1, "differently"), (2, "no idea"), (3, "no resolver")] {
+    for (table, cause) in [(1, "not deterministic"), (2, "no idea"), (3, "no resolver")] {
         until("the alarm says why", || {
             let open = tables[table].iter().map(|one| one.unresolved(1));
             open.flatten().filter(|open| open.cause.contains(cause)).count() == 2
@@ -323,7 +323,7 @@ async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
     until("the island replicates", || value(&tables[2], b"later").is_some()).await;
     assert_eq!(value(&tables[0], b"later"), None);
     assert_eq!(value(&tables[0], b"two"), None);
-    assert!(nodes[0].status().summary.contains("kept apart"));
+    assert!(nodes[0].status().summary.contains("is blocked"));
     nodes[1].admin().choose_side("x").unwrap();
     until("n2's side holds everywhere", || {
         read_everywhere(&tables, b"one", None)

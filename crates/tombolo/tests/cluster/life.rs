@@ -49,7 +49,7 @@ async fn a_node_is_ready_when_its_tables_are_synced_and_says_what_is_missing() {
     drop(guard);
     nodes[0].wait_for_ready(PATIENCE).await.unwrap();
     let late = nodes[0].wait_for_nodes(3, Duration::from_millis(50)).await.unwrap_err();
-    assert!(late.to_string().contains("2 of 3 members"), "{late}");
+    assert!(late.to_string().contains("2 of 3 nodes"), "{late}");
     let third = start("n3", &[&nodes[0]]).await;
     nodes[0].wait_for_nodes(3, PATIENCE).await.unwrap();
     third.wait_for_ready(PATIENCE).await.unwrap();
@@ -106,12 +106,15 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     until("all is fresh", || tables[0].fresh_within(Duration::from_secs(2)).is_ok()).await;
     let fresh = tables[0].freshness();
     assert_eq!(fresh.nodes.len(), 2);
-    assert!(fresh.to_string().starts_with("every reachable member heard within"), "{fresh}");
+    assert!(
+        fresh.to_string().starts_with("the data from all reachable nodes is at most"),
+        "{fresh}"
+    );
     nodes[0].admin().cut("n3").unwrap();
     nodes[2].admin().cut("n1").unwrap();
     until("n3 is silent", || {
         let fresh = nodes[0].freshness();
-        fresh.to_string().contains("; n3 silent for 1 s") && fresh.reachable().is_some()
+        fresh.to_string().contains("; the data from n3 is 1 s old") && fresh.reachable().is_some()
     })
     .await;
     // The displayed age is rounded, so the limit is clearly below it.
@@ -141,7 +144,7 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
     until("the conflict is seen", || {
         let status = a.status();
-        status.peer_tables.iter().any(|peer| peer.node == "b" && peer.conflicts == ["other"])
+        status.peer_tables.iter().any(|peer| peer.node == "b" && peer.mismatched == ["other"])
             && status.joined.is_empty() == status.available.is_empty()
             && !status.available.contains(&"b".to_owned())
     })

@@ -22,7 +22,7 @@ async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() 
     assert_eq!(table.insert(b"a", b"123456", None), Err(WriteError::MemoryFull));
     table.insert(b"a", b"54321", None).unwrap();
     table.remove(b"b").unwrap();
-    assert!(nodes[0].status().summary.contains("writes that grow are refused"));
+    assert!(nodes[0].status().summary.contains("writes that need more memory are refused"));
     assert_eq!(nodes[0].status().cluster_state, ClusterState::Healthy);
     // Writes of other nodes are not refused, or the nodes would differ.
     tables[1].insert(b"new", b"from the other node", None).unwrap();

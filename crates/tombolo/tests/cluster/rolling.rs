@@ -231,7 +231,7 @@ async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finis
     restart(&mut nodes, 0, |node| node.data_dir(dir("n1"))).await;
     restart(&mut nodes, 0, |node| next_release(node).data_dir(dir("n1"))).await;
     restart(&mut nodes, 1, |node| next_release(node).data_dir(dir("n2"))).await;
-    let names_n3 = |error: AdminError| error.to_string().contains(": n3 has release");
+    let names_n3 = |error: AdminError| error.to_string().contains(": n3 runs release");
     let all_refuse = || nodes.iter().all(|it| it.admin().finish_upgrade().is_err_and(names_n3));
     until("the finish is refused because of n3", all_refuse).await;
     assert_eq!(levels(&nodes), [CURRENT; 3]);

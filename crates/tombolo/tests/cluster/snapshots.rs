@@ -216,13 +216,13 @@ async fn a_node_does_not_start_until_a_damaged_snapshot_is_removed() {
     );
     assert!(flipped.await.contains("checksum"));
     let cut = damaged("tombolo", rewrite(|bytes| bytes.truncate(bytes.len() - 20)));
-    assert!(cut.await.contains("cut off"));
+    assert!(cut.await.contains("truncated"));
     let longer = damaged("tombolo", rewrite(|bytes| bytes.push(0)));
-    assert!(longer.await.contains("follows its end"));
+    assert!(longer.await.contains("extra data after its end"));
     let garbage = damaged("tombolo", rewrite(|bytes| bytes.fill(b'x')));
-    assert!(garbage.await.contains("no snapshot"));
+    assert!(garbage.await.contains("not a Tombolo snapshot"));
     let empty = damaged("tombolo", rewrite(Vec::clear));
-    assert!(empty.await.contains("no snapshot"));
+    assert!(empty.await.contains("not a Tombolo snapshot"));
     let other = damaged("another", |_| {});
     assert!(other.await.contains("cluster \"another\""));
     let renamed = damaged("tombolo", |path| {

@@ -269,7 +269,7 @@ async fn a_lone_node_says_how_many_nodes_are_wanted_and_how_many_there_are() {
     assert_eq!(error.wanted, Ack::Count(3));
     assert_eq!(
         error.to_string(),
-        "applied here, but acknowledged by no peer in time; 3 nodes are wanted and 1 is there, \
-         counting this one; it goes on replicating, so do not write it again for that"
+        "applied here, but acknowledged by no peer in time; 3 nodes are required and only 1 is \
+         linked, counting this one; the write is still being replicated, so do not repeat it"
     );
 }

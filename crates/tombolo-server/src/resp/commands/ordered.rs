@@ -13,17 +13,22 @@ use crate::resp::session::Session;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(range), Spec::server("tombolo|range", -4, READ, Group::Server,
-        "from to [REV] [LIMIT count]", "Records of an ordered table by their keys.")
+        "from to [REV] [LIMIT count]",
+        "Returns a range of keys with their values, from a table of the kind ordered_set.")
         .needs_on_all(|_| Some(Access::READ))).takes_mib(1),
     now(first, Spec::server("tombolo|first", 2, READ, Group::Server, "",
-        "The record with the lowest key.").needs_on_all(|_| Some(Access::READ))),
+        "Returns the first key of an ordered_set table, with its \
+         value.").needs_on_all(|_| Some(Access::READ))),
     now(last, Spec::server("tombolo|last", 2, READ, Group::Server, "",
-        "The record with the greatest key.").needs_on_all(|_| Some(Access::READ))),
+        "Returns the last key of an ordered_set table, with its \
+         value.").needs_on_all(|_| Some(Access::READ))),
     now(next, Spec::server("tombolo|next", 3, READ, Group::Server, "key",
-        "The record with the next greater key.").needs_on_all(|_| Some(Access::READ)))
+        "Returns the key after the given key in an ordered_set table, with its \
+         value.").needs_on_all(|_| Some(Access::READ)))
         .takes_mib(1),
     now(previous, Spec::server("tombolo|previous", 3, READ, Group::Server, "key",
-        "The record with the next lower key.").needs_on_all(|_| Some(Access::READ)))
+        "Returns the key before the given key in an ordered_set table, with its \
+         value.").needs_on_all(|_| Some(Access::READ)))
         .takes_mib(1),
 ];
 
@@ -45,7 +50,9 @@ fn parse(args: Args<'_>) -> Result<Range, Failure> {
     let from = args.at(2);
     let to = args.at(3);
     if from == b"+" || to == b"-" {
-        return Err(Failure::other("ERR the lower end of a range comes first, also with REV"));
+        return Err(Failure::other(
+            "ERR the lower bound of a range must come first, even with REV",
+        ));
     }
     let from = parse_end(from)?;
     let to = parse_end(to)?;
@@ -76,7 +83,7 @@ fn parse_end(word: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
         other => {
             let other = quoted(other, 128);
             Err(Failure::Other(format!(
-                "ERR '{other}' is not the end of a range. Use [key to include a key, (key to \
+                "ERR '{other}' is not a valid range bound. Use [key to include a key, (key to \
                  exclude it, - for the lowest or + for the greatest key"
             )))
         }
@@ -177,7 +184,14 @@ fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> Done {
 }
 
 fn not_ordered(error: ReadError) -> Failure {
-    Failure::Other(format!("WRONGTYPE {error}"))
+    Failure::Other(match error {
+        // The error's own text advises a method of the Rust API.
+        ReadError::NotSorted(kind) => format!(
+            "WRONGTYPE the keys of the table are not sorted (kind={kind}); run TOMBOLO CREATE \
+             name KIND ordered_set, and SELECT that table"
+        ),
+        error => format!("WRONGTYPE {error}"),
+    })
 }
 
 #[cfg(test)]
@@ -217,7 +231,7 @@ mod tests {
     fn wrong_arguments_are_refused() {
         let cases = [
             ("tombolo range a [b", "[key to include"),
-            ("tombolo range + -", "the lower end of a range comes first"),
+            ("tombolo range + -", "the lower bound of a range must come first"),
             ("tombolo range - + limit", "LIMIT must be a number"),
             ("tombolo range - + limit x", "LIMIT must be a number"),
             ("tombolo range - + limit -1", "LIMIT must be a number"),

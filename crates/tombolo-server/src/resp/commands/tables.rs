@@ -15,15 +15,16 @@ use crate::operate::OperationError;
 use crate::resp::session::Session;
 use crate::resp::{failure, policies};
 use crate::time::millis;
-use crate::{declare, operate};
+use crate::{databases, declare, operate};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("tombolo", Group::Server, "Commands that Redis does not have.")
+    help(Spec::container("tombolo", Group::Server, "Manages tables, nodes, conflicts and leases.")
         .listed_in(&[Category::Operate])),
     now(status, Spec::server("tombolo|status", 2, WHILE_JOINING, Group::Server, "",
-        "The cluster as this node sees it.").listed_in(&[Category::Read])),
-    now(list, Spec::server("tombolo|tables", 2, 0, Group::Server, "", "The tables.")
+        "Returns the status of the cluster as this node sees it.").listed_in(&[Category::Read])),
+    now(list, Spec::server("tombolo|tables", 2, 0, Group::Server, "",
+        "Lists the tables with their database numbers, configurations and states.")
         .listed_in(&[Category::Read])),
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
@@ -34,25 +35,28 @@ pub(super) const ROWS: &[Row] = &[
     later(boxed!(alter), Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
         "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|manual] [TTL milliseconds|0] \
          [CONSISTENCY eventual|ordered|zonal] [MAX_MEMORY bytes|0] [EVICT policy]",
-        "Alters a table on every node.").scope(|_| Scope::Named(2))),
+        "Changes the configuration of a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(drop), Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
         "Drops a table with all its records, on every node.").scope(|_| Scope::Named(2))),
     now(progress, Spec::server("tombolo|progress", 2, WHILE_JOINING, Group::Server, "",
-        "Progress of the syncs that fill tables.").listed_in(&[Category::Read])),
+        "Returns the progress of the tables that are syncing.").listed_in(&[Category::Read])),
     now(converged, Spec::server("tombolo|converged", -2, 0, Group::Server, "[table]",
-        "Compares tables between all members.").listed_in(&[Category::Read])
+        "Reports whether tables have the same content on all nodes.").listed_in(&[Category::Read])
         .scope(|_| Scope::Named(2))),
     now(forget, Spec::server("tombolo|forget", 3, ADMIN | WHILE_JOINING, Group::Server, "node",
-        "Forgets a member that is down and does not come back.")),
+        "Stops waiting for a node that is down and will not return. Do not use this in a network \
+         partition.")),
     later(boxed!(remove), Spec::server("tombolo|remove", 3, ADMIN, Group::Server, "node",
-        "Takes another node out of the cluster for good.")),
+        "Permanently removes another node from the cluster.")),
     now(approve, Spec::server("tombolo|approve", 3, ADMIN, Group::Server, "table",
-        "Merges a table that waits for an operator's approval.").scope(|_| Scope::Named(2))),
+        "Approves the blocked merge of a table.").scope(|_| Scope::Named(2))),
     now(choose, Spec::server("tombolo|choose", 3, ADMIN, Group::Server, "table",
-        "Replaces the other islands' changes to a table by this node's.")
+        "Ends a blocked merge by keeping this side's data, and discarding the other sides' \
+         changes.")
         .scope(|_| Scope::Named(2))),
     now(fingerprint, Spec::server("tombolo|fingerprint", -2, 0, Group::Server, "[table]",
-        "A checksum that is equal on nodes with equal content.").listed_in(&[Category::Read])
+        "Returns a checksum of a table, which is equal on nodes with equal content.")
+        .listed_in(&[Category::Read])
         .scope(|args| if args.len() > 2 { Scope::Named(2) } else { Scope::Selected })),
     on_data(LEASE_ROWS[0]),
     on_data(LEASE_ROWS[1]),
@@ -60,7 +64,7 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut status = session.shared.node.status();
+    let mut status = databases::status(&session.shared.node);
     session.record_rights().hide_in(&mut status.tables);
     reply.map(12);
     reply.field("name").text(&status.name);
@@ -105,7 +109,7 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let mut tables = session.shared.node.status().tables;
+    let mut tables = databases::status(&session.shared.node).tables;
     session.record_rights().hide_in(&mut tables);
     reply.each(&tables, table);
     Ok(())
@@ -129,8 +133,9 @@ fn link(reply: &mut Reply, link: &LinkStatus) {
 }
 
 fn table(reply: &mut Reply, table: &TableStatus) {
-    reply.map(15);
+    reply.map(16);
     reply.field("name").text(&table.name);
+    reply.field("database").or_null(table.database.map(u64::from), Reply::unsigned);
     reply.field("config").text(&table.config.to_string());
     reply.field("config_version").unsigned(table.config_version.into());
     reply.field("records").unsigned(table.records as u64);
@@ -231,9 +236,8 @@ fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let name = whole_name(args.at(2));
-    let removed = session.shared.node.admin().remove(&name).await;
-    reply.integer(removed.map_err(OperationError::from)?.into());
+    operate::remove(&session.shared.node, &whole_name(args.at(2))).await?;
+    reply.integer(1);
     Ok(())
 }
 
@@ -341,8 +345,9 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
 fn parse_index(value: &[u8]) -> Result<u8, Failure> {
     let index = parse_i64(value).and_then(|index| u8::try_from(index).ok());
     let index = index.filter(|index| (1..DATABASES).contains(index));
-    index
-        .ok_or_else(|| Failure::Other(format!("ERR INDEX is a number from 1 to {}", DATABASES - 1)))
+    index.ok_or_else(|| {
+        Failure::Other(format!("ERR INDEX must be a number from 1 to {}", DATABASES - 1))
+    })
 }
 
 fn parse_ttl(value: &[u8]) -> Result<u64, Failure> {
@@ -387,18 +392,18 @@ mod tests {
             ("tombolo create a policy lww", "\"lww\" is not a policy: last_writer_wins, newest"),
             ("tombolo create a owner_down gone", "keep or hide"),
             ("tombolo create a merge never", "auto or hold"),
-            ("tombolo create a policy last_writer_wins owner_down hide", "declare policy=newest"),
+            ("tombolo create a policy last_writer_wins owner_down hide", "use policy=newest"),
             ("tombolo create a policy last_modified(per=/id)", "only kind=bag has"),
             ("tombolo create a kind", "syntax error at 'kind'"),
             ("tombolo create a foo bar", "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY"),
-            ("tombolo create a index 16", "INDEX is a number from 1 to 15"),
-            ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
+            ("tombolo create a index 16", "INDEX must be a number from 1 to 15"),
+            ("tombolo create a index 0", "INDEX must be a number from 1 to 15"),
             ("tombolo create a fragments 4", "fragments were removed in 0.4.0"),
             ("tombolo create a consistency quorum", "eventual, ordered, zonal or strict"),
-            ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
-            ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),
+            ("tombolo create a kind bag consistency ordered", "use consistency=eventual"),
+            ("tombolo create a max_memory 0", "a max_memory of 0 would not allow any record"),
             ("tombolo create a max_memory all", "MAX_MEMORY 'all' is not a memory value"),
-            ("tombolo create a ttl 0", "a ttl of 0 would end every record at once"),
+            ("tombolo create a ttl 0", "a ttl of 0 would expire every key immediately"),
             ("tombolo create a ttl soon", "TTL 'soon' is not a number of milliseconds"),
             ("tombolo create a ttl 9223372036854775807", "too long"),
         ];

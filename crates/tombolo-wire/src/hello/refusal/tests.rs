@@ -21,7 +21,8 @@ fn another_protocol() {
     says(
         Refusal::Protocol { ours: 17, theirs: 18 },
         "the protocol versions differ: the refusing node speaks 17, the refused node 18; upgrade \
-         the node with the lower one, release by release, with `tombolo upgrade finish` after each",
+         the node with the lower version, release by release, with `tombolo upgrade finish` after \
+         each",
     );
 }
 
@@ -48,8 +49,9 @@ fn another_cluster_without_control_characters_in_the_log() {
 fn another_secret() {
     says(
         Refusal::Secret,
-        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); while \
-         the secret of a running cluster is changed, every node accepts the old one too",
+        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); to \
+         change the secret of a running cluster, every node must accept both the old and the new \
+         secret for a while",
     );
 }
 
@@ -57,7 +59,7 @@ fn another_secret() {
 fn no_certificate() {
     says(
         Refusal::Certificate,
-        "the refusing node takes certificates and no secret: start the refused node with \
+        "the refusing node accepts only certificates, and no secret: start the refused node with \
          --link-cert, --link-key and --link-ca",
     );
 }
@@ -73,8 +75,8 @@ fn a_name_that_is_taken() {
     says(
         taken,
         "the name \"n1\" is taken by a node at \"10.0.0.7:7381\" that started at 2000-02-28 \
-         23:59:59 UTC and was heard 120 ms ago: give the refused node another --name, or \
-         stop the other node",
+         23:59:59 UTC and was last seen 120 ms ago: give the refused node another --name, or stop \
+         the other node",
     );
 }
 
@@ -82,8 +84,8 @@ fn a_name_that_is_taken() {
 fn superseded() {
     says(
         Refusal::Superseded { name: "n1".to_owned(), by: 1_796_083_200_000_000 },
-        "a newer process of the name \"n1\" is known, started at 2026-12-01 00:00:00 UTC: \
-         the refused node must stop; start it again if it is the one to stay",
+        "a newer process with the name \"n1\" is known, started at 2026-12-01 00:00:00 UTC: the \
+         refused node must stop; restart it if it is the one that should keep the name",
     );
 }
 
@@ -105,8 +107,8 @@ fn a_clock_behind_or_ahead() {
 fn oneself() {
     says(
         Refusal::OneSelf,
-        "the address leads back to the node that dialled it: nothing to do, the node leaves \
-         its own address out from here on",
+        "the address belongs to the connecting node itself: nothing to do, the node skips its own \
+         address from now on",
     );
 }
 
@@ -114,7 +116,7 @@ fn oneself() {
 fn a_cut_and_a_second_link() {
     says(
         Refusal::Cut,
-        "a drill has cut these two nodes from each other: end it with POST \
+        "fault injection has cut the link between these two nodes: end it with POST \
          /api/v1/fault-injection/heal on the refusing node",
     );
     says(

@@ -46,15 +46,15 @@ struct Step {
 pub(crate) enum PathError {
     /// The text starts with neither `/` nor `msgpack:/`.
     #[error(
-        "{0:?} is not the path of a field: write /a/b for a field of JSON or MessagePack values, \
-         msgpack:/a/b for one of MessagePack values only"
+        "{0:?} is not a valid field path: write /a/b for a field of JSON or MessagePack values, \
+         or msgpack:/a/b for MessagePack values only"
     )]
     Form(String),
     /// A `~` is not part of `~0` or `~1`.
-    #[error("the path {0:?} has a ~ before neither 0 nor 1: write ~0 for ~ and ~1 for /")]
+    #[error("the path {0:?} has a ~ that is not followed by 0 or 1: write ~0 for ~ and ~1 for /")]
     Escape(String),
     /// The path has too many steps.
-    #[error("the path {0:?} has more than {MAX_STEPS} steps")]
+    #[error("the path {0:?} has more than {MAX_STEPS} segments")]
     Steps(String),
 }
 

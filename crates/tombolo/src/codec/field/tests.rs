@@ -39,7 +39,7 @@ mod paths {
             let error = Path::parse(text).unwrap_err();
             assert_eq!(error, PathError::Form(text.to_owned()));
             let said = error.to_string();
-            assert!(said.starts_with(&format!("{text:?} is not the path")), "{said}");
+            assert!(said.starts_with(&format!("{text:?} is not a valid field path")), "{said}");
             assert!(said.contains(" /a/b ") && said.contains(" msgpack:/a/b "), "{said}");
         }
     }

@@ -28,14 +28,12 @@ impl<'b> Reader<'b> {
         match self.byte()? {
             END => Ok(false),
             MORE => Ok(true),
-            other => Err(Error::custom(format_args!(
-                "{other} says neither that more follows nor the end"
-            ))),
+            other => Err(Error::custom(format_args!("invalid continuation byte {other}"))),
         }
     }
 
     fn bytes(&mut self) -> Result<Cow<'b, [u8]>, Error> {
-        let unended = || Error::custom("a string or bytes without an end");
+        let unended = || Error::custom("unterminated string or byte string");
         // A string is terminated like the key in a composite, so the "identity" is the remaining
         // input.
         let (bytes, rest) = composite::decode(self.rest).ok_or_else(unended)?;
@@ -86,7 +84,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let code = u32::from_be_bytes(self.array()?);
-        let none = || Error::custom(format_args!("no character has the number {code}"));
+        let none = || Error::custom(format_args!("{code} is not a valid Unicode code point"));
         visitor.visit_char(char::from_u32(code).ok_or_else(none)?)
     }
 
@@ -175,7 +173,10 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("the bytes do not tell their type, and the type has to"))
+        Err(Error::custom(
+            "sorted keys are not self-describing, so types that need `deserialize_any` are not \
+             supported",
+        ))
     }
 
     serde::forward_to_deserialize_any! { identifier ignored_any }

@@ -54,7 +54,9 @@ pub(crate) fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K,
     // Serde tells a reader less about the names than a writer, so the key is written again.
     let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
     if !reader.rest.iter().rev().eq(&shape) {
-        return Err(Error::custom("the key was written as another type, or with other names"));
+        return Err(Error::custom(
+            "the key was written as another type, or with other field or variant names",
+        ));
     }
     Ok(key)
 }

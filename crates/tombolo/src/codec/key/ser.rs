@@ -203,7 +203,8 @@ impl Serializer for &mut Writer {
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self, Error> {
         // Without names the parts of a flattened type cannot be told apart.
-        let flattened = || Error::custom("keys of ordered tables have no flattened parts");
+        let flattened =
+            || Error::custom("the keys of a sorted table cannot use `#[serde(flatten)]`");
         length.ok_or_else(flattened)?;
         Ok(self.note(shape::LIST))
     }
@@ -292,7 +293,7 @@ macro_rules! fields {
 
             $(fn $skip(&mut self, name: &'static str) -> Written {
                 Err(Error::custom(format_args!(
-                    "keys of ordered tables have all their fields, and {name:?} is skipped"
+                    "the keys of a sorted table cannot skip fields, and {name:?} is skipped"
                 )))
             })?
 
@@ -314,7 +315,9 @@ fields! {
 /// Refuses a hash set or a hash map: two equal ones could become two keys.
 fn must_be_ordered<I>() -> Result<(), Error> {
     match is_unordered::<I>() {
-        true => Err(Error::custom("a key of an ordered table needs a BTreeSet or a BTreeMap")),
+        true => Err(Error::custom(
+            "a set or map in the key of a sorted table must be a BTreeSet or a BTreeMap",
+        )),
         false => Ok(()),
     }
 }

@@ -30,7 +30,9 @@ impl<'de> Decoder<'de> {
 
     #[inline]
     fn item(&mut self) -> Result<Item<'de>, Error> {
-        self.reader.item().ok_or_else(|| Error::custom("the bytes are no MessagePack or too few"))
+        self.reader
+            .item()
+            .ok_or_else(|| Error::custom("the bytes are truncated, or are not MessagePack"))
     }
 
     /// Decodes an integer. As the key of a map it may be a text, which is all that JSON has there.
@@ -118,7 +120,7 @@ fn wide<N: FromStr>(text: &[u8]) -> Result<N, Error> {
     let text = utf8(text)?;
     let is_narrow = text.parse::<i64>().is_ok() || text.parse::<u64>().is_ok();
     let number = text.parse().ok().filter(|_| !is_narrow);
-    number.ok_or_else(|| Error::custom("a text is no integer of this type"))
+    number.ok_or_else(|| Error::custom("a string is not a valid integer of this type"))
 }
 
 /// Refuses a number that would change as a float. `rounded` rounds to the float's type.
@@ -198,7 +200,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         match self.item()? {
             Item::Text(name) => visitor.visit_enum(BorrowedStrDeserializer::new(utf8(name)?)),
             Item::Map(1) => self.nested(|decoder| visitor.visit_enum(decoder)),
-            _ => Err(Error::custom("an enum is the name of a variant, or a map with that name")),
+            _ => Err(Error::custom(
+                "expected an enum: the name of a variant, or a map with that name as its key",
+            )),
         }
     }
 
@@ -234,7 +238,9 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     ) -> Result<V::Value, Error> {
         match self.item()? {
             // Serde would fill the fields by position.
-            Item::Array(_) | Item::Bytes(_) => Err(Error::custom("a list is no struct")),
+            Item::Array(_) | Item::Bytes(_) => {
+                Err(Error::custom("expected a struct, found a list"))
+            }
             Item::Map(left) => self.nested(|decoder| {
                 let mut items = Items { decoder, left, fields };
                 let value = visitor.visit_map(&mut items)?;

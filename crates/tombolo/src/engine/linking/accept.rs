@@ -53,8 +53,8 @@ pub(in crate::engine) async fn run(engine: Arc<Engine>, port: Port) {
             Ok(accepted) => accepted,
             Err(error) => {
                 let reason = format!(
-                    "cannot accept a connection: {error}. If that lasts, raise the limit of open \
-                     files (ulimit -Hn)"
+                    "cannot accept a connection from a node: {error}. If this continues, raise \
+                     the limit of open files (ulimit -Hn)"
                 );
                 // `refused` logs only the first of a series of equal errors.
                 engine.admission.refused("any node", &reason);

@@ -44,7 +44,7 @@ pub(in crate::engine) async fn run(engine: Arc<Engine>, mut addresses: Unbounded
 /// Dials all addresses of a name at the same time. Returns the most informative result. From best
 /// to worst: another node, a refusal, silence, a closed port, this node itself.
 async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
-    let late = || unreachable("the name could not be looked up in time".to_owned());
+    let late = || unreachable("the DNS lookup timed out".to_owned());
     let found = tokio::time::timeout(CONNECT, names::addresses(name)).await;
     let found = found.map_err(|_| late())?.map_err(|error| unreachable(error.to_string()))?;
     let mut dials = TaskSet::default();
@@ -65,7 +65,7 @@ async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
         results.extend(ended);
     }
     let best = results.into_iter().max_by_key(weight);
-    best.unwrap_or_else(|| Err(unreachable("the name has no address".to_owned())))
+    best.unwrap_or_else(|| Err(unreachable("the host name has no address in DNS".to_owned())))
 }
 
 fn unreachable(cause: String) -> HandshakeError {
@@ -166,7 +166,7 @@ fn time_ahead(error: &HandshakeError) -> Option<i64> {
 async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, HandshakeError> {
     let connected =
         tokio::time::timeout(CONNECT, tombolo_platform::current().connect(address)).await;
-    let late = |_| unreachable(format!("no answer in {} s", CONNECT.as_secs()));
+    let late = |_| unreachable(format!("no reply within {} s", CONNECT.as_secs()));
     let stream = connected.map_err(late)?.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => HandshakeError::Closed(error),
         _ => unreachable(error.to_string()),

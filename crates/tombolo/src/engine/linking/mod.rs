@@ -23,9 +23,7 @@ impl Engine {
     fn link_up(self: &Arc<Self>, link: Link, incoming: Incoming, peer: Peer) {
         let Peer { address, members, level, profile, .. } = peer;
         if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
-            return self
-                .admission
-                .bar(&link.peer.name, "it claims to have started in the far future");
+            return self.admission.bar(&link.peer.name, "its start time is far in the future");
         }
         let linking = self.admission.gate().linking();
         if linking.has_confirmed(link.incarnation) && self.me().incarnation() < link.dialled_by {
@@ -35,7 +33,7 @@ impl Engine {
             if old.dialled_by < link.dialled_by {
                 return;
             }
-            self.end_link(&old, "a newer connection takes its place");
+            self.end_link(&old, "a newer connection replaced it");
         }
         // The handshake may have begun before a drill cut the link.
         if self.life.has_ended() || self.admission.gate().is_cut(&link.peer.name) {
@@ -70,7 +68,7 @@ impl Engine {
         });
         self.spawn_for(link, move |engine, link| async move {
             engine.mesh().resume_flushes(&link).await;
-            "writing failed".to_owned()
+            "a write to the connection failed".to_owned()
         });
         let engine = Arc::clone(self);
         let asked = Arc::clone(link);
@@ -97,7 +95,7 @@ impl Engine {
                 // cause.
                 biased;
                 () = link.closed.cancelled() => "the link was closed".to_owned(),
-                () = engine.life.ended() => "the node ends".to_owned(),
+                () = engine.life.ended() => "this node is shutting down".to_owned(),
                 why = task => why,
             };
             engine.link_down(&link, &ended);
@@ -130,7 +128,7 @@ impl Engine {
         // Record the cut before closing the link, or the two nodes would link again at once.
         self.admission.gate().cut(peer);
         if let Some(link) = self.mesh().named(peer) {
-            self.link_down(&link, "a drill cut it");
+            self.link_down(&link, "fault injection cut the link");
         }
     }
 

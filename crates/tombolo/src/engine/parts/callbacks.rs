@@ -65,7 +65,8 @@ impl Callbacks {
         let tasks = Arc::clone(&self.tasks);
         // Limit the calls, because each one that hangs ties up a thread of the runtime.
         if tasks.under_way(BRACKET, Some(&table)) >= BRACKETS {
-            let cause = "its earlier calls do not come back, so it is not told of more syncs";
+            let cause = "its earlier calls have not returned, so it is not notified of further \
+                         syncs";
             tasks.fault(BRACKET, Some(&table), cause);
             return;
         }

@@ -63,7 +63,7 @@ fn finishing_level(level: u16, members: &[(String, Option<Release>)]) -> Result<
     let Some(goal) = highest.max().filter(|goal| *goal > level) else { return Ok(level) };
     let behind = members.iter().filter_map(|(name, release)| match release {
         Some(release) if release.highest == goal => None,
-        Some(release) => Some(format!("{name} has release {}", release.name)),
+        Some(release) => Some(format!("{name} runs release {}", release.name)),
         None => Some(format!("the release of {name} is not known")),
     });
     let behind: Vec<String> = behind.collect();
@@ -71,8 +71,9 @@ fn finishing_level(level: u16, members: &[(String, Option<Release>)]) -> Result<
         return Ok(goal);
     }
     Err(format!(
-        "not every member speaks protocol {goal}, so the level stays {level}: {}. Start each with \
-         the new release, or `tombolo forget` one that does not come back",
+        "not every node supports protocol version {goal}, so the cluster stays at version \
+         {level}: {}. Make sure that each of these nodes runs the new release and can be reached, \
+         and try again",
         behind.join(", ")
     ))
 }
@@ -181,7 +182,11 @@ impl Upgrade {
     pub(crate) fn finish(&self, driver: &Driver, links: &Links) -> Result<u16, String> {
         let node = driver.lock();
         if node.join_state() != JoinState::Joined {
-            return Err("this node has not joined its cluster yet: ask a node that has".to_owned());
+            return Err(
+                "this node has not joined its cluster yet; send the request to a node that has \
+                 joined"
+                    .to_owned(),
+            );
         }
         let all = self.listed(node.members());
         let ids = all.iter().map(|known| &known.member.id);
@@ -211,13 +216,16 @@ impl Upgrade {
             aside(|| save_level(dir, level)).map_err(|error| {
                 let dir = dir.display();
                 format!(
-                    "cannot keep level {level} in {dir}: {error}. Mend that, and run `tombolo \
-                     upgrade finish` on this node"
+                    "cannot save protocol version {level} in {dir}: {error}. Fix the cause, and \
+                     run `tombolo upgrade finish` on this node"
                 )
             })?;
         }
         self.level.store(level, Publish);
-        tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
+        tracing::info!(
+            protocol_version = level,
+            "the upgrade is finished: this node now writes the new protocol version"
+        );
         links.mesh().links().iter().for_each(|link| self.tell_releases(link));
         Ok(())
     }

@@ -33,11 +33,12 @@ pub(crate) enum LaneError {
     Packet(#[from] PacketError),
     #[error(transparent)]
     Forged(#[from] Forged),
-    #[error("the peer sent what this version cannot read: {0}")]
+    #[error("the peer sent a message that this release cannot read: {0}")]
     Unreadable(String),
     #[error(
-        "the peer sends {0} bytes in one transaction, request or reply, more than this node's \
-         memory holds; a sync brings the writes one by one. Give all nodes the same memory limit"
+        "the peer sent {0} bytes in one transaction, request or reply, which is more than fits \
+         into this node's memory; a sync will copy the writes one by one instead. Give all nodes \
+         the same memory limit"
     )]
     TooLarge(usize),
 }

@@ -349,7 +349,9 @@ pub(super) async fn run_topics(
             Ok(())
         }
         other => engine.links.topics().on_frame(link, &other).ok_or_else(|| {
-            LaneError::Unreadable("a frame of another lane, or a damaged envelope".to_owned())
+            LaneError::Unreadable(
+                "a frame that belongs on another connection, or a damaged frame header".to_owned(),
+            )
         }),
     };
     run_frames(engine, link, end, on_frame).await

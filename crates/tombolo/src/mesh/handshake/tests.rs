@@ -488,7 +488,7 @@ async fn frames_over_the_limit_and_frames_out_of_turn_are_refused() {
 
     let members = vec![member(&local("a"))];
     let refusal = refused(accept_after(&opening(&Handshake::Confirm { members })).await);
-    let what = "a confirmation came instead of a hello".to_owned();
+    let what = "received a confirmation instead of a hello".to_owned();
     assert_eq!(refusal, Refusal::Garbled { what });
 }
 

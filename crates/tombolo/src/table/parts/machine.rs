@@ -269,8 +269,9 @@ impl Machine {
                     table,
                     budget = budget.name(),
                     items,
-                    "the table gives up what it has kept for a node that is away. If that node \
-                     was written to, {}",
+                    "a memory budget is exceeded, so the table discards merge metadata that it \
+                     kept for a node that is down. If that node accepted writes meanwhile, then \
+                     after the merge {}",
                     budget.risk()
                 );
             }

@@ -128,7 +128,7 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     drop((nodes.remove(0), ages.remove(0)));
     frozen.crash();
     let error = writer.await.unwrap().unwrap_err();
-    assert!(error.to_string().contains("n1 was asked and has not answered"), "{error}");
+    assert!(error.to_string().contains("no reply from n1"), "{error}");
     assert!(ages[1].insert_new("alice", &32).await.unwrap(), "the next leader has not made it");
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(32)));
     assert!(!ages[0].insert_new("alice", &33).await.unwrap());

@@ -101,7 +101,7 @@ impl Admission {
     /// Refuses new links of a peer for a while, and names it in the status and the log.
     pub(in crate::engine) fn bar(&self, peer: &str, why: &str) {
         self.gate.bar(peer);
-        self.refused(peer, &format!("cut off for a minute: {why}"));
+        self.refused(peer, &format!("blocked for a minute: {why}"));
     }
 
     /// Keeps a refusal for the status, and logs it.

@@ -48,8 +48,8 @@ impl Refusals {
         match self.0.lock().add(refusal) {
             Line::Refusal => tracing::warn!(peer, "{reason}"),
             Line::Many => tracing::warn!(
-                "{LOGGED} different connections were refused within {} s; for a while the status \
-                 has the others",
+                "{LOGGED} different connections were refused within {} s; for a while, further \
+                 refusals appear only in the status, and not in the log",
                 LOG_AGAIN / 1000
             ),
             Line::Nothing => {}

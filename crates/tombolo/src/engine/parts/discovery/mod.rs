@@ -314,7 +314,7 @@ async fn ask(
             // Keep an earlier error, which is more informative. Otherwise the log would alternate
             // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
-                let error = format!("{name} does not answer; it is waited for");
+                let error = format!("{name} has not replied; still waiting for it");
                 fail(&mut state.status, error);
             }
         });
@@ -356,7 +356,7 @@ fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
             Err(panic) => {
                 let name = &status.name;
                 let pause = pause.as_secs();
-                Some(format!("{name} panicked ({panic}); it is asked again after {pause} s"))
+                Some(format!("{name} panicked ({panic}); retrying in {pause} s"))
             }
         };
         match error {

@@ -5,8 +5,9 @@ use super::Tables;
 use crate::engine::parts::life::Life;
 use crate::engine::schedule::Turn;
 use crate::model::error::StopReason;
-use crate::model::memory::{warning, warning_while_joining};
+use crate::model::memory::{WARNS_AT, warning, warning_while_joining};
 use std::time::Duration;
+use tombolo_core::Evict;
 use tombolo_platform::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
@@ -63,7 +64,10 @@ impl Tables {
             *trimming = slack.is_due(elsewhere as u64, memory.used).then(trim);
         }
         let Some(percent) = memory.percent() else { return false };
-        if let Some(warning) = warning(&memory).filter(|_| alarm.rings(percent)) {
+        if percent >= WARNS_AT
+            && alarm.rings(percent)
+            && let Some(warning) = warning(&memory, self.has_caches())
+        {
             // Say it early: the system may kill the process before it reaches `GIVES_UP_AT`.
             let warning = if is_joining { warning_while_joining(&memory) } else { warning };
             tracing::warn!("{warning}");
@@ -75,6 +79,11 @@ impl Tables {
             // That is the part of the limit that `Memory::is_very_short` requires to be free.
             && self.caches.evict(limit / 128);
         true
+    }
+
+    /// Returns true if a table evicts keys when the memory is full.
+    pub(crate) fn has_caches(&self) -> bool {
+        self.all().iter().any(|table| table.declaration().evict != Evict::NoEviction)
     }
 
     pub(crate) fn memory_status(&self) -> MemoryStatus {

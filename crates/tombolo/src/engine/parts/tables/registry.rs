@@ -124,7 +124,11 @@ impl Host {
                 self.registry.by_name.pin().remove(table.name());
             }
             if is_shadowed && table.is_writable() {
-                tracing::warn!(table = table.name(), "a table gives way to the strict table");
+                tracing::warn!(
+                    table = table.name(),
+                    "a strict table has the same name as this table, so this table is renamed and \
+                     keeps its data; the alarm in the status gives the new name"
+                );
             }
             table.set_shadowed(is_shadowed);
             self.name(table);
