@@ -19,10 +19,11 @@ x-settings: &settings
   TOMBOLO_JOIN: node-1:7381,node-2:7381,node-3:7381
   TOMBOLO_EXPECT: "3"
   TOMBOLO_LISTEN: 0.0.0.0:7381
-  # The most that is lost if all nodes are killed. Raise it for more than some megabytes of data.
+  # If all nodes are killed, the writes since the last snapshot are lost. Raise this interval if
+  # you store more than a few megabytes.
   TOMBOLO_SNAPSHOT_EVERY: 1s
-  # Only this machine reaches the ports below. Before others do, use TLS instead of this line, and
-  # change the secret and the password.
+  # Only this machine can reach the ports below. Before you open them to other machines, replace
+  # this line with TLS, and change the secret and the password.
   TOMBOLO_PRIVATE_NETWORK: "true"
   TOMBOLO_SECRET: ${TOMBOLO_SECRET:-only for trying out}
   TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-only-for-trying-out}

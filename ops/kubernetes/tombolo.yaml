@@ -37,7 +37,7 @@ metadata:
   labels: {app: tombolo}
 spec:
   selector: {app: tombolo}
-  # Programs expect all their connections to reach one server. A day is the longest timeout.
+  # Applications expect all their connections to reach one server. The maximum timeout is a day.
   sessionAffinity: ClientIP
   sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:
@@ -65,8 +65,8 @@ metadata:
 spec:
   serviceName: tombolo-nodes
   replicas: 3
-  # All start together: none is ready before the others are there. An update still replaces one
-  # pod at a time, and waits until that is ready.
+  # All pods start together, because no pod is ready before it finds the others. An update still
+  # replaces one pod at a time, and waits until that pod is ready.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
@@ -136,12 +136,12 @@ spec:
             - {name: TOMBOLO_PRIVATE_NETWORK, value: "true"}
           volumeMounts:
             - {name: data, mountPath: /data}
-          # The node answers once it has loaded its files, which may take 15 minutes.
+          # The node responds once it has loaded its files, which may take 15 minutes.
           startupProbe:
             httpGet: {path: /health, port: http, scheme: HTTP}
             periodSeconds: 2
             failureThreshold: 450
-          # In a split, the Service keeps only the side with the majority.
+          # In a network partition, the Service keeps only the side with the majority.
           readinessProbe:
             httpGet: {path: "/ready?majority", port: http, scheme: HTTP}
             periodSeconds: 2
@@ -152,7 +152,7 @@ spec:
             failureThreshold: 6
           lifecycle:
             preStop:
-              # Clients are sent elsewhere before the node stops answering them.
+              # Clients are sent elsewhere before the node stops serving them.
               sleep: {seconds: 5}
           resources:
             limits:

@@ -15,7 +15,7 @@ tests:
               severity: critical
               job: tombolo
             exp_annotations:
-              summary: Nodes of tombolo cannot hear each other
+              summary: "Possible network partition: some nodes of tombolo cannot reach each other"
               runbook: docs/how-to/troubleshoot.md#tombolosplit
   - name: TomboloNodeDown
     interval: 1m
@@ -30,7 +30,7 @@ tests:
               severity: warning
               job: tombolo
             exp_annotations:
-              summary: A node of tombolo has ended without a goodbye
+              summary: "A node of tombolo is down: its process ended without a clean shutdown"
               runbook: docs/how-to/troubleshoot.md#tombolonodedown
   - name: TomboloNotReady
     interval: 1m
@@ -46,7 +46,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: n1 serves nobody
+              summary: "n1 is not ready, and serves no clients"
               runbook: docs/how-to/troubleshoot.md#tombolonotready
   - name: TomboloNotServing
     interval: 1m
@@ -83,7 +83,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: n1 is ready, but does not serve
+              summary: "n1 is ready, but fails the check /ready?majority"
               runbook: docs/how-to/troubleshoot.md#tombolonotserving
   - name: TomboloScrapeFails
     interval: 1m
@@ -99,7 +99,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: n1 does not answer Prometheus
+              summary: "n1 does not respond to Prometheus"
               runbook: docs/how-to/troubleshoot.md#tomboloscrapefails
   - name: TomboloBehind
     interval: 1m
@@ -116,7 +116,7 @@ tests:
               instance: n1
               node: n2
             exp_annotations:
-              summary: n1 lacks the writes of n2 of the last 30s
+              summary: "n1 is up to 30s behind the writes of n2"
               runbook: docs/how-to/troubleshoot.md#tombolobehind
   - name: TomboloSiteLags
     interval: 1m
@@ -141,13 +141,13 @@ tests:
               job: tombolo
               site: ap
             exp_annotations:
-              summary: Site ap lacks the writes of the last 30s
+              summary: "Site ap is 30s behind in replication"
               runbook: docs/how-to/troubleshoot.md#tombolositelags
           - exp_labels:
               severity: warning
               job: tombolo
             exp_annotations:
-              summary: Site (no zone) lacks the writes of the last 15s
+              summary: "Site (no zone) is 15s behind in replication"
               runbook: docs/how-to/troubleshoot.md#tombolositelags
   - name: TomboloQueueOverflows
     interval: 1m
@@ -164,7 +164,7 @@ tests:
               instance: n1
               peer: n2
             exp_annotations:
-              summary: n2 cannot take the writes of n1
+              summary: "n2 cannot keep up with the writes of n1"
               runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
   - name: TomboloUnresolvedConflicts
     interval: 1m
@@ -180,7 +180,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: 2 keys of table carts wait for a decision
+              summary: "2 keys of table carts have an unresolved conflict"
               runbook: docs/how-to/troubleshoot.md#tombolounresolvedconflicts
   - name: TomboloConflictFunctionMissing
     interval: 1m
@@ -196,7 +196,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Table carts lacks its conflict function
+              summary: "Table carts cannot resolve conflicts, because its conflict function is missing"
               runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
   - name: TomboloMergeBlocked
     interval: 1m
@@ -212,7 +212,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Table carts waits to be joined
+              summary: "Table carts has a blocked merge, so its sides keep different data"
               runbook: docs/how-to/troubleshoot.md#tombolomergeblocked
   - name: TomboloMergeLacksMemory
     interval: 1m
@@ -228,7 +228,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Table carts lacks 64MiB to merge
+              summary: "Table carts needs 64MiB more memory to merge"
               runbook: docs/how-to/troubleshoot.md#tombolomergelacksmemory
   - name: TomboloBudgetExceeded
     interval: 1m
@@ -244,7 +244,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Table carts gives up what it has kept for an absent node
+              summary: "Table carts exceeded a budget, and discards data that it kept for a node that is down"
               runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
       - eval_time: 20m
         alertname: TomboloBudgetExceeded
@@ -262,7 +262,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Nodes declare table carts in different ways
+              summary: "Nodes have incompatible configurations for table carts, and do not replicate it to each other"
               runbook: docs/how-to/troubleshoot.md#tombolotableconfigmismatch
   - name: TomboloTablesDiffer
     interval: 1m
@@ -282,7 +282,7 @@ tests:
               job: tombolo
               table: carts
             exp_annotations:
-              summary: Nodes hold different content in table carts
+              summary: "Nodes have different data in table carts"
               runbook: docs/how-to/troubleshoot.md#tombolotablesdiffer
   - name: TomboloClockWrong
     interval: 1m
@@ -314,7 +314,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: n1 cannot look for other nodes
+              summary: "n1 cannot look up other nodes, because discovery fails"
               runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
   - name: TomboloConflictLogFull
     interval: 1m
@@ -337,7 +337,7 @@ tests:
               instance: n1
               table: carts
             exp_annotations:
-              summary: The conflict ledger of table carts drops entries
+              summary: "The conflict log of table carts is full, and drops its oldest entries"
               runbook: docs/how-to/troubleshoot.md#tomboloconflictlogfull
   - name: TomboloMemoryFull
     interval: 1m
@@ -385,7 +385,7 @@ tests:
               shown_to: nodes
               ca: "true"
             exp_annotations:
-              summary: The authority of n1 for nodes expires in 1d 0h 0m 0s
+              summary: "The CA certificate of n1 for nodes expires in 1d 0h 0m 0s"
               runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
   - name: TomboloStrictUnavailable
     interval: 1m
@@ -403,7 +403,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: "n1 has no majority for strict tables"
+              summary: "n1 reaches no majority, so it refuses reads and writes of strict tables"
               runbook: docs/how-to/troubleshoot.md#tombolostrictunavailable
   - name: TomboloStrictAlarm
     interval: 1m
@@ -421,7 +421,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: "The strict tables of n1 need an operator"
+              summary: "The strict tables of n1 have an alarm that needs an operator"
               runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
   - name: TomboloStrictVoterDown
     interval: 1m
@@ -438,7 +438,7 @@ tests:
               severity: warning
               job: tombolo
             exp_annotations:
-              summary: "Voters of tombolo are away: 1"
+              summary: "Voters of tombolo that are down: 1"
               runbook: docs/how-to/troubleshoot.md#tombolostrictvoterdown
   - name: TomboloStrictBehind
     interval: 1m
@@ -456,7 +456,7 @@ tests:
               job: tombolo
               node: n2
             exp_annotations:
-              summary: "n2 lacks 5000 entries of the strict tables"
+              summary: "n2 is 5000 log entries behind the leader of the strict tables"
               runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
   - name: TomboloStrictBehind allows the entries of one second
     interval: 1m
@@ -476,7 +476,7 @@ tests:
               job: tombolo
               node: slow
             exp_annotations:
-              summary: slow lacks 9000 entries of the strict tables
+              summary: "slow is 9000 log entries behind the leader of the strict tables"
               runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
   - name: TomboloTooFewNodes
     interval: 1m
@@ -553,7 +553,7 @@ tests:
               job: tombolo
               instance: n1
             exp_annotations:
-              summary: "n1 has 90% of the clients that it accepts"
+              summary: "n1 has 90% of its maximum number of clients"
               runbook: docs/how-to/troubleshoot.md#tomboloclientsnearlimit
   - name: TomboloCommandsFail
     interval: 1m
@@ -574,7 +574,7 @@ tests:
               instance: n1
               code: OOM
             exp_annotations:
-              summary: "Clients of n1 get OOM"
+              summary: "Clients of n1 get OOM errors"
               runbook: docs/how-to/troubleshoot.md#tombolocommandsfail
   - name: TomboloCommandsSlow
     interval: 1m
@@ -621,5 +621,5 @@ tests:
               severity: warning
               job: tombolo
             exp_annotations:
-              summary: The upgrade of tombolo began over a week ago, and is not finished
+              summary: "The upgrade of tombolo started over a week ago, and is not finished"
               runbook: docs/how-to/troubleshoot.md#tomboloupgradeunfinished

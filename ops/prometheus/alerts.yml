@@ -1,4 +1,5 @@
-# Alerts for a cluster whose job is called `tombolo`. docs/how-to/troubleshoot.md says what to do about each.
+# Alerts for a cluster whose Prometheus job is called `tombolo`.
+# docs/how-to/troubleshoot.md says what to do about each alert.
 groups:
   - name: tombolo
     rules:
@@ -8,7 +9,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Nodes of {{ $labels.job }} cannot hear each other"
+          summary: "Possible network partition: some nodes of {{ $labels.job }} cannot reach each other"
           runbook: docs/how-to/troubleshoot.md#tombolosplit
       - alert: TomboloNodeDown
         expr: 'max by (job) (tombolo_cluster_state{state="degraded"}) == 1'
@@ -16,7 +17,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A node of {{ $labels.job }} has ended without a goodbye"
+          summary: "A node of {{ $labels.job }} is down: its process ended without a clean shutdown"
           runbook: docs/how-to/troubleshoot.md#tombolonodedown
       - alert: TomboloNotReady
         expr: tombolo_ready == 0
@@ -24,7 +25,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} serves nobody"
+          summary: "{{ $labels.instance }} is not ready, and serves no clients"
           runbook: docs/how-to/troubleshoot.md#tombolonotready
       - alert: TomboloNotServing
         # The three usual causes have alerts of their own.
@@ -35,7 +36,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} is ready, but does not serve"
+          summary: "{{ $labels.instance }} is ready, but fails the check /ready?majority"
           runbook: docs/how-to/troubleshoot.md#tombolonotserving
       - alert: TomboloScrapeFails
         expr: 'up{job="tombolo"} == 0'
@@ -43,7 +44,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} does not answer Prometheus"
+          summary: "{{ $labels.instance }} does not respond to Prometheus"
           runbook: docs/how-to/troubleshoot.md#tomboloscrapefails
       - alert: TomboloBehind
         expr: tombolo_lag_seconds > 10
@@ -51,7 +52,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} lacks the writes of {{ $labels.node }} of the last {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} is up to {{ $value | humanizeDuration }} behind the writes of {{ $labels.node }}"
           runbook: docs/how-to/troubleshoot.md#tombolobehind
       - alert: TomboloSiteLags
         expr: max by (job, site) (tombolo_site_lag_seconds) > 10
@@ -59,7 +60,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Site {{ or $labels.site \"(no zone)\" }} lacks the writes of the last {{ $value | humanizeDuration }}"
+          summary: "Site {{ or $labels.site \"(no zone)\" }} is {{ $value | humanizeDuration }} behind in replication"
           runbook: docs/how-to/troubleshoot.md#tombolositelags
       - alert: TomboloQueueOverflows
         expr: rate(tombolo_link_overflows_total[5m]) > 0
@@ -67,7 +68,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.peer }} cannot take the writes of {{ $labels.instance }}"
+          summary: "{{ $labels.peer }} cannot keep up with the writes of {{ $labels.instance }}"
           runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
       - alert: TomboloUnresolvedConflicts
         expr: max by (job, table) (tombolo_table_unresolved) > 0
@@ -75,7 +76,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} keys of table {{ $labels.table }} wait for a decision"
+          summary: "{{ $value }} keys of table {{ $labels.table }} have an unresolved conflict"
           runbook: docs/how-to/troubleshoot.md#tombolounresolvedconflicts
       - alert: TomboloConflictFunctionMissing
         expr: max by (job, table) (tombolo_table_function_missing) > 0
@@ -83,7 +84,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Table {{ $labels.table }} lacks its conflict function"
+          summary: "Table {{ $labels.table }} cannot resolve conflicts, because its conflict function is missing"
           runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
       - alert: TomboloMergeBlocked
         expr: max by (job, table) (tombolo_table_merge_blocked) > 0
@@ -91,7 +92,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Table {{ $labels.table }} waits to be joined"
+          summary: "Table {{ $labels.table }} has a blocked merge, so its sides keep different data"
           runbook: docs/how-to/troubleshoot.md#tombolomergeblocked
       - alert: TomboloMergeLacksMemory
         expr: max by (job, table) (tombolo_table_missing_bytes) > 0
@@ -99,14 +100,14 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Table {{ $labels.table }} lacks {{ $value | humanize1024 }}B to merge"
+          summary: "Table {{ $labels.table }} needs {{ $value | humanize1024 }}B more memory to merge"
           runbook: docs/how-to/troubleshoot.md#tombolomergelacksmemory
       - alert: TomboloBudgetExceeded
         expr: sum by (job, table) (increase(tombolo_table_budget_exceeded_total[10m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "Table {{ $labels.table }} gives up what it has kept for an absent node"
+          summary: "Table {{ $labels.table }} exceeded a budget, and discards data that it kept for a node that is down"
           runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
       - alert: TomboloTableConfigMismatch
         expr: max by (job, table) (tombolo_table_config_mismatch) == 1
@@ -114,7 +115,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Nodes declare table {{ $labels.table }} in different ways"
+          summary: "Nodes have incompatible configurations for table {{ $labels.table }}, and do not replicate it to each other"
           runbook: docs/how-to/troubleshoot.md#tombolotableconfigmismatch
       - alert: TomboloTablesDiffer
         expr: |
@@ -124,7 +125,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Nodes hold different content in table {{ $labels.table }}"
+          summary: "Nodes have different data in table {{ $labels.table }}"
           runbook: docs/how-to/troubleshoot.md#tombolotablesdiffer
       - alert: TomboloClockWrong
         expr: max by (job, node) (abs(tombolo_clock_ahead_seconds)) > 1
@@ -140,10 +141,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} cannot look for other nodes"
+          summary: "{{ $labels.instance }} cannot look up other nodes, because discovery fails"
           runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
       - alert: TomboloConflictLogFull
-        # The sites of a zonal table have conflicts all the time.
+        # Conflicts between the sites of a zonal table are normal, so zonal tables are excluded.
         expr: |
           increase(tombolo_table_conflict_log_dropped_total[1h]) > 0
           unless max_over_time(tombolo_table_zonal[1h]) == 1
@@ -151,7 +152,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The conflict ledger of table {{ $labels.table }} drops entries"
+          summary: "The conflict log of table {{ $labels.table }} is full, and drops its oldest entries"
           runbook: docs/how-to/troubleshoot.md#tomboloconflictlogfull
       - alert: TomboloMemoryFull
         expr: tombolo_memory_used_bytes / tombolo_memory_limit_bytes > 0.8
@@ -167,7 +168,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The {{ if $labels.ca }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
+          summary: "The {{ if $labels.ca }}CA certificate{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
       - alert: TomboloStrictUnavailable
         expr: tombolo_strict_available == 0
@@ -175,7 +176,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has no majority for strict tables"
+          summary: "{{ $labels.instance }} reaches no majority, so it refuses reads and writes of strict tables"
           runbook: docs/how-to/troubleshoot.md#tombolostrictunavailable
       - alert: TomboloStrictAlarm
         expr: tombolo_strict_alarms > 0
@@ -183,7 +184,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The strict tables of {{ $labels.instance }} need an operator"
+          summary: "The strict tables of {{ $labels.instance }} have an alarm that needs an operator"
           runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
       - alert: TomboloStrictVoterDown
         expr: max by (job) (tombolo_strict_voters - tombolo_strict_voters_up) > 0
@@ -191,10 +192,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Voters of {{ $labels.job }} are away: {{ $value }}"
+          summary: "Voters of {{ $labels.job }} that are down: {{ $value }}"
           runbook: docs/how-to/troubleshoot.md#tombolostrictvoterdown
       - alert: TomboloStrictBehind
-        # A far member always lacks the entries of one round trip, so those of a second are allowed.
+        # A remote node is always one round trip behind, so the entries of one second are allowed.
         expr: |
           max by (job, node) (tombolo_strict_lag_entries) > 1000
           unless max by (job, node) (tombolo_strict_lag_entries)
@@ -203,7 +204,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} lacks {{ $value }} entries of the strict tables"
+          summary: "{{ $labels.node }} is {{ $value }} log entries behind the leader of the strict tables"
           runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
       - alert: TomboloTooFewNodes
         expr: 'max by (job) (tombolo_nodes{state="up"}) < max by (job) (tombolo_expected_nodes)'
@@ -235,7 +236,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it accepts"
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its maximum number of clients"
           runbook: docs/how-to/troubleshoot.md#tomboloclientsnearlimit
       - alert: TomboloCommandsFail
         expr: 'rate(tombolo_error_replies_total{code=~"NOACK|OOM|TRYAGAIN|UNCERTAIN"}[2m]) > 0'
@@ -243,7 +244,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Clients of {{ $labels.instance }} get {{ $labels.code }}"
+          summary: "Clients of {{ $labels.instance }} get {{ $labels.code }} errors"
           runbook: docs/how-to/troubleshoot.md#tombolocommandsfail
       - alert: TomboloCommandsSlow
         expr: histogram_quantile(0.99, rate(tombolo_command_duration_seconds_bucket[5m])) > 0.1
@@ -259,5 +260,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The upgrade of {{ $labels.job }} began over a week ago, and is not finished"
+          summary: "The upgrade of {{ $labels.job }} started over a week ago, and is not finished"
           runbook: docs/how-to/troubleshoot.md#tomboloupgradeunfinished

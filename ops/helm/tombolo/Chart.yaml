@@ -1,6 +1,6 @@
 apiVersion: v2
 name: tombolo
-description: A replicated in-memory data store that speaks the Redis protocol
+description: A Redis-compatible, active-active replicated in-memory data store
 # Also the tag of the image.
 version: 0.4.0-dev
 # For `preStop.sleep`: the image has no shell.

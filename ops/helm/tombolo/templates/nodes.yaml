@@ -2,16 +2,16 @@
 {{- $secret := .Values.secretName | default $name }}
 {{- $scheme := empty .Values.tlsSecretName | ternary "HTTP" "HTTPS" }}
 {{- if lt (int .Values.replicas) 1 }}
-{{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all, use `helm uninstall`" }}
+{{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all nodes, use `helm uninstall`" }}
 {{- end }}
 {{- if and .Values.tables (hasKey .Values.settings "tables") }}
-{{- fail "tables does not go with settings.tables: declare all tables in one of them" }}
+{{- fail "tables cannot be combined with settings.tables: list all tables in one of the two" }}
 {{- end }}
 {{- if .Values.sites }}
 {{- if semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version }}
 {{- fail "sites needs Kubernetes 1.35 or later: older versions do not label pods with their region" }}
 {{- else if hasKey .Values.settings "zone" }}
-{{- fail "sites does not go with settings.zone, which would put all nodes into one site" }}
+{{- fail "sites cannot be combined with settings.zone, which would put all nodes into one site" }}
 {{- else if lt (int .Values.replicas) (len .Values.sites) }}
 {{- fail "replicas must be at least the number of sites" }}
 {{- end }}
@@ -23,8 +23,8 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
-  # All start together: none is ready before the others are there. An update still replaces one
-  # pod at a time, and waits until that is ready.
+  # All pods start together, because no pod is ready before it finds the others. An update still
+  # replaces one pod at a time, and waits until that pod is ready.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy: {whenScaled: {{ .Values.storage.whenScaled }}, whenDeleted: Retain}
@@ -49,7 +49,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       {{- if .Values.sites }}
-      # Otherwise Kubernetes evicts all pods of a site that is cut off for five minutes.
+      # Otherwise Kubernetes evicts all pods of a site that is partitioned for five minutes.
       tolerations:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
       {{- end }}
@@ -120,7 +120,7 @@ spec:
             - {name: TOMBOLO_ZONE, value: "$(REGION)/$(ZONE)"}
             {{- end }}
             {{- if and .Values.sites (not (hasKey .Values.settings "failover-scope")) }}
-            # A site that is cut off keeps the pods in its Service.
+            # In a network partition, each site keeps the pods in its Service.
             - {name: TOMBOLO_FAILOVER_SCOPE, value: site}
             {{- end }}
             {{- if not (hasKey .Values.settings "require-majority") }}
@@ -161,12 +161,12 @@ spec:
             {{- if .Values.tlsSecretName }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
-          # The node answers once it has loaded its files, which may take 15 minutes.
+          # The node responds once it has loaded its files, which may take 15 minutes.
           startupProbe:
             httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
             failureThreshold: 450
-          # In a split, the Service keeps only the side with the majority.
+          # In a network partition, the Service keeps only the side with the majority.
           readinessProbe:
             httpGet: {path: "/ready?majority", port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
@@ -177,7 +177,7 @@ spec:
             failureThreshold: 6
           lifecycle:
             preStop:
-              # Clients are sent elsewhere before the node stops answering them.
+              # Clients are sent elsewhere before the node stops serving them.
               sleep: {seconds: 5}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}

@@ -5,7 +5,7 @@ metadata:
   labels: {app: {{ .Release.Name }}}
 spec:
   selector: {app: {{ .Release.Name }}}
-  # Programs expect all their connections to reach one server. A day is the longest timeout.
+  # Applications expect all their connections to reach one server. The maximum timeout is a day.
   sessionAffinity: ClientIP
   sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:

@@ -10,7 +10,10 @@ ConfigMaps:
   RELEASE-pods    belongs to the release, so a hook still sees that of the running revision. It
                   overrides the first with `remove` for each pod that exists.
 
-Without surplus pods the Job asks no node. It cannot block the repair of a cluster that is down.
+`--if-exists` lets a repeated Job pass the nodes that an earlier attempt has removed.
+
+Without surplus pods the Job contacts no node, so it cannot block the repair of a cluster that is
+down.
 */}}
 {{- $name := .Release.Name }}
 {{- $replicas := int .Values.replicas }}
@@ -75,7 +78,7 @@ spec:
           args: ["$(POD_{{ . }})", --lower-replicas-by-at-most-6]
         {{- else }}
         - name: remove-{{ . }}
-          args: ["$(POD_{{ . }})", {{ $name }}-{{ . }}, --http, "{{ $name }}-0.{{ $name }}-nodes:7380"]
+          args: ["$(POD_{{ . }})", {{ $name }}-{{ . }}, --http, "{{ $name }}-0.{{ $name }}-nodes:7380", --if-exists]
         {{- end }}
           image: {{ $.Values.image.repository }}:{{ $.Values.image.tag | default $.Chart.Version }}
           # Argo CD runs the hook before the first sync, too. So all of the release is optional.
