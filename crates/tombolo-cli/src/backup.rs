@@ -35,14 +35,15 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
         };
         if downloaded.is_err() && out.stream_position()? > 0 {
             bail!(
-                "the backup broke off: the node has ended, or its tables changed faster than the \
-                 file was written. Its log says which. Try again, over a faster connection or \
-                 with --table"
+                "the backup was interrupted, and no file was written. Either the node stopped, or \
+                 its tables changed faster than the backup could be sent; the node's log says \
+                 which. Try again over a faster connection, or back up one table at a time with \
+                 --table"
             );
         }
         Ok(downloaded?)
     })?;
-    print_line(format!("{} in {}", bytes(count), args.file.display()));
+    print_line(format!("wrote {} to {}", bytes(count), args.file.display()));
     let mut has_all_texts = true;
     for table in saved_tables(api, args).unwrap_or_default() {
         has_all_texts &= !warn_of_missing_text(&table);
@@ -69,7 +70,10 @@ fn warn_of_missing_text(table: &TableStatus) -> bool {
         return false;
     };
     let name = &table.name;
-    print_line(format!("warning: table {name} is saved without its Lua text, because {alarm}"));
+    print_line(format!(
+        "warning: table {name} is saved without the source of its Lua conflict function, because \
+         {alarm}"
+    ));
     true
 }
 
@@ -120,13 +124,13 @@ pub(crate) fn write_whole<T>(
     fill: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
-        bail!("{} is a folder. Name a file", path.display());
+        bail!("{} is a directory. Give the path of a file", path.display());
     }
     let failed = |error: io::Error| {
         let file = path.display();
         anyhow!(
-            "cannot write {file}: {error}. Name a file in a folder that exists and has room, where \
-             you may write"
+            "cannot write {file}: {error}. Check that the directory exists, is writable and has \
+             free space"
         )
     };
     let mut new = NewFile::create(path).map_err(failed)?;
@@ -143,19 +147,22 @@ pub(crate) fn write_whole<T>(
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
 pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     let mut view = send(api, args, true)?;
-    let is_listed = |name: &String| view.tables.iter().any(|table| table.name == *name);
-    if let Some(table) = args.table.as_ref().filter(|name| !is_listed(name)) {
-        bail!("the backup has no table {table:?}. --dry-run without --table lists its tables");
-    }
     if !args.dry_run {
         view = send(api, args, false).map_err(|error| match error.downcast_ref() {
             Some(ApiError::NoNode(why)) => {
-                anyhow!("the restore broke off, and may have written some keys. Repeat it: {why}")
+                anyhow!(
+                    "the restore was interrupted, and may have written some keys. Run it again. \
+                     Cause: {why}"
+                )
             }
             _ => error,
         })?;
     }
-    print_line(if view.dry_run { "would be done:" } else { "done:" });
+    print_line(if view.dry_run {
+        "dry run, nothing was written. A restore would do this:"
+    } else {
+        "done:"
+    });
     for table in &view.tables {
         print_line(line(table, args.exact));
         remarks(table).iter().for_each(|remark| print_line(format!("    {remark}")));
@@ -165,14 +172,22 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     }
     view.warnings.iter().for_each(|warning| print_line(format!("warning: {warning}")));
     if view.users_kept {
-        print_line("the users stay as they are; --table tombolo:users restores those of a backup");
+        print_line(
+            "the ACL users were not changed; to restore them too, run again with --table \
+             tombolo:users",
+        );
     }
     if !view.down.is_empty() {
         let down = view.down.join(", ");
-        print_line(format!("not on these members until they return: {down}"));
+        print_line(format!(
+            "these nodes are down, and get the restored data when they return: {down}"
+        ));
     }
     // A table that was skipped, or that lacks its Lua text, needs an operator.
-    Ok(status_of(view.tables.iter().all(|table| table.refused.is_none() && !table.lacks_lua_text)))
+    Ok(status_of(
+        view.tables.iter().all(|table| table.refused.is_none() && !table.lacks_lua_text)
+            && !view.tables.is_empty(),
+    ))
 }
 
 fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
@@ -202,7 +217,7 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
 fn line(table: &RestoredTable, exact: bool) -> String {
     let name = &table.name;
     if let Some(refused) = &table.refused {
-        return format!("  table {name}: nothing, because {}", refused);
+        return format!("  table {name}: not restored, because {}", refused);
     }
     let [added, changed, same, expired] =
         [table.added, table.changed, table.same, table.expired].map(grouped);
@@ -210,8 +225,8 @@ fn line(table: &RestoredTable, exact: bool) -> String {
     let deleted =
         if exact { format!(", {} deleted", grouped(table.deleted)) } else { String::new() };
     format!(
-        "  table {name}{new}: {added} added, {changed} changed, {same} the same, \
-         {expired} expired and left out{deleted}"
+        "  table {name}{new}: {added} added, {changed} changed, {same} unchanged, {expired} \
+         expired and skipped{deleted}"
     )
 }
 
@@ -220,12 +235,15 @@ fn remarks(table: &RestoredTable) -> Vec<String> {
     let owned = (table.owned > 0).then(|| {
         let records = if table.owned == 1 { "record" } else { "records" };
         format!(
-            "{} {records} left out, because the table has owner_down=hide: its records end with \
-             their lease or node, and restored ones would outlast them. Their owners write them \
-             again; --adopt gives them to this node instead",
+            "{} {records} skipped, because the table has owner_down=hide: such records must \
+             disappear with their lease or node, and restored copies would not. Let their owners \
+             write them again, or add --adopt to make this node their owner",
             grouped(table.owned)
         )
     });
-    let policy = table.kept_policy.as_ref().map(|both| format!("the policy stays: {both}"));
+    let policy = table
+        .kept_policy
+        .as_ref()
+        .map(|both| format!("the conflict policy was not changed: {both}"));
     owned.into_iter().chain(policy).chain(table.missing_function.clone()).collect()
 }

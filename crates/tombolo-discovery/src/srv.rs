@@ -30,7 +30,7 @@ pub(crate) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     // Read the configuration each time, because the servers change when a machine moves to another
     // network.
     let system = resolv_conf::Config::parse(std::fs::read(SERVERS)?).map_err(invalid)?;
-    let mut failure = io::Error::other(format!("{SERVERS} names no server"));
+    let mut failure = io::Error::other(format!("{SERVERS} lists no DNS server"));
     for server in system.get_nameservers_or_local().iter().take(MOST) {
         let server = SocketAddr::new(IpAddr::from(server), 53);
         let answer = timeout(PATIENCE, ask(server, id, &question)).await;
@@ -88,7 +88,7 @@ fn services(answer: &[u8]) -> Result<Vec<(String, u16)>, String> {
     let packet = Packet::parse(answer).map_err(|error| error.to_string())?;
     // Treat a name that does not exist yet like a name without records.
     if !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError) {
-        return Err(format!("the server refuses the question ({:?})", packet.rcode()));
+        return Err(format!("the DNS server refused the query ({:?})", packet.rcode()));
     }
     let services = packet.answers.iter().filter_map(|record| match &record.rdata {
         RData::SRV(service) => Some((service.target.to_string(), service.port)),

@@ -57,8 +57,8 @@ impl Failures {
     pub(crate) async fn pause(&mut self, error: &io::Error) {
         if self.is_worth_a_line(Instant::now()) {
             tracing::warn!(
-                "cannot accept connections of {} clients: {error}. If that lasts, raise the limit \
-                 of open files (ulimit -Hn)",
+                "cannot accept connections of {} clients: {error}. If this continues, raise the \
+                 limit of open files (ulimit -Hn)",
                 self.protocol
             );
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
 use tombolo::raw::RawTable;
 use tombolo::status::Risk;
-use tombolo::{Consistency, CreateError, Evict, Node, TableConfig};
+use tombolo::{Consistency, CreateError, Evict, Node, Status, TableConfig};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
@@ -91,7 +91,12 @@ pub(crate) async fn release_numbers(node: &Node, name: &str) {
     let Some(numbers) = node.raw_table(NUMBERS) else { return };
     for database in recorded_numbers(node, name) {
         if let Err(error) = numbers.remove(database.to_string().as_bytes()) {
-            tracing::warn!(database, name, "the number stays with the dropped table: {error}");
+            tracing::warn!(
+                database,
+                name,
+                "cannot release the database number of the dropped table: {error}; repeat `tombolo \
+                 drop` to release it"
+            );
         }
         // The drop outlasts a crash, and so must this. The status tells of a disk that fails.
         let _ = tokio::time::timeout(PATIENCE, node.admin().save(NUMBERS)).await;
@@ -101,6 +106,17 @@ pub(crate) async fn release_numbers(node: &Node, name: &str) {
 /// Returns the table name for each database number, starting at 0.
 pub(crate) fn table_names(node: &Node) -> Vec<String> {
     (0..DATABASES).map(|database| table_name(node, database)).collect()
+}
+
+/// Returns the node's status, with the database number of each table. A table that has several
+/// numbers is shown with the lowest.
+pub(crate) fn status(node: &Node) -> Status {
+    let mut status = node.status();
+    let names = table_names(node);
+    for table in &mut status.tables {
+        table.database = (0..DATABASES).find(|number| names[usize::from(*number)] == table.name);
+    }
+    status
 }
 
 /// Returns the table name for a database number.
@@ -131,11 +147,11 @@ pub(crate) fn hidden_databases(node: &Node) -> impl Iterator<Item = Risk> {
         Some(Risk {
             name: "hidden_database".to_owned(),
             danger: format!(
-                "Database {number} is the table {owner}, so its clients do not see the keys of \
-                 {default}."
+                "Database {number} is now the table {owner}, so clients that select it do not see \
+                 the keys in the table {default}."
             ),
             remedy: format!(
-                "Read the keys after `SELECT {default}`, and write those that you need to {owner}. \
+                "Read the keys after `SELECT {default}`, and copy those that you need to {owner}. \
                  Then run `tombolo drop {default}`."
             ),
         })

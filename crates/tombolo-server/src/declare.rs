@@ -44,10 +44,16 @@ impl TableSpec {
         declaration.check().map_err(|error| error.to_string())?;
         declaration.ttl_millis().map(check_ttl).transpose()?;
         if number.is_some_and(|number| !(1..DATABASES).contains(&number)) {
-            return Err(format!("the index is a number from 1 to {}", DATABASES - 1));
+            return Err(format!(
+                "the index (database number) must be a number from 1 to {}",
+                DATABASES - 1
+            ));
         }
         if name.starts_with(OWN_TABLES) && number.is_some() {
-            return Err("the server's own tables have no number; SELECT them by name".to_owned());
+            return Err(
+                "the server's internal tables cannot have a database number; SELECT them by name"
+                    .to_owned(),
+            );
         }
         Ok(TableSpec { name: name.to_owned(), declaration, number })
     }
@@ -69,8 +75,8 @@ impl TableSpec {
 }
 
 /// The error for a request that alters the database number of a table.
-pub(crate) const INDEX_NOT_ALTERED: &str =
-    "CREATE gives a table its INDEX, also one that is there already";
+pub(crate) const INDEX_NOT_ALTERED: &str = "the database number cannot be altered; use CREATE with \
+                                            INDEX, which also works for an existing table";
 
 /// A field of a declaration that clients give as a word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -168,10 +174,14 @@ fn policy(word: &str) -> Result<Policy, UnknownWord> {
 fn check_name(name: &str) -> Result<(), &'static str> {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
     if !(1..=100).contains(&name.len()) || !name.bytes().all(fits) {
-        return Err("a table name consists of 1 to 100 letters, digits and characters of '-_.:'");
+        return Err(
+            "a table name must consist of 1 to 100 letters, digits and the characters '-_.:'",
+        );
     }
     if name.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err("a table's name must not be a number: SELECT takes those");
+        return Err(
+            "a table name must not be a number, because SELECT would treat it as a database number",
+        );
     }
     Ok(())
 }

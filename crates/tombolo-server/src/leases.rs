@@ -80,7 +80,7 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError>
         return Ok(table);
     }
     Err(OperationError::Conflict(format!(
-        "the table {name} has no leases; only a table with owner_down=hide can have them"
+        "the table {name} does not support leases; only a table with owner_down=hide can have them"
     )))
 }
 
@@ -92,7 +92,9 @@ fn takes_leases(table: &RawTable) -> bool {
 pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, OperationError> {
     LeaseId::parse(text).ok_or_else(|| {
         let text = quoted(text, 64);
-        OperationError::Bad(format!("'{text}' is not a lease id, which has ten hexadecimal digits"))
+        OperationError::Bad(format!(
+            "'{text}' is not a lease id; a lease id has ten hexadecimal digits"
+        ))
     })
 }
 
@@ -104,7 +106,9 @@ pub(crate) async fn list(
 ) -> Result<LeasesView, OperationError> {
     let mut unexamined = options.limit.unwrap_or(LISTED);
     if !(1..=MOST_LISTED).contains(&unexamined) {
-        return Err(OperationError::Bad(format!("the limit is a number from 1 to {MOST_LISTED}")));
+        return Err(OperationError::Bad(format!(
+            "the limit must be a number from 1 to {MOST_LISTED}"
+        )));
     }
     let user = options.user.map(|name| find_user(user_names, name)).transpose()?;
     let mut after = options.after.map(parse_id).transpose()?;
@@ -163,7 +167,8 @@ pub(crate) async fn revoke_of_users(node: &Node, is_deleted: impl Fn(u64) -> boo
         users.retain(|user| is_deleted(*user));
         for user in users {
             if let Err(error) = revoke_of_user(table, user, ack).await {
-                tracing::debug!(%error, table = table.name(), "cannot end a deleted user's leases");
+                tracing::debug!(%error, table = table.name(), "cannot revoke a deleted user's \
+                    leases yet; will retry");
                 break;
             }
         }

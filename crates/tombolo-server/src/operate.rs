@@ -120,7 +120,7 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError>
         let known: Vec<&str> = all.iter().take(20).map(RawTable::name).collect();
         let more = if all.len() > known.len() { ", …" } else { "" };
         OperationError::Missing(format!(
-            "there is no table {name:?}: create it, or name one of {}{more}",
+            "there is no table {name:?}; the tables are: {}{more}",
             known.join(", ")
         ))
     })
@@ -145,7 +145,8 @@ pub(crate) fn check_filled(table: &RawTable) -> Result<(), OperationError> {
         return Ok(());
     }
     Err(OperationError::Conflict(format!(
-        "this node has not loaded table {:?} from its cluster yet: try again, or ask another node",
+        "the initial sync of table {:?} has not finished on this node; try again shortly, or use \
+         another node",
         table.name()
     )))
 }
@@ -193,8 +194,8 @@ pub(crate) async fn alter(
 ) -> Result<(), OperationError> {
     let table = table(node, name)?;
     if changes == DeclarationChanges::default() {
-        let text = "say what to alter: policy, owner_down, merge, ttl, consistency, max_memory \
-                    or evict";
+        let text = "nothing to alter: give at least one of policy, owner_down, merge, ttl, \
+                    consistency, max_memory and evict";
         return Err(OperationError::Bad(text.to_owned()));
     }
     let change = |old| changes.clone().over(old);
@@ -208,18 +209,23 @@ pub(crate) async fn alter(
 /// Drops a table. The default table cannot be dropped, because clients use it without SELECT.
 pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> {
     if name == DEFAULT_TABLE {
-        let text =
-            format!("the table {name} is database 0 of Redis clients; empty it with FLUSHDB");
+        let text = format!(
+            "the table {name} cannot be dropped, because it is database 0 of Redis clients; to \
+             empty it, use FLUSHDB"
+        );
         return Err(OperationError::Conflict(text));
     }
     if name == USERS {
         // Dropping the table of users would reactivate the users of the ACL files.
-        let text = "the table has the users of the cluster; delete them with ACL DELUSER";
+        let text = "this table cannot be dropped, because it stores the users of the cluster; to \
+                    delete users, use ACL DELUSER";
         return Err(OperationError::Conflict(text.to_owned()));
     }
     if name.starts_with(OWN_TABLES) {
         // Without the database numbers, for example, clients would silently get other tables.
-        let text = format!("the table {name} belongs to the server, which needs it");
+        let text = format!(
+            "the table {name} cannot be dropped, because it is an internal table of the server"
+        );
         return Err(OperationError::Conflict(text));
     }
     let numbers = databases::recorded_numbers(node, name);
@@ -232,6 +238,22 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> 
     // Release the database numbers last, so that a table keeps them if the drop is refused.
     databases::release_numbers(node, name).await;
     Ok(())
+}
+
+/// Removes another node from the cluster. An unknown name is an error, because it is most likely a
+/// typing mistake, and the operator would otherwise believe that the node is gone.
+pub(crate) async fn remove(node: &Node, name: &str) -> Result<(), OperationError> {
+    if node.admin().remove(name).await? {
+        return Ok(());
+    }
+    let mut known: Vec<String> = node.status().nodes.into_iter().map(|it| it.name).collect();
+    known.sort_unstable();
+    known.dedup();
+    Err(OperationError::Missing(format!(
+        "there is no node {name:?}, so nothing was removed; the name is wrong, or the node was \
+         already removed. The nodes are: {}",
+        known.join(", ")
+    )))
 }
 
 /// Lists the newest conflicts of the tables: at most `limit` entries and as many unresolved keys.
@@ -339,7 +361,8 @@ pub(crate) async fn resolve(
     if table.kind() == Kind::Bag && matches!(choice, Choice::Value(_)) {
         // A bag stores each object under a key made from the object, so that another value cannot
         // be stored there.
-        let text = "in a bag one of the siblings is taken, or the object deleted; others are added";
+        let text = "a conflict in a bag cannot be resolved with a new value; take one of the \
+                    siblings or delete the value, and then add the new value separately";
         return Err(OperationError::Conflict(text.to_owned()));
     }
     let resolved = table.resolve(key, choice, seen, ack, timeout).await;
@@ -364,8 +387,9 @@ pub(crate) async fn undo(
     // A cluster can have thousands of tables, too many for an error message.
     let names: Vec<&str> = tables.iter().take(20).map(RawTable::name).collect();
     Err(OperationError::Missing(format!(
-        "no ledger of {} has an entry {id:?}; list the conflicts that it still has, older ones \
-         make room for newer",
+        "there is no entry {id:?} in this node's conflict log of {}, so nothing was undone; the id \
+         is wrong, or the entry was dropped from a full log; list the conflicts to see the current \
+         ids",
         names.join(", ")
     )))
 }

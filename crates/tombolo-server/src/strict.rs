@@ -20,8 +20,9 @@ pub(crate) async fn create(
     let admin = node.admin();
     let usual = usual_number(name).filter(|usual| table_name(node, *usual) == name);
     if let Some(usual) = usual.filter(|usual| number.is_some_and(|number| number != *usual)) {
-        let text =
-            format!("the table {name} is database {usual}; give it another name, or no INDEX");
+        let text = format!(
+            "the name {name} is reserved for database {usual}; choose another name, or omit INDEX"
+        );
         return Err(OperationError::Bad(text));
     }
     let Some(number) = number.or(usual) else {
@@ -84,7 +85,10 @@ pub(crate) fn check_name(
     let number = usual_number(name).filter(|_| !declaration.is_strict());
     let Some(number) = number.filter(is_new) else { return Ok(()) };
     if is_fixed(number) {
-        let text = format!("the settings make database {number} strict; choose another name");
+        let text = format!(
+            "this name belongs to database {number}, which the settings reserve for a strict \
+             table; choose another name"
+        );
         return Err(OperationError::Conflict(text));
     }
     check_not_strict(node, number)
@@ -110,8 +114,8 @@ pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), Oper
         _ => {}
     }
     Err(OperationError::Conflict(format!(
-        "database {number} is the table {owner}: choose another number, or run `tombolo drop \
-         {owner}` if nobody needs its keys"
+        "database {number} is the table {owner}: choose another number, or run `tombolo \
+         drop {owner}` if nobody needs its keys"
     )))
 }
 

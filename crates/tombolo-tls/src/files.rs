@@ -54,7 +54,7 @@ pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<Strin
     let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let ending = ending(seconds(certificate.expires), seconds(now))?;
     let whom = &certificate.shown_to;
-    let what = if certificate.is_ca { "authority" } else { "certificate" };
+    let what = if certificate.is_ca { "CA certificate" } else { "certificate" };
     Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
 }
 
@@ -179,7 +179,10 @@ impl<C: Clone> Certificate<C> {
             let error = self.read_again(&distrust).err();
             let error = error.map(|error| error.to_string()).unwrap_or_default();
             if !error.is_empty() && error != wrong {
-                tracing::error!("the last good certificate stays in use: {error}");
+                tracing::error!(
+                    "cannot load the changed certificate files, so the last good certificate stays \
+                     in use: {error}"
+                );
             }
             wrong = error;
         }
@@ -209,7 +212,9 @@ impl<C: Clone> Certificate<C> {
         let file = self.files.certificate.display();
         tracing::info!("new connections get the new certificate in {file}");
         if trusts_less {
-            tracing::info!("an authority is no longer trusted, so all peers are checked again");
+            tracing::info!(
+                "a CA is no longer trusted, so the certificates of all peers are checked again"
+            );
             distrust();
         }
         Ok(())

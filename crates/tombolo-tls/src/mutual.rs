@@ -73,20 +73,21 @@ impl MutualTls {
 /// Explains an error of a connection between nodes, with a remedy, if TLS is the cause.
 pub fn describe(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    let same = "let one authority issue the certificates of all nodes, and name it by --link-ca";
+    let same = "issue the certificates of all nodes from one CA, and pass the CA's certificate \
+                with --link-ca";
     Some(match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(other)) => {
             format!("{}: {same}", other.0)
         }
         rustls::Error::NoCertificatesPresented => {
-            format!("the other side shows no certificate: {same}")
+            format!("the other node presented no certificate: {same}")
         }
         rustls::Error::AlertReceived(alert) => {
-            format!("the other side refuses this node's certificate ({alert:?}): {same}")
+            format!("the other node rejected this node's certificate ({alert:?}): {same}")
         }
         // The first message of the other side was no TLS, or not the version that nodes use.
         rustls::Error::InvalidMessage(_) | rustls::Error::PeerIncompatible(_) => {
-            "the other side uses no TLS between nodes: start it with --link-cert".to_owned()
+            "the other node does not use TLS between nodes: start it with --link-cert".to_owned()
         }
         other => format!("TLS between the nodes failed: {other}"),
     })
@@ -142,7 +143,7 @@ impl ByAuthority {
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
         let clients = clients.map_err(|error: VerifierBuilderError| {
-            rustls::Error::General(format!("the authority cannot be used: {error}"))
+            rustls::Error::General(format!("the CA certificate cannot be used: {error}"))
         })?;
         Ok(ByAuthority { roots, clients })
     }

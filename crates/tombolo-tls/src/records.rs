@@ -93,7 +93,9 @@ impl Opener {
             let read = connection.read_tls(&mut sealed);
             // After a goodbye rustls takes in nothing more, and this loop would never end.
             if read.map_err(|error| rustls::Error::General(error.to_string()))? == 0 {
-                return Err(rustls::Error::General("bytes came after the end".to_owned()));
+                return Err(rustls::Error::General(
+                    "received data after the end of the TLS session".to_owned(),
+                ));
             }
             connection.process_new_packets()?;
         }

@@ -45,7 +45,7 @@ fn records_are_written_read_listed_and_deleted() {
     assert!(String::from_utf8_lossy(&missing.stderr).contains("no such record"));
     assert_eq!(run(&node, &["del", "user:1"]).status.code(), Some(1));
     let unknown = run(&node, &["get", "a", "--table", "x"]);
-    assert!(String::from_utf8_lossy(&unknown.stderr).contains("name one of default, tags"));
+    assert!(String::from_utf8_lossy(&unknown.stderr).contains("the tables are: default, tags"));
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
         std::fs::remove_file(&path).unwrap();
     }
     let (code, said) = export(&node, &path, &["--for", "redis-7"]);
-    assert!(code == Some(2) && said.contains("a version has two numbers"), "{said}");
+    assert!(code == Some(2) && said.contains("the version must have two numbers"), "{said}");
 }
 
 #[test]
@@ -98,12 +98,16 @@ fn an_export_that_leaves_data_out_ends_with_status_3() {
     set("rooms");
     run("HSET cart a 1");
     run("HEXPIRE cart 3600 FIELDS 1 a");
-    check(&["--for", "valkey"], 0, "warning: table rooms: 1 records end with their node");
-    check(&["--for", "redis-6.2"], 3, "left out: the expiries of fields");
+    check(&["--for", "valkey"], 0, "warning: table rooms: 1 records are tied to the node");
+    check(&["--for", "redis-6.2"], 3, "left out: the field TTLs");
     run("TOMBOLO CREATE teams KIND bag");
     set("teams");
     check(&["--for", "valkey"], 3, "--allow-incomplete");
-    check(&["--for", "valkey", "--allow-incomplete"], 0, "left out: table teams: it has no number");
+    check(
+        &["--for", "valkey", "--allow-incomplete"],
+        0,
+        "left out: table teams: it has no database number",
+    );
 }
 
 #[test]

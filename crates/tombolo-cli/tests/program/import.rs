@@ -216,7 +216,7 @@ fn a_file_arrives_whole_in_strict_tables_and_each_difference_is_found() {
     for source in [&file, &redis.url()] {
         let said = import(source, &node, &["--compare"], 1);
         let found =
-            ["hash\": missing", "extra\": only", "text\": another expiry", "long\": another"];
+            ["hash\": missing", "extra\": only", "text\": different expiry", "long\": another"];
         assert!(found.iter().all(|it| said.contains(it)) && said.contains("6 diff"), "{said}");
     }
     assert!(import(&file, &node, &[], 2).contains("--flush"));
@@ -237,7 +237,7 @@ fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
     let whole = std::fs::read(&file).unwrap();
     let mut changed = whole.clone();
     *changed.last_mut().unwrap() ^= 1;
-    for damaged in [&changed, &whole[..whole.len() - 20], b"no RDB file"] {
+    for damaged in [&changed, &whole[..whole.len() - 20], b"not an RDB file"] {
         std::fs::write(&file, damaged).unwrap();
         assert!(import(&file, &node, &["--flush"], 1).contains("Nothing was written"));
     }
@@ -281,7 +281,7 @@ fn a_dry_run_tells_the_memory_that_the_data_will_take() {
     assert!(said.contains("MiB of memory on each node"), "{said}");
     let before = used();
     import(&file, &node, &[], 0);
-    let estimate = number_after(&said, "need about ") * f64::from(1 << 20);
+    let estimate = number_after(&said, "needs about ") * f64::from(1 << 20);
     // The node frees the buffers of the import a little later.
     wait_until("the estimate is about right", || {
         (0.7..1.5).contains(&(estimate / (used() - before)))
@@ -302,7 +302,7 @@ fn all_writes_are_followed_after_either_kind_of_snapshot() {
         redis.wait_for_import();
         assert_equal(&redis, &node);
         assert_eq!(run(&node.resp(), "FCALL one 0"), ONE);
-        import.wait_for_output("in step");
+        import.wait_for_output("in sync");
         finish(import, 0);
     }
 }
@@ -365,7 +365,7 @@ fn the_import_goes_on_when_its_node_is_killed_and_says_what_it_has_left_out() {
         }
     }
     redis.run("SELECT 20; SET far 1; SET near 1; MOVE near 3");
-    assert!(finish(import, 1).contains("cannot be carried: database 20"));
+    assert!(finish(import, 1).contains("unsupported: database 20"));
     assert_equal(&redis, &nodes[2]);
 }
 
@@ -388,7 +388,7 @@ fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
     let url = |login: &str| format!("rediss://{login}@127.0.0.1:{port}");
     let options = ["--source-ca", ca, "--source-cert", cert, "--source-key", key];
     assert!(import(&url("mover:wrong"), &node, &options, 2).contains("WRONGPASS"));
-    assert!(import(&url("weak:p%40ss"), &node, &options, 2).contains("needs the rights"));
+    assert!(import(&url("weak:p%40ss"), &node, &options, 2).contains("needs the ACL permissions"));
     assert!(import(&url("mover:p%40ss"), &node, &options[2..], 2).contains("certificate"));
     let following = follow(&url("mover:p%40ss"), &node.resp(), &options);
     redis.run("INCR a; MOVE a 3");
@@ -474,7 +474,7 @@ fn the_move_of_the_guide_loses_no_write_of_a_client() {
 
     assert!(step().wait().success());
     let following = step();
-    following.wait_for_output("in step");
+    following.wait_for_output("in sync");
     assert!(step().wait().success());
     following.wait_for_output("warning: Sentinels");
     assert!(step().wait().success());

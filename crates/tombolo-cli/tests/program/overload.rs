@@ -177,7 +177,8 @@ fn a_script_is_killed_from_any_node_while_other_clients_are_served() {
     }
     wait_until("no script runs", || matches!(nodes[0].call(&["SCRIPT", "KILL"]), Reply::Error(_)));
     assert!(
-        error(nodes[0].call(&["PUBLISH", "\0tombolo:kill", ""])).contains("belongs to the server")
+        error(nodes[0].call(&["PUBLISH", "\0tombolo:kill", ""]))
+            .contains("reserved for the server")
     );
 }
 

@@ -100,7 +100,7 @@ fn a_restore_brings_back_a_deleted_user_only_on_request() {
     run(&node, "ACL SETUSER ada on >old");
     tool(&["backup"]);
     run(&node, "ACL DELUSER ada");
-    assert!(tool(&["restore"]).contains("the users stay"));
+    assert!(tool(&["restore"]).contains("users were not changed"));
     assert!(!admits_ada(&node));
     tool(&["restore", "--table", "tombolo:users"]);
     assert!(admits_ada(&node));
@@ -114,5 +114,5 @@ fn an_acl_file_that_hangs_is_given_up() {
     // A pipe without a writer cannot be opened.
     assert!(Command::new("mkfifo").arg(machine.path("acl")).status().unwrap().success());
     let reply = node.call(&["ACL", "LOAD"]);
-    assert!(reply.error().is_some_and(|error| error.contains("hangs")), "{reply:?}");
+    assert!(reply.error().is_some_and(|error| error.contains("does not respond")), "{reply:?}");
 }

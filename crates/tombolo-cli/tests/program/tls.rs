@@ -93,7 +93,7 @@ fn commands_reach_a_node_over_tls_and_check_its_certificate() {
     // The node refuses this file long before all of it is sent.
     std::fs::File::create(file("zeros")).unwrap().set_len(1 << 28).unwrap();
     let (code, text) = run(&["restore", &file("zeros"), "--http", &http], folder.path());
-    assert!(code == Some(1) && !text.contains("no node answers"), "{text}");
+    assert!(code == Some(1) && !text.contains("cannot reach a node"), "{text}");
     let (code, text) = run(&["status", "--http", &http], other.path());
     assert!(code == Some(2) && text.contains("certificate"), "{text}");
     let plain = Node::start("n2", &[]);
@@ -176,7 +176,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
     let check = output(tombolo().arg("check").args(&flags));
     let seconds = end.duration_since(UNIX_EPOCH).unwrap().as_secs();
     let cases = [
-        ("authority for nodes", &authority, r#"{shown_to="nodes",authority="true"}"#),
+        ("CA certificate for nodes", &authority, r#"{shown_to="nodes",ca="true"}"#),
         ("certificate for clients", &chain, r#"{shown_to="clients"}"#),
     ];
     for (what, file, labels) in cases {

@@ -47,7 +47,7 @@ pub fn divide(url: &str) -> Result<(String, Check), String> {
                 others.push("sslmode=require");
             }
             Some(("sslmode", mode)) if !["disable", "prefer", "require"].contains(&mode) => {
-                return Err("sslmode is one of disable, prefer, require and verify-full".into());
+                return Err("sslmode must be disable, prefer, require or verify-full".into());
             }
             Some(("sslrootcert", file)) => authority = Some(file),
             _ => others.push(parameter),
@@ -108,7 +108,7 @@ pub fn advice(cause: &(dyn Error + 'static)) -> Option<&'static str> {
     let cause = cause.downcast_ref::<io::Error>()?.get_ref()?;
     let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
     (cause.downcast_ref() == Some(&unknown))
-        .then_some(". Name the file of the authority that issued it: sslrootcert=FILE")
+        .then_some(". Give the certificate of the CA that issued it with sslrootcert=FILE")
 }
 
 /// Verifier that accepts any certificate, as long as the database holds its private key.

@@ -54,7 +54,10 @@ impl Denied {
     pub fn text(self, user: &str, spec: &Spec) -> String {
         let what = match self {
             Denied::Command => format!("run the '{}' command", spec.name),
-            Denied::AllKeys => format!("access all keys, which '{}' needs here", spec.name),
+            Denied::AllKeys => format!(
+                "access all keys, which '{}' requires when it is called this way",
+                spec.name
+            ),
             Denied::Database => "access the database".to_owned(),
             Denied::Key(_) => return "No permissions to access a key".to_owned(),
             Denied::Channel(_) => return "No permissions to access a channel".to_owned(),

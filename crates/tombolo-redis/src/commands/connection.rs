@@ -14,10 +14,10 @@ use crate::{
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("ping", -1, FAST | LISTENING | WHILE_JOINING, NONE, "[message]",
-        "Replies PONG, or the message.", Ping),
+        "Replies with PONG, or with the given message.", Ping),
     row("echo", 2, FAST | WHILE_JOINING, NONE, "message", "Replies with the message.", Data(echo)),
     row("select", 2, FAST | WHILE_JOINING, NONE, "index|table",
-        "Selects a table by its number or its name.", Select).scope(select_scope),
+        "Selects a table by its database number or its name.", Select).scope(select_scope),
 ];
 
 #[rustfmt::skip]
@@ -50,8 +50,8 @@ pub fn check_publish(channel: &[u8]) -> Done {
     let name = channel.strip_prefix(SHARD_TOPICS).unwrap_or(channel);
     if name.starts_with(EVENT_CHANNELS.as_bytes()) || name.starts_with(OWN_TOPICS) {
         return Err(Failure::other(
-            "ERR the channel belongs to the server, so clients cannot publish on it; choose \
-             another name",
+            "ERR this channel is reserved for the server's own events, so clients cannot publish \
+             on it; choose another name",
         ));
     }
     Ok(())

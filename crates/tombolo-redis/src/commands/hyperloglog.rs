@@ -20,7 +20,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("pfadd", -2, WRITE | FAST | LEADER, ONE, "key [element [element ...]]",
         "Adds elements to a HyperLogLog.", Data(pfadd)),
     row("pfcount", -2, READ | MAY_REPLICATE, ALL, "key [key ...]",
-        "About the number of distinct elements.", Data(pfcount)),
+        "Estimates the number of distinct elements.", Data(pfcount)),
     row("pfmerge", -2, WRITE | LEADER, ALL, "destkey [sourcekey [sourcekey ...]]",
         "Adds the elements of other HyperLogLogs.", Data(pfmerge))
         .needs(Access::BOTH, Access::READ),

@@ -23,10 +23,11 @@ const INNER: &str = "set setex psetex setnx getset mset msetnx append incr incrb
 #[rustfmt::skip]
 pub const LEASE_ROWS: [Spec; 2] = [
     row("tombolo|lease", 4, WRITE | FAST, NONE, "GRANT milliseconds|RENEW id|REVOKE id|TTL id",
-        "Takes, renews or ends a lease in the selected table.", Run::OfUser(lease))
+        "Grants, renews, revokes or inspects a lease in the selected table.", Run::OfUser(lease))
         .listed_in(&[Category::Write]),
     row("tombolo|with", -5, WRITE, NONE, "id command key [arg ...]",
-        "Writes strings or members that end with a lease, or removes them.", Run::OfUser(with))
+        "Runs a write under a lease: the keys or set members that it writes are deleted when the \
+         lease ends.", Run::OfUser(with))
         .keys_found_by(keys).keys_spaced_by(key_step).routed_by(route).wraps()
         .listed_in(&[Category::Write]),
 ];
@@ -53,14 +54,18 @@ fn lease(at: &mut Transaction<'_>, client: ClientUser, args: Args<'_>, reply: &m
 fn parse_term(word: &[u8]) -> Result<Duration, Failure> {
     let [least, most] = TERMS;
     let millis = parse_i64(word).filter(|millis| (least..=most).contains(millis));
-    let refusal = || Failure::Other(format!("ERR a lease lasts {least} to {most} milliseconds"));
+    let refusal = || {
+        Failure::Other(format!("ERR the term of a lease must be {least} to {most} milliseconds"))
+    };
     Ok(Duration::from_millis(millis.ok_or_else(refusal)?.cast_unsigned()))
 }
 
 fn parse_id(word: &[u8]) -> Result<LeaseId, Failure> {
     LeaseId::parse(word).ok_or_else(|| {
         let word = quoted(word, 64);
-        Failure::Other(format!("ERR '{word}' is not an id that TOMBOLO LEASE GRANT has returned"))
+        Failure::Other(format!(
+            "ERR '{word}' is not a lease id; use the id that TOMBOLO LEASE GRANT returned"
+        ))
     })
 }
 
@@ -70,8 +75,12 @@ fn inner(args: Args<'_>) -> Result<(&'static Spec, Args<'_>), Failure> {
     let name = INNER.split(' ').find(|name| args.at(0).eq_ignore_ascii_case(name.as_bytes()));
     let mut rows = string::ROWS.iter().chain(set::ROWS).chain(generic::ROWS);
     let spec = rows.find(|spec| Some(spec.name) == name);
-    let refusal =
-        || format!("ERR only these commands write with a lease: {}", INNER.to_uppercase());
+    let refusal = || {
+        format!(
+            "ERR this command cannot be used with a lease; the supported commands are: {}",
+            INNER.to_uppercase()
+        )
+    };
     let spec = spec.ok_or_else(|| Failure::Other(refusal()))?;
     if spec.takes(args.len()) { Ok((spec, args)) } else { Err(Failure::Arity(spec.name)) }
 }

@@ -11,7 +11,7 @@ use crate::spec::ScriptKind::{Function, Sha1, Text};
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
-        "Executes a script in Lua.", Script(Text))
+        "Executes a Lua script.", Script(Text))
         .counted_at(2)
         .shows_content()
         .routed_by(route),

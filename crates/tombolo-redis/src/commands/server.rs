@@ -13,16 +13,16 @@ use crate::{
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
-    row("dbsize", 1, READ | FAST, NONE, "", "The number of keys.", Data(dbsize))
+    row("dbsize", 1, READ | FAST, NONE, "", "Returns the number of keys.", Data(dbsize))
         .listed_in(&[Category::Keyspace]),
     row("flushdb", -1, WRITE | FLUSHES, NONE, "[ASYNC|SYNC]",
         "Deletes every key of the selected table.", Data(flushdb))
         .listed_in(&[Category::Keyspace, Category::Dangerous]).removes(),
     row("time", 1, FAST | WHILE_JOINING | READS_TIME, NONE, "",
-        "The time in Unix seconds and microseconds.", Data(time)),
-    Spec::container("memory", Group::Server, "Use of memory."),
+        "Returns the time in Unix seconds and microseconds.", Data(time)),
+    Spec::container("memory", Group::Server, "Reports memory usage."),
     row("memory|usage", -3, READ, Keys(2, 2, 1), "key [SAMPLES count]",
-        "The bytes that a key takes, about.", Data(memory_usage)).shows_no_content(),
+        "Estimates the memory that a key uses, in bytes.", Data(memory_usage)).shows_no_content(),
     Spec::help("memory|help", Group::Server),
 ];
 

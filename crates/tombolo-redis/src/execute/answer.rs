@@ -53,7 +53,12 @@ impl<'a> Answer<'a> {
     ///
     /// If the call has failed as a whole, and has written nothing. Also if the answer is damaged.
     pub fn parse(bytes: &'a [u8]) -> Result<Answer<'a>, Failure> {
-        let damaged = || Failure::other("UNCERTAIN the answer of the leader is not readable");
+        let damaged = || {
+            Failure::other(
+                "UNCERTAIN the leader's reply could not be decoded; the command may or may not \
+                 have taken effect; read the key before retrying",
+            )
+        };
         let (rest, length) = bytes.split_last_chunk().ok_or_else(damaged)?;
         let start = (rest.len() as u64).checked_sub(u64::from_le_bytes(*length));
         let (rest, trailer) = rest.split_at(start.ok_or_else(damaged)? as usize);

@@ -63,7 +63,8 @@ impl Call {
 /// none has, the answer is the failure of the first.
 pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) -> Vec<u8> {
     let Some((header, commands)) = Header::decode(call) else {
-        let text = "ERR the leader cannot read the request; run one version on all nodes";
+        let text = "ERR the leader could not decode the request, and did not execute it; run the \
+                    same release of Tombolo on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
     transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));

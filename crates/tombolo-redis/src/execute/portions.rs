@@ -63,7 +63,12 @@ impl Portions {
     ///
     /// If this portion has failed. The earlier ones stay removed.
     pub fn answered(&mut self, answer: &[u8], reply: &mut Reply) -> Done {
-        let damaged = || Failure::other("ERR the answer of the leader cannot be read");
+        let damaged = || {
+            Failure::other(
+                "ERR the leader's reply could not be decoded; check that all nodes run the same \
+                 release of Tombolo",
+            )
+        };
         let (rest, answer) = postcard::take_from_bytes(answer).map_err(|_| damaged())?;
         self.rest = rest;
         match Answer::parse(answer)?.replies.next() {

@@ -46,7 +46,10 @@ pub fn decide(
 ) -> Result<Option<Vec<u8>>, String> {
     let input = key.len() + values.iter().map(|value| value.len()).sum::<usize>();
     if input > LARGEST {
-        return Err(format!("is not asked about {input} bytes; it gets at most {LARGEST}"));
+        return Err(format!(
+            "was not called, because the key and its values have {input} bytes, and the limit is \
+             {LARGEST}"
+        ));
     }
     let text = Text { source: library, text_of: None, is_library: true };
     let budget = (WORK[0] + WORK[1] * input as u64, MEMORY[0] + MEMORY[1] * input);
@@ -60,14 +63,15 @@ pub fn decide(
         called.map_err(|text| failed(&text))?
     };
     let first = call()?;
-    if call()? == first { Ok(first) } else { Err("has given two different results".to_owned()) }
+    if call()? == first {
+        Ok(first)
+    } else {
+        Err("is not deterministic: it returned two different results for the same input".to_owned())
+    }
 }
 
 fn failed(text: &str) -> String {
-    format!(
-        "has failed: {}",
-        text.trim_start_matches("ERR ").chars().take(SHOWN).collect::<String>()
-    )
+    format!("failed: {}", text.trim_start_matches("ERR ").chars().take(SHOWN).collect::<String>())
 }
 
 fn outcome(result: &Value) -> Result<Option<Vec<u8>>, String> {
@@ -77,7 +81,7 @@ fn outcome(result: &Value) -> Result<Option<Vec<u8>>, String> {
         (_, Some(error)) => Err(failed(&error)),
         _ if field("ok").as_deref() == Some("DELETE") => Ok(None),
         _ => Err(format!(
-            "has returned {}; it must return a string, or redis.status_reply('DELETE')",
+            "returned {}; it must return a string, or redis.status_reply('DELETE')",
             result.type_name()
         )),
     }

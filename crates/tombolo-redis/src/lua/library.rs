@@ -95,7 +95,7 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
         return Ok(Err(format!("ERR Error registering functions: {text}")));
     };
     if table.raw_len() > FUNCTIONS {
-        return Ok(Err(format!("ERR a library has at most {FUNCTIONS} functions; split it")));
+        return Ok(Err(format!("ERR a library can have at most {FUNCTIONS} functions; split it")));
     }
     let functions = table.sequence_values::<Table>().map(|function| described(&function?));
     functions.collect::<mlua::Result<_>>().map(Ok)
@@ -105,7 +105,7 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
 fn described(function: &Table) -> mlua::Result<Function> {
     let text = |name: &str| match function.raw_get::<Option<LuaString>>(name)? {
         Some(text) if text.as_bytes().len() > LONGEST_TEXT => {
-            Err(Error::runtime(format!("a {name} has at most {LONGEST_TEXT} bytes")))
+            Err(Error::runtime(format!("a {name} can have at most {LONGEST_TEXT} bytes")))
         }
         text => Ok(text.map(|text| text.to_string_lossy())),
     };

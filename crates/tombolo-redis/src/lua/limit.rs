@@ -333,7 +333,7 @@ pub(super) fn take(bytes: usize) -> mlua::Result<()> {
 /// Does the same as [`check`] for a step that makes an output grow to `length` bytes.
 pub(super) fn check_output(length: usize) -> mlua::Result<()> {
     if length > LONGEST {
-        return Err(Error::runtime(format!("a text is over the limit of {LONGEST} bytes")));
+        return Err(Error::runtime(format!("a string is over the limit of {LONGEST} bytes")));
     }
     if length > GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
 }

@@ -49,7 +49,7 @@ impl Dialect {
 
     /// Describes a library that only some of these servers load.
     pub fn disputed_library(source: &[u8]) -> Option<&'static str> {
-        Library::needs_name_server(source).then_some("a library says `server` instead of `redis`")
+        Library::needs_name_server(source).then_some("a library uses `server` instead of `redis`")
     }
 
     fn of_redis(release: (u16, u16)) -> Dialect {
@@ -108,8 +108,9 @@ impl FromStr for Dialect {
             ("redis", Some(release @ (5.., _))) => Ok(Dialect::of_redis(release)),
             ("valkey", Some(release @ (7.., _))) => Ok(Dialect::of_valkey(release)),
             ("keydb", Some((5.., _))) => Ok(Dialect::of_redis((6, 2))),
-            (_, None) => Err("a version has two numbers, as in redis-7.0 or valkey-9.1"),
-            _ => Err("name Redis 5 or later, Valkey or KeyDB, as in redis-7.0 or valkey-9.1"),
+            (_, None) => Err("the version must have two numbers, as in redis-7.0 or valkey-9.1"),
+            _ => Err("the target must be Redis 5 or later, Valkey or KeyDB, as in redis-7.0 or \
+                      valkey-9.1"),
         }
     }
 }

@@ -15,11 +15,11 @@ const IN_ADVANCE: u64 = 1 << 20;
 pub enum ReadError {
     #[error(transparent)]
     Io(io::Error),
-    #[error("it is no RDB file, which begins with REDIS or VALKEY")]
+    #[error("it is not an RDB file: it does not start with REDIS or VALKEY")]
     NotRdb,
     #[error("it is damaged near byte {at}")]
     Damaged { at: u64 },
-    #[error("it is incomplete or damaged: it breaks off after byte {at}")]
+    #[error("it is incomplete or damaged: it ends unexpectedly after byte {at}")]
     Truncated { at: u64 },
     #[error("it is damaged: its checksum is wrong")]
     Checksum,

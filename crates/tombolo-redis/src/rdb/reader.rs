@@ -193,7 +193,7 @@ impl<R: BufRead> Reader<R> {
                 // The name of the migration, and its ranges of slots.
                 input.string()?;
                 input.many(|input| input.skip_lengths(2))?;
-                let what = "a migration of slots that has not ended, whose keys may be incomplete";
+                let what = "an unfinished slot migration, whose keys may be incomplete";
                 return Ok(Some(self.unsupported(None, what.to_owned())));
             }
             opcode::KEY_METADATA => {

@@ -67,10 +67,13 @@ impl<W: Write> Writer<W> {
     pub fn library(&mut self, name: &[u8], source: &[u8]) -> io::Result<()> {
         let note = |why| format!("library {}: {why}", name.escape_ascii());
         if self.dialect.version < version::REDIS_7_0 {
-            return self.aux(LEFT_OUT, &note("that server has no functions"));
+            return self.aux(LEFT_OUT, &note("the target server does not support functions"));
         }
         if !self.dialect.has_name_server && Library::needs_name_server(source) {
-            return self.aux(LEFT_OUT, &note("it says `server`, where Redis knows only `redis`"));
+            return self.aux(
+                LEFT_OUT,
+                &note("it uses the Lua global `server`, which Redis knows only as `redis`"),
+            );
         }
         self.buffer.push(opcode::LIBRARY);
         write_string(&mut self.buffer, source);
@@ -145,7 +148,9 @@ impl<W: Write> Writer<W> {
     /// Ends the file with its checksum.
     pub fn finish(mut self) -> io::Result<()> {
         if let count @ 1.. = self.without_expiries {
-            let note = format!("the expiries of fields in {count} hashes: that server has none");
+            let note = format!(
+                "the field TTLs of {count} hashes: the target server does not support them"
+            );
             self.aux(LEFT_OUT, &note)?;
         }
         if let count @ 1.. = self.without_producers {

@@ -80,7 +80,9 @@ fn reading_commands_count_their_hits_and_misses() {
 fn damaged_calls_and_answers_are_errors() {
     let mut database = Database::new();
     let answer = database.transact(|at| serve(at, &Host::new(&TABLE), b"\xff"));
-    assert!(Answer::parse(&answer).unwrap_err().to_string().contains("cannot read the request"));
+    assert!(
+        Answer::parse(&answer).unwrap_err().to_string().contains("could not decode the request")
+    );
     for length in 0..answer.len() {
         assert!(Answer::parse(&answer[..length]).is_err());
     }

@@ -75,7 +75,7 @@ fn a_script_may_select_another_database_before_its_first_access() {
     assert!(matches!(database.call(&header(0), &[&early]), Err(Failure::Elsewhere(3))));
     assert_eq!(database.call(&header(3), &[&early]).unwrap().0, [":7 "]);
     let late = eval("redis.call('incr', 'n') redis.call('select', 3) redis.call('incr', 'n')");
-    assert!(database.execute(&header(0), &late).contains("works in one database"));
+    assert!(database.execute(&header(0), &late).contains("can use only one database"));
     assert_eq!(database.run("get n"), "$1 1 ");
 }
 

@@ -102,8 +102,10 @@ pub(super) async fn serve(
                         let over = connection.outlive(terms.life);
                         converse(socket, terms, over, router, shutdown).await;
                     }
-                    Ok(Err(error)) => debug!("an HTTP connection is refused: {error}"),
-                    Err(_) => debug!("closed an HTTP connection that sent nothing in time"),
+                    Ok(Err(error)) => debug!("refused an HTTP connection: {error}"),
+                    Err(_) => {
+                        debug!("closed an HTTP connection that sent no request before the timeout")
+                    }
                 }
             };
             end.run_until_cancelled(served).await;

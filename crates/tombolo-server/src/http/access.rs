@@ -85,7 +85,7 @@ async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiErr
     }
     node.wait_while_behind().await;
     if stream.is_some_and(|stream| stream.has_input_ended()) {
-        let error = "the client left while the node was paused; nothing was done";
+        let error = "the client disconnected while the node was paused; nothing was done";
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, error.to_owned()));
     }
     Ok(())
@@ -139,12 +139,12 @@ pub(super) async fn check(
             state.settings.access.refusals.warn_of_wrong_password(peer);
             // A wait for each wrong password makes guessing slow.
             tokio::time::sleep(GUESS_PAUSE).await;
-            unauthorized("the user or the password is wrong")
+            unauthorized("wrong user name or password")
         }
         Err(Denied::NoPassword) => unauthorized(
-            "this needs a user and its password, as Basic or Bearer; for the user default it is \
-             the node's --password, without which the node serves only its own machine. /health, \
-             /ready and /metrics need none",
+            "authentication required: send a user and password as HTTP Basic credentials, or as \
+             `Authorization: Bearer USER:PASSWORD`. The password of the user `default` is the \
+             node's --password; a node without one serves only its own machine",
         ),
         Err(Denied::Foreign(error)) => ApiError::new(StatusCode::FORBIDDEN, error).into_response(),
     }
@@ -154,7 +154,7 @@ pub(super) async fn check(
 pub(super) async fn log_in(headers: HeaderMap) -> Response {
     match headers.contains_key(header::AUTHORIZATION) {
         true => Redirect::to("/").into_response(),
-        false => unauthorized("enter a user and its password"),
+        false => unauthorized("enter a user name and password"),
     }
 }
 
@@ -187,8 +187,9 @@ impl Access {
         // Browsers add credentials to cross-site requests, so the origin is checked before the
         // password.
         if method == Method::POST && is_foreign(headers) {
-            let error =
-                "a page of another site may not change anything here; use another HTTP client";
+            let error = "refused a cross-site request: a web page from another origin may not \
+                         change data on this node; use the node's own dashboard, or a client such \
+                         as curl";
             return Err(Denied::Foreign(error.to_owned()));
         }
         if let Some(credentials) = credentials(headers) {
@@ -209,7 +210,8 @@ impl Access {
         // header then reveals that the request is not meant for this node.
         match headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes())) {
             Some(host) if !self.knows(&host) => Err(Denied::Foreign(format!(
-                "{host:?} is no name of this node; use its IP address, or send the password"
+                "refused a request for the host {host:?}, which is not a known name of this node; \
+                 use the node's IP address, or send the password"
             ))),
             _ => Ok(()),
         }

@@ -95,7 +95,7 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     }
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
-    let is_of_all_tables = table.is_none();
+    let only = table.clone();
     let options =
         RestoreOptions { only: table, protected: spared, dry_run, exact, adopt_owned: adopt };
     let mut restore = state.node.restore(options);
@@ -107,7 +107,8 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     // Gathered as they come, because the leader soon removes such records.
     let mut overruled = BTreeMap::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-        let frame = frame.map_err(|error| bad(format!("the backup did not arrive: {error}")))?;
+        let frame =
+            frame.map_err(|error| bad(format!("the upload of the backup failed: {error}")))?;
         advance();
         // Frames without data are trailers, which a backup does not have.
         let Ok(bytes) = frame.into_data() else { continue };
@@ -126,13 +127,14 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     if !is_replaced {
         caller.follow_user()?;
     }
-    if is_of_all_tables {
+    if only.is_none() {
         let server = state.settings.activity.server();
         let declared = server.as_ref().map_or(&[][..], |server| &server.settings.tables[..]);
         spare_numbers(&state.node, declared, &mut restore);
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
+    check_listed(only.as_deref(), &tables)?;
     let numbers = tables.iter().find(|it| it.name == NUMBERS);
     if numbers.is_some_and(|it| it.added + it.changed > 0) {
         check_numbers(&state.node, dry_run, overruled)?;
@@ -143,6 +145,17 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
     warnings.extend(assign_numbers(&caller, &tables, dry_run).await);
     Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
+}
+
+/// Fails if the restore of a single table did nothing, because the backup has no such table.
+fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), OperationError> {
+    match only.filter(|name| tables.iter().all(|table| table.name != *name)) {
+        Some(name) => Err(OperationError::Missing(format!(
+            "the backup has no table {name:?}, so nothing was restored; a dry run of the entire \
+             backup lists its tables"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Gives a table that was restored alone its saved database number. Returns a warning for each
@@ -170,8 +183,8 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
             };
             if let Err(error) = assigned {
                 warnings.push(format!(
-                    "{name} is database {number} in the backup, but {error}. To give the table \
-                     that number later, repeat the restore"
+                    "{name} is database {number} in the backup, but did not get that number: \
+                     {error}. To assign the number later, repeat the restore"
                 ));
             }
         }
@@ -242,12 +255,14 @@ fn check_numbers(
         let owner = table_name(node, number);
         format!(
             "the keys are restored, but database {number} is the strict table {owner}, and not \
-             {saved} as in the backup; to change that, run `tombolo drop {owner}` and restore again"
+             {saved} as in the backup; if you do not need the keys of {owner}, run `tombolo drop \
+             {owner}` and restore again"
         )
     } else if let Some(away) = node.status().unavailable.pop().filter(|_| dry_run) {
         format!(
-            "the backup gives database numbers to tables, but {away} is away, and would give its \
-             clients other tables; start it, or run `tombolo forget {away}`"
+            "the backup assigns database numbers, but node {away} is down and would not learn \
+             them, so its clients could select the wrong tables; nothing was restored; restore \
+             again when {away} is up, or has been removed from the cluster"
         )
     } else {
         return Ok(());

@@ -29,8 +29,8 @@ const LARGE: usize = 2 << 20;
 /// Error for an answer that the budget has no room for.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
-    "the answer takes more memory than this node can give to one client now; ask for less at a \
-     time, or read large values over the Redis protocol"
+    "the response needs more memory than this node can give to one client now; request less data \
+     at a time, or read large values over the Redis protocol"
 )]
 pub(super) struct OverBudget;
 

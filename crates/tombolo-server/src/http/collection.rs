@@ -55,7 +55,7 @@ pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
     let (_, key) = caller.locate(&query.table, key, name_of)?;
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     let Some(members) = members(&table, &key) else {
-        let error = format!("table {:?} has no collection under this key now", query.table);
+        let error = format!("table {:?} has no collection under this key", query.table);
         return Err(ApiError::new(StatusCode::NOT_FOUND, error));
     };
     caller.check_members(&table, &key, members.of())?;
@@ -64,7 +64,9 @@ pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
         CollectionType::Stream => of_stream(&members.into(), cursor),
         _ => by_rank(&members, cursor),
     };
-    let page = page.ok_or_else(|| bad("the cursor is not one of this collection"))?;
+    let page = page.ok_or_else(|| {
+        bad("the cursor does not belong to this collection; start again without a cursor")
+    })?;
     let mut share = caller.budget.share(0);
     share.reserve(page.rows.iter().flatten().map(|cell| &cell.shown[..]))?;
     Ok(share.work(|| response::ok(&page)))

@@ -17,7 +17,7 @@ use crate::rights::key_name_of;
 pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LISTED);
     if !(1..=MOST_LISTED).contains(&limit) {
-        return Err(bad(format!("limit is a number from 1 to {MOST_LISTED}")));
+        return Err(bad(format!("limit must be a number from 1 to {MOST_LISTED}")));
     }
     let tables = tables(&caller, query.table.as_deref())?;
     let view = operate::conflicts(&tables, limit, caller.rights()).await;
@@ -35,7 +35,8 @@ pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
 
 pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
-    let what = "give the new content as one of take, value, value_base64 and delete: true";
+    let what = "choose the new content of the key with exactly one of take, value, value_base64 \
+                and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
     let (table, key) = caller.locate(&query.table, key, key_name_of)?;
     let value = value.map(|value| value.value(&table, &key)).transpose()?;

@@ -22,7 +22,7 @@ pub(super) async fn converged(Call(caller, query): Call<TableQuery>) -> Answer {
 
 pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
     if query.part.is_some_and(|part| part >= Digest::PARTS) {
-        return Err(bad(format!("part is a number from 0 to {}", Digest::PARTS - 1)));
+        return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = operate::filled_table(caller.node(), &query.table)?;
     // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
@@ -42,7 +42,11 @@ pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
         drop(walk);
         Ok(response)
     });
-    let failed =
-        |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("no digest: {error}"));
+    let failed = |error| {
+        ApiError::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("cannot compute the digest: {error}"),
+        )
+    };
     walked.await.map_err(failed)?
 }

@@ -16,7 +16,8 @@ pub(super) async fn cut(Call(caller, query): Call<CutQuery>) -> Answer {
     allowed(&caller)?;
     let peer = query.peer.unwrap_or_default();
     check_peer(&caller, &peer)?;
-    let refused = |error| ApiError::new(StatusCode::CONFLICT, format!("cannot cut: {error}"));
+    let refused =
+        |error| ApiError::new(StatusCode::CONFLICT, format!("cannot cut the link: {error}"));
     caller.node().admin().cut(&peer).map_err(refused)?;
     Ok(drill_state(&caller))
 }
@@ -45,7 +46,8 @@ fn allowed(caller: &Caller) -> Result<(), ApiError> {
     if caller.state.settings.drills {
         return Ok(());
     }
-    let error = "drills are off on this node. Start it with --fault-injection to allow them";
+    let error = "fault injection is disabled on this node; start the node with --fault-injection \
+                 to allow it";
     Err(ApiError::new(StatusCode::FORBIDDEN, error))
 }
 
@@ -59,17 +61,19 @@ fn check_peer(caller: &Caller, peer: &str) -> Result<(), ApiError> {
     if known.contains(&peer) {
         return Ok(());
     }
-    let names = if known.is_empty() { "nobody".to_owned() } else { known.join(", ") };
+    let names = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     if peer.is_empty() {
         let error = format!(
-            "name the peer to cut off: /api/v1/fault-injection/cut?peer=NAME. Known: {names}"
+            "the parameter `peer` is missing: use /api/v1/fault-injection/cut?peer=NAME. The other \
+             nodes are: {names}"
         );
         return Err(bad(error));
     }
     if peer == status.name {
-        let error = format!("a node cannot be cut off from itself. Known others: {names}");
+        let error = format!("a node cannot cut the link to itself. The other nodes are: {names}");
         return Err(bad(error));
     }
-    let error = format!("no member is called `{peer}`. Known: {names}");
+    let error =
+        format!("there is no node `{peer}`, so no link was cut. The other nodes are: {names}");
     Err(ApiError::new(StatusCode::NOT_FOUND, error))
 }

@@ -58,6 +58,6 @@ pub(super) fn required(
     exact: Option<String>,
     name: &str,
 ) -> Result<Given, ApiError> {
-    let what = format!("give the {name} as one of {name} and {name}_base64");
+    let what = format!("pass exactly one of the parameters {name} and {name}_base64");
     one_of(text, exact, &what)?.ok_or_else(|| bad(what))
 }

@@ -35,7 +35,7 @@ struct Demands {
 /// Returns the reason why this node is not the master, or `None` if it is.
 fn why_not_master(state: &ApiState) -> Option<String> {
     let Some(server) = state.settings.activity.server() else {
-        return Some("the Redis port does not serve yet".to_owned());
+        return Some("the Redis port does not accept commands yet".to_owned());
     };
     match server.master_choice.master() {
         Ok(master) if master.node == state.node.name() => None,

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::Extension;
@@ -41,7 +42,7 @@ pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
 }
 
 async fn follow(caller: &Caller, client: &Sender) {
-    let user = UserView { name: caller.name.clone(), rights: caller.classes() };
+    let user = UserView { name: caller.name.clone(), permissions: caller.classes() };
     let mut told = Told { user, ..Told::default() };
     let first = Instant::now();
     // Rights are checked only when a stream opens, so a change of the user ends the stream.
@@ -106,10 +107,20 @@ impl Told {
         }
         // The loop removed every table that still exists from `before`, so the rest were dropped.
         let gone = before.into_keys().collect();
-        let may_drill = self.user.rights.iter().any(|right| right == "inject_faults");
+        let may_drill = self.user.permissions.iter().any(|name| name == "inject_faults");
         let drills = state.settings.drills && may_drill;
         let user = self.user.clone();
-        let view = LiveView { fault_injection: drills, user, status, tables, gone, samples };
+        let server = state.settings.activity.server();
+        let refuses_clients = server.is_some_and(|it| it.turns_away.load(Ordering::Relaxed));
+        let view = LiveView {
+            fault_injection: drills,
+            refuses_clients,
+            user,
+            status,
+            tables,
+            gone,
+            samples,
+        };
         // Compact JSON has no line breaks, which would end the event's `data` field.
         let json = serde_json::to_string(&view).unwrap_or_default();
         format!("{retry}data: {json}\n\n").into_bytes()

@@ -6,7 +6,7 @@ use super::params::Call;
 use super::response::{self, Answer, bad};
 use super::rights::Caller;
 use super::view::{NameQuery, RecoverQuery, RecoveredView};
-use crate::operate::OperationError;
+use crate::operate::{self, OperationError};
 
 pub(super) async fn forget(Call(caller, query): Call<NameQuery>) -> Answer {
     caller.node().admin().forget(&query.name).map_err(OperationError::from)?;
@@ -14,13 +14,17 @@ pub(super) async fn forget(Call(caller, query): Call<NameQuery>) -> Answer {
 }
 
 pub(super) async fn remove(Call(caller, query): Call<NameQuery>) -> Answer {
-    let removed = caller.node().admin().remove(&query.name).await.map_err(OperationError::from)?;
-    Ok(response::field("removed", removed))
+    operate::remove(caller.node(), &query.name).await?;
+    Ok(response::field("removed", true))
 }
 
 pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
     if !query.accept_loss {
-        return Err(bad("a recovery may lose acknowledged writes; add accept_loss=true"));
+        return Err(bad(
+            "nothing was done, because a recovery may lose acknowledged writes of strict tables; \
+             only if a majority of the voters is permanently lost, and not just behind a network \
+             partition, repeat the request with accept_loss=true",
+        ));
     }
     let recovered = caller.node().admin().recover().await.map_err(OperationError::from)?;
     Ok(response::ok(&RecoveredView { recovered }))

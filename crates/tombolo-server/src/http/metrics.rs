@@ -44,9 +44,10 @@ pub(super) fn render(status: &Status, activity: &Activity, applied: &Latencies) 
         strict(&mut text, group);
     }
     // The two histograms are not in the status: the servers count them as they work.
-    let help = "Time for which the replies to writes waited for acknowledgements.";
+    let help = "Time that replies to writes waited for acknowledgements from other nodes.";
     text.histogram("tombolo_write_acknowledged_seconds", help, activity.acknowledged.cumulated());
-    let help = "Time from the arrival of writes from another node until readers see them.";
+    let help =
+        "Time from the arrival of writes from another node until readers on this node see them.";
     text.histogram("tombolo_write_applied_seconds", help, applied.cumulated());
     if let Some(server) = activity.server() {
         clients(&mut text, &server);
@@ -75,38 +76,52 @@ fn node(text: &mut Text, status: &Status) {
     text.single("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
     let serves = u8::from(status.not_serving.is_none());
     text.single("tombolo_serving", "1 if /ready?majority answers 200, else 0.", serves);
-    text.family("tombolo_cluster_state", "1 for the node's verdict on the cluster, else 0.");
+    let help = "1 for the current cluster state as this node sees it, 0 for the other states.";
+    text.family("tombolo_cluster_state", help);
     use ClusterState::{Alone, Converging, Degraded, Healthy, Joining, MergeBlocked, Split, Stuck};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
     for verdict in [Joining, Alone, Healthy, Converging, MergeBlocked, Stuck, Degraded, Split] {
         let value = u8::from(status.cluster_state == verdict);
         text.sample("tombolo_cluster_state", &[("state", &verdict)], value);
     }
-    let help = "Secrets that the node accepts; more than one while a change of it rolls out.";
+    let help =
+        "Number of cluster secrets that the node accepts; more than one during a secret rotation.";
     text.single("tombolo_secrets", help, status.secrets);
     let works = u8::from(status.discovery.works);
     text.single(
         "tombolo_discovery_works",
-        "1 if every back-end answered last time, else 0.",
+        "1 if the last query of every discovery backend succeeded, else 0.",
         works,
     );
     let found = status.discovery.addresses.len();
-    text.single("tombolo_discovery_addresses", "Addresses that discovery found.", found);
-    let help = "Nodes that the settings name: `expect`, or else the addresses of `join`.";
+    let help = "Number of node addresses that discovery found.";
+    text.single("tombolo_discovery_addresses", help, found);
+    let help = "Expected number of nodes: the setting `expect`, or else the number of addresses in \
+                `join`.";
     text.single("tombolo_expected_nodes", help, status.discovery.expected);
     let MemoryStatus { used, limit, evicted, clients, evicted_clients, .. } = status.memory;
-    let help = "Allocated bytes of the process, records included, without what clients hold.";
+    let help =
+        "Bytes allocated by the process, including the data and excluding the memory of clients.";
     text.single("tombolo_memory_used_bytes", help, used);
-    let help = "Bytes from which on writes that grow are refused; +Inf without a limit.";
+    let help = "Memory limit in bytes, above which writes that need more memory are refused; +Inf \
+                without a limit.";
     let limit = limit.map_or("+Inf".to_owned(), |limit| limit.to_string());
     text.single("tombolo_memory_limit_bytes", help, limit);
-    text.single("tombolo_client_memory_bytes", "Bytes that clients make this node hold.", clients);
-    let help = "Clients that were refused or disconnected because they held too much memory.";
+    text.single(
+        "tombolo_client_memory_bytes",
+        "Bytes of memory that this node uses for its clients.",
+        clients,
+    );
+    let help = "Clients that were refused or disconnected because they used too much memory.";
     text.single("tombolo_evicted_clients_total", help, evicted_clients);
-    let help = "Records that this node deleted because its memory was nearly full.";
+    let help = "Records that this node evicted because its memory was nearly full.";
     text.single("tombolo_evictions_total", help, evicted);
     let cuts = status.cuts.len();
-    text.single("tombolo_injected_cuts", "Peers that drills cut this node off from.", cuts);
+    text.single(
+        "tombolo_injected_cuts",
+        "Number of peers whose links with this node are cut by fault injection.",
+        cuts,
+    );
 }
 
 fn snapshots(text: &mut Text, status: &Status) {
@@ -115,30 +130,46 @@ fn snapshots(text: &mut Text, status: &Status) {
     text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
     let saved_until = snapshots.saved_until.unwrap_or(status.started);
     let age = status.now.duration_since(saved_until).unwrap_or_default();
-    let help = "Seconds since the snapshots last had all changes.";
+    let help = "Seconds since the snapshots last contained all changes.";
     text.single("tombolo_snapshot_age_seconds", help, age.as_secs_f64());
     let every = snapshots.every.as_secs_f64();
-    text.single("tombolo_snapshot_interval_seconds", "The setting `snapshot-every`.", every);
+    text.single(
+        "tombolo_snapshot_interval_seconds",
+        "Seconds between snapshots: the setting `snapshot-every`.",
+        every,
+    );
 }
 
 fn clients(text: &mut Text, server: &Shared) {
     text.single("tombolo_clients", "Open connections of Redis clients.", server.registry.len());
-    let help = "Connections from which on new clients are refused.";
+    let help = "Maximum number of Redis client connections.";
     text.single("tombolo_clients_limit", help, server.settings.max_connections);
     let help = "Clients that wait for data, for other nodes or for the end of a pause.";
     text.single("tombolo_clients_blocked", help, server.blocked.count());
     let counted = &server.counters;
     for (name, help, counter) in [
-        ("tombolo_connections_total", "Connections that clients opened.", &counted.connections),
+        (
+            "tombolo_connections_total",
+            "Connections that Redis clients have opened.",
+            &counted.connections,
+        ),
         (
             "tombolo_connections_rejected_total",
             "Connections that were refused.",
             &counted.rejected_connections,
         ),
-        ("tombolo_client_received_bytes_total", "Bytes from clients.", &counted.received_bytes),
-        ("tombolo_client_sent_bytes_total", "Bytes to clients.", &counted.sent_bytes),
-        ("tombolo_keyspace_hits_total", "Keys that reads have found.", &counted.hits),
-        ("tombolo_keyspace_misses_total", "Keys that reads have not found.", &counted.misses),
+        (
+            "tombolo_client_received_bytes_total",
+            "Bytes received from Redis clients.",
+            &counted.received_bytes,
+        ),
+        ("tombolo_client_sent_bytes_total", "Bytes sent to Redis clients.", &counted.sent_bytes),
+        ("tombolo_keyspace_hits_total", "Key lookups that found the key.", &counted.hits),
+        (
+            "tombolo_keyspace_misses_total",
+            "Key lookups that did not find the key.",
+            &counted.misses,
+        ),
     ] {
         text.single(name, help, counter.load(Relaxed));
     }
@@ -146,12 +177,12 @@ fn clients(text: &mut Text, server: &Shared) {
 
 fn commands(text: &mut Text, statistics: &Statistics) {
     let name = "tombolo_commands_total";
-    text.family(name, "Commands that have run, also within scripts.");
+    text.family(name, "Commands executed, including those called by scripts.");
     for (command, figures) in statistics.used() {
         text.sample(name, &[("command", &command)], figures.calls.load(Relaxed));
     }
     let name = "tombolo_command_seconds_total";
-    text.family(name, "Time for which commands have run.");
+    text.family(name, "Total execution time of commands.");
     for (command, figures) in statistics.used() {
         text.sample(name, &[("command", &command)], figures.nanos.load(Relaxed) as f64 / 1e9);
     }
@@ -162,11 +193,11 @@ fn commands(text: &mut Text, statistics: &Statistics) {
     let calls = buckets.last().map_or(0, |(_, calls)| *calls);
     buckets.truncate(COMMAND_BUCKETS);
     buckets.push((f64::INFINITY, calls));
-    let help = "Run time of commands, without waits for data or for other nodes.";
+    let help = "Execution time of commands, excluding waits for data or for other nodes.";
     text.histogram("tombolo_command_duration_seconds", help, (buckets, nanos as f64 / 1e9));
 
     let name = "tombolo_error_replies_total";
-    text.family(name, "Error replies, by their first word.");
+    text.family(name, "Error replies, by error prefix.");
     let mut errors = statistics.errors();
     for code in WATCHED_ERRORS {
         errors.entry(code.to_owned()).or_default();
@@ -191,13 +222,13 @@ fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
 
 fn members(text: &mut Text, status: &Status) {
     let members = &status.nodes;
-    text.family("tombolo_nodes", "Members by state, this node included.");
+    text.family("tombolo_nodes", "Number of nodes in each state, including this node.");
     for state in [NodeState::Up, NodeState::Down, NodeState::Left] {
         let count = members.iter().filter(|member| member.state == state).count();
         text.sample("tombolo_nodes", &[("state", &state)], count);
     }
     // Several incarnations can share a name; the label `started` keeps their series apart.
-    text.family("tombolo_node_up", "1 if the member is up, else 0.");
+    text.family("tombolo_node_up", "1 if this node reaches the node, else 0.");
     for member in members {
         let labels: Labels<'_> = &[
             ("node", &member.name),
@@ -206,7 +237,10 @@ fn members(text: &mut Text, status: &Status) {
         ];
         text.sample("tombolo_node_up", labels, u8::from(member.state == NodeState::Up));
     }
-    text.family("tombolo_node_state_timestamp_seconds", "Unix time at which the state began.");
+    text.family(
+        "tombolo_node_state_timestamp_seconds",
+        "Unix time at which the node entered its current state.",
+    );
     for member in members {
         let labels: Labels<'_> = &[("node", &member.name), ("started", &millis(member.started))];
         text.sample("tombolo_node_state_timestamp_seconds", labels, seconds(member.since));
@@ -222,7 +256,7 @@ fn releases(text: &mut Text, status: &Status) {
     let help = "Newest protocol version that this node's release speaks.";
     text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
     let name = "tombolo_node_release_info";
-    text.family(name, "Always 1; the labels name the release of a member that is up.");
+    text.family(name, "Always 1; the labels give the release of a node that is up.");
     for member in status.nodes.iter().filter(|member| member.state == NodeState::Up) {
         if let Some(release) = &member.release {
             text.sample(name, &[("node", &member.name), ("release", release)], 1);
@@ -240,14 +274,16 @@ fn links(text: &mut Text, links: &[LinkStatus]) {
     family("tombolo_link_up_timestamp_seconds", "Unix time at which the link came up.", |l| {
         seconds(l.since)
     });
-    let help = "1 if the peer does not know this node's preferred secret yet, else 0.";
+    let help = "1 if the peer does not have this node's preferred cluster secret yet, else 0.";
     family("tombolo_link_old_secret", help, |l| u8::from(l.old_secret).into());
     family("tombolo_link_encrypted", "1 if the link is encrypted, else 0.", |l| {
         u8::from(l.encrypted).into()
     });
-    family("tombolo_link_last_seen_timestamp_seconds", "Unix time of the last input.", |l| {
-        seconds(l.last_seen)
-    });
+    family(
+        "tombolo_link_last_seen_timestamp_seconds",
+        "Unix time of the last message from the peer.",
+        |l| seconds(l.last_seen),
+    );
     family("tombolo_link_round_trip_seconds", "Round-trip time to the peer.", |l| {
         l.round_trip.as_secs_f64()
     });
@@ -266,15 +302,17 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
     family("tombolo_table_records", "Live records.", |t| t.records as u64);
     family("tombolo_table_bytes", "Bytes of the live records.", |t| t.bytes as u64);
-    family("tombolo_table_tombstones", "Deletes not yet seen by every member.", |t| {
-        t.tombstones as u64
-    });
+    family(
+        "tombolo_table_tombstones",
+        "Tombstones: markers of deleted keys, kept until every node has seen the delete.",
+        |t| t.tombstones as u64,
+    );
     family("tombolo_table_expired_total", "Records that have expired.", |t| t.expired);
     // Reduced to 53 bits, which a double holds exactly, so that an alert can compare the nodes:
     // `max by (table) != min by (table)`. As a label, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
     family("tombolo_table_fingerprint", help, |t| t.fingerprint & EXACT);
-    family("tombolo_table_writable", "1 if the table takes writes, else 0.", |t| {
+    family("tombolo_table_writable", "1 if the table accepts writes, else 0.", |t| {
         u64::from(t.writable)
     });
     family("tombolo_table_complete", "1 if synced with all linked peers, else 0.", |t| {
@@ -282,13 +320,19 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     });
     let help = "1 while readers may see parts of transactions, else 0.";
     family("tombolo_table_catching_up", help, |t| u64::from(t.catching_up));
-    let help = "1 if another node declares the table differently, else 0.";
+    let help = "1 if another node has an incompatible configuration for the table, else 0.";
     family("tombolo_table_config_mismatch", help, |t| u64::from(t.config_mismatch.is_some()));
-    family("tombolo_table_unacknowledged", "Writes that some peer lacks.", |t| t.unacknowledged);
+    family(
+        "tombolo_table_unacknowledged",
+        "Writes that at least one peer has not acknowledged yet.",
+        |t| t.unacknowledged,
+    );
     family("tombolo_table_writes_total", "Writes made at this node.", |t| t.writes);
-    family("tombolo_table_config_version", "Times the table was altered.", |t| {
-        t.config_version.into()
-    });
+    family(
+        "tombolo_table_config_version",
+        "Configuration version of the table, which rises each time the table is altered.",
+        |t| t.config_version.into(),
+    );
     family("tombolo_table_zonal", "1 if the table is zonal, else 0.", |t| {
         u64::from(t.config.is_zonal())
     });
@@ -304,21 +348,25 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
 
 fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     let mut family = by_table(text, tables);
-    family("tombolo_table_siblings", "Keys with siblings.", |t| t.siblings as u64);
-    let help = "Conflicts that wait for an operator's decision.";
+    family(
+        "tombolo_table_siblings",
+        "Keys that have several concurrently written values (siblings).",
+        |t| t.siblings as u64,
+    );
+    let help = "Keys with an unresolved conflict.";
     family("tombolo_table_unresolved", help, |t| t.conflict_log.unresolved as u64);
     let help = "1 if the conflict function of the table is missing, else 0.";
     family("tombolo_table_function_missing", help, |t| u64::from(t.missing_function.is_some()));
-    let help = "Conflicts recorded in the ledger since the start.";
+    let help = "Conflicts added to the conflict log since the node started.";
     family("tombolo_table_conflicts_total", help, |t| t.conflict_log.noted);
-    let help = "Conflicts dropped from the ledger to make room.";
+    let help = "Entries dropped from the conflict log because the log was full.";
     family("tombolo_table_conflict_log_dropped_total", help, |t| t.conflict_log.dropped);
-    let help = "Linked peers with which the table waits to be merged.";
+    let help = "Number of linked peers with which the merge of the table is blocked.";
     family("tombolo_table_merge_blocked", help, |t| {
         t.pending_merges.iter().filter(|held| held.blocked && held.missing_memory.is_none()).count()
             as u64
     });
-    let help = "Bytes of memory that this node or a peer lacks to merge the table.";
+    let help = "Additional bytes of memory that this node or a peer needs to merge the table.";
     family("tombolo_table_missing_bytes", help, |t| {
         t.pending_merges
             .iter()
@@ -326,7 +374,8 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
             .max()
             .unwrap_or(0)
     });
-    let help = "Items that were given up although an absent node could need them.";
+    let help = "Items that were kept for a node that is down, and were discarded because they \
+                exceeded their budget.";
     family("tombolo_table_budget_exceeded_total", help, |t| t.budget_exceeded.values().sum());
 }
 
@@ -354,7 +403,8 @@ fn clocks(text: &mut Text, clocks: &[ClockStatus]) {
 
 fn lags(text: &mut Text, freshness: &Freshness) {
     let name = "tombolo_lag_seconds";
-    let help = "Age of the data that this node has from a linked node, at most.";
+    let help =
+        "Upper bound on how far this node is behind the writes of a linked node, in seconds.";
     text.family(name, help);
     for member in freshness.nodes.iter().filter(|member| member.reachable) {
         // The lag is unknown during a sync, so the member gets no sample then.
@@ -366,7 +416,10 @@ fn lags(text: &mut Text, freshness: &Freshness) {
 
 fn sites(text: &mut Text, sites: &[SiteStatus]) {
     let name = "tombolo_site_lag_seconds";
-    text.family(name, "Time for which this node has had a write that a site lacks.");
+    text.family(
+        name,
+        "Age of the oldest write that this node has and the site has not received, in seconds.",
+    );
     for site in sites {
         text.sample(name, &[("site", &site.name)], site.lag.as_secs_f64());
     }
@@ -375,31 +428,46 @@ fn sites(text: &mut Text, sites: &[SiteStatus]) {
 fn strict(text: &mut Text, group: &StrictStatus) {
     let help = "1 if this node serves strict tables, 0 without a majority.";
     text.single("tombolo_strict_available", help, u8::from(group.unavailable.is_none()));
-    let help = "Faults of strict tables that need an operator.";
+    let help = "Number of alarms about strict tables that need an operator.";
     text.single("tombolo_strict_alarms", help, group.alarms.len());
-    text.single("tombolo_strict_voters", "Members that vote.", group.voters().count());
+    text.single(
+        "tombolo_strict_voters",
+        "Number of voters of the strict tables.",
+        group.voters().count(),
+    );
     let up = group.voters().filter(|voter| voter.up).count();
     text.single("tombolo_strict_voters_up", "Voters that this node reaches, itself included.", up);
     let name = "tombolo_strict_failures_survived";
-    text.family(name, "Further voters that may fail, if this node reaches a majority.");
+    text.family(
+        name,
+        "Number of further voter failures that the strict tables tolerate; reported only with a \
+         majority.",
+    );
     if let Some(survives) = group.survives {
         text.sample(name, &[], survives);
     }
-    text.family("tombolo_strict_leader", "1 for the leader, if this node hears from one.");
+    text.family(
+        "tombolo_strict_leader",
+        "1 for the leader of the strict tables, if this node reaches a leader.",
+    );
     if let Some(leader) = &group.leader {
         text.sample("tombolo_strict_leader", &[("node", leader)], 1);
     }
     let name = "tombolo_strict_lag_entries";
-    text.family(name, "Entries of the leader's log that a member lacks.");
+    text.family(name, "Number of Raft log entries by which a node is behind the leader.");
     // A node that lost its disk is listed twice for a while, but is up only once.
     for member in group.nodes.iter().filter(|member| member.up) {
         if let Some(lag) = member.lag {
             text.sample(name, &[("node", &member.name)], lag);
         }
     }
-    let help = "Index of the last entry that this node has applied.";
+    let help = "Index of the last Raft log entry that this node has applied.";
     text.single("tombolo_strict_applied_index", help, group.applied);
-    text.single("tombolo_strict_log_bytes", "Bytes of the log of this node.", group.log_bytes);
+    text.single(
+        "tombolo_strict_log_bytes",
+        "Size of this node's Raft log in bytes.",
+        group.log_bytes,
+    );
     text.single("tombolo_strict_recoveries", "Recoveries from a lost majority.", group.recoveries);
 }
 

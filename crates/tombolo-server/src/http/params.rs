@@ -47,12 +47,11 @@ fn parse<T: DeserializeOwned>(uri: &Uri, body: &[u8]) -> Result<T, ApiError> {
     if uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(bad("pass parameters in the body or in the query, not in both"));
     }
-    let wrong = |why: &str| {
-        bad(format!("the body is not the JSON object that {} takes: {why}", uri.path()))
-    };
+    let wrong =
+        |why: &str| bad(format!("the body is not a valid JSON object for {}: {why}", uri.path()));
     // serde also reads a JSON array as a struct, by the order of its fields.
     if body.trim_ascii_start().first() != Some(&b'{') {
-        return Err(wrong("it does not begin with {"));
+        return Err(wrong("it does not start with {"));
     }
     let Json(params) = Json::from_bytes(body).map_err(|error| wrong(&error.body_text()))?;
     Ok(params)
@@ -61,7 +60,7 @@ fn parse<T: DeserializeOwned>(uri: &Uri, body: &[u8]) -> Result<T, ApiError> {
 /// The parameters in a query string.
 pub(super) fn query_of<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
     let query = Query::try_from_uri(uri).map(|Query(query)| query);
-    query.map_err(|error| bad(format!("the query cannot be used: {}", error.body_text())))
+    query.map_err(|error| bad(format!("invalid query string: {}", error.body_text())))
 }
 
 async fn read(body: Body) -> Result<body::Bytes, ApiError> {
@@ -70,8 +69,8 @@ async fn read(body: Body) -> Result<body::Bytes, ApiError> {
     let read = read.map_err(|_| bad(format!("the body did not arrive within {seconds} s")))?;
     read.map_err(|error| {
         bad(format!(
-            "the body cannot be read ({error}); it has at most {MOST_BYTES} bytes, and larger \
-             values are for the Redis protocol"
+            "cannot read the body ({error}); the limit is {MOST_BYTES} bytes, so write larger \
+             values over the Redis protocol"
         ))
     })
 }

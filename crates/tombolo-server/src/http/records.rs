@@ -41,7 +41,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LIMIT);
     if !(1..=MOST).contains(&limit) {
-        return Err(bad(format!("limit is a number from 1 to {MOST}")));
+        return Err(bad(format!("limit must be a number from 1 to {MOST}")));
     }
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
@@ -56,24 +56,25 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
         };
         // A matcher that ran out of work may have missed keys, so the page must not be returned.
         if page.matcher.gave_up() {
-            return Err(bad("the pattern takes too long: use a shorter one"));
+            return Err(bad("the pattern takes too long to match; use a shorter pattern"));
         }
         let records = page.records.into_iter().collect::<Result<_, _>>()?;
         Ok(response::ok(&RecordsView { records, next, searched: page.searched }))
     });
-    let failed =
-        |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("no search: {error}"));
+    let failed = |error| {
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the search failed: {error}"))
+    };
     searched.await.map_err(failed)?
 }
 
 pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     let table = operate::table_to_read(caller.node(), &query.table).await?;
     if query.id.is_none() && table.kind() == Kind::Bag {
-        let text = "a key of a bag has several objects: search it with /api/v1/records?match=KEY, \
-                    or with `tombolo scan KEY --values`";
+        let text = "this table is a bag, so a key can have several values; list them with \
+                    /api/v1/records?match=KEY, or with `tombolo scan KEY --values`";
         return Err(bad(text));
     }
-    let what = "name the record by one of key, key_base64 and id";
+    let what = "identify the record with exactly one of the parameters key, key_base64 and id";
     let id = match (one_of(query.key, query.key_base64, what)?, query.id) {
         (Some(key), None) => key,
         (None, Some(id)) => Given::Bytes(decoded(&id)?),
@@ -89,7 +90,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         Some(RecordView::new(share, &table, &id, &key, value, record.expires, LONGEST))
     });
     let gone = || {
-        let error = format!("table {:?} has no such record now", query.table);
+        let error = format!("table {:?} has no such record", query.table);
         ApiError::new(StatusCode::NOT_FOUND, error)
     };
     let view = match found {
@@ -177,7 +178,8 @@ impl<'t> Page<'t> {
     /// Searches an unordered table: first the records, then the collections. The cursor is a scan
     /// cursor, prefixed with [`COLLECTIONS`] in the second phase.
     fn scan(&mut self, cursor: Option<&str>) -> Result<Option<String>, ApiError> {
-        let wrong = |_| bad("the cursor is not one of this table");
+        let wrong =
+            |_| bad("the cursor does not belong to this table; start again without a cursor");
         let text = cursor.unwrap_or("0");
         let of_collections = text.strip_prefix(COLLECTIONS);
         let mut has_records = of_collections.is_none();

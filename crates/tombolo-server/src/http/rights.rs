@@ -131,7 +131,8 @@ impl Caller {
         loop {
             tokio::time::sleep(LOOK).await;
             if self.follow_user().is_err() {
-                let error = "the user lost its rights meanwhile; the request may have taken effect";
+                let error = "the user's ACL permissions were revoked during the request; the \
+                             request may or may not have taken effect";
                 return ApiError::new(StatusCode::FORBIDDEN, error);
             }
         }
@@ -147,7 +148,8 @@ impl Caller {
         // The cluster may have revoked the credentials that this node still knows from its files.
         // It may also have granted a right that has not arrived yet.
         if is_joining && !(works_early && is_allowed) {
-            let error = "this node has not joined its cluster yet; /ready says what it waits for";
+            let error = "this node has not joined its cluster yet; GET /ready shows what the node \
+                         is waiting for";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
         }
         if is_allowed {
@@ -211,7 +213,8 @@ impl Caller {
     fn refusal(&self, what: &str) -> ApiError {
         let name = &self.name;
         let error = format!(
-            "the user {name} has no right to this: it needs {what}; ACL SETUSER can allow it"
+            "user {name} has no permission for this request, which needs {what}; an administrator \
+             can grant that with ACL SETUSER"
         );
         ApiError::new(StatusCode::FORBIDDEN, error)
     }

@@ -111,6 +111,6 @@ fn old_path(path: &str) -> Option<String> {
 
 async fn unknown_path(uri: Uri) -> ApiError {
     let all: Vec<_> = routes().iter().map(|it| format!("{} {}", it.method, it.path)).collect();
-    let error = format!("there is no path {}. Available are {}", uri.path(), all.join(", "));
+    let error = format!("there is no path {}. The routes are: {}", uri.path(), all.join(", "));
     ApiError::new(StatusCode::NOT_FOUND, error)
 }

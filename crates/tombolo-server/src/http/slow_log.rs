@@ -16,7 +16,7 @@ struct SlowCommand {
     id: u64,
     at: u64,
     micros: u64,
-    words: Vec<String>,
+    args: Vec<String>,
     address: String,
     client: String,
 }
@@ -26,8 +26,8 @@ pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
     let server = caller.state.settings.activity.server();
     let entries = server.map(|server| server.statistics.slow_log.latest(MOST)).unwrap_or_default();
     let shown = |Entry { number, at, micros, words, address, client }: Entry| {
-        let words = words.0.iter().map(|word| String::from_utf8_lossy(word).into()).collect();
-        SlowCommand { id: number, at: at * 1_000, micros, words, address, client }
+        let args = words.0.iter().map(|word| String::from_utf8_lossy(word).into()).collect();
+        SlowCommand { id: number, at: at * 1_000, micros, args, address, client }
     };
     response::field("commands", entries.into_iter().map(shown).collect::<Vec<_>>())
 }

@@ -50,12 +50,25 @@ impl ApiState {
             settings,
             walk: Arc::new(Semaphore::new(1)),
             searches: Arc::new(Semaphore::new(2)),
-            backups: Places::new(8, "backups are being made: try again when one has ended"),
+            backups: Places::new(
+                8,
+                "backups are already running, which is the limit; try again when one has finished",
+            ),
             backup_loan: Arc::new(Semaphore::new(1)),
-            restores: Places::new(2, "restores are arriving: try again when one has ended"),
+            restores: Places::new(
+                2,
+                "restores are already running, which is the limit; try again when one has finished",
+            ),
             restoring: Mutex::default(),
-            viewers: Places::new(32, "clients follow the status already: close one"),
-            watches: Places::new(64, "clients watch tables already: close one"),
+            viewers: Places::new(
+                32,
+                "clients already follow the live status, which is the limit; close one, such as a \
+                 dashboard tab",
+            ),
+            watches: Places::new(
+                64,
+                "clients already watch tables, which is the limit; close one of them",
+            ),
             history: History::default(),
             scrapes: Scrapes::default(),
         })
@@ -70,7 +83,7 @@ impl ApiState {
 
     /// Returns the node's status, with the certificate for clients and the risks of their commands.
     pub(super) fn status(&self) -> Status {
-        let mut status = self.node.status();
+        let mut status = crate::databases::status(&self.node);
         if let Some(tls) = &self.settings.tls {
             status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
         }

@@ -99,6 +99,11 @@ fn show(caller: &Caller, name: &str) -> Answer {
     let status = caller.status();
     let table = status.tables.iter().find(|table| table.name == name);
     // Another client may have dropped the table in the meantime.
-    let gone = || ApiError::new(StatusCode::CONFLICT, format!("table {name:?} is gone"));
+    let gone = || {
+        ApiError::new(
+            StatusCode::CONFLICT,
+            format!("table {name:?} was dropped while the request was running"),
+        )
+    };
     Ok(response::ok(table.ok_or_else(gone)?))
 }

@@ -137,6 +137,7 @@ fn member(name: &str, is_self: bool) -> NodeStatus {
 fn table(name: &str) -> TableStatus {
     build!(TableStatus {
         name: name.into(),
+        database: Some(0),
         config: TableConfig::last_writer_wins(),
         records: 7,
         bytes: 700,
@@ -283,7 +284,7 @@ fn full_status() -> Status {
         node: "n".into(),
         missing: vec!["a".into()],
         unknown: vec![],
-        conflicts: vec![],
+        mismatched: vec![],
     })];
     status.freshness.nodes = vec![
         build!(NodeFreshness {

@@ -35,7 +35,7 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
-    let cursor = cursor.map_err(|error| bad(format!("the cursor cannot be used: {error}")))?;
+    let cursor = cursor.map_err(|error| bad(format!("invalid cursor: {error}")))?;
     let place = caller.state.watches.take()?;
     let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
     // `follow` matches the full pattern. A prefix only keeps most other keys out of the queue.

@@ -22,7 +22,9 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
     let (table, key) = caller.locate(&query.table, key, name_of)?;
     let value = value.value(&table, &key)?;
     if query.keep_ttl && (query.ttl_ms.is_some() || table.kind() == Kind::Bag) {
-        return Err(bad("keep_ttl goes neither with ttl_ms nor with a bag: leave it out"));
+        return Err(bad(
+            "keep_ttl cannot be combined with ttl_ms, or used in a bag; omit keep_ttl",
+        ));
     }
 
     let receipt = match table.kind() {

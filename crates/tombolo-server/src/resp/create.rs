@@ -73,7 +73,7 @@ pub(crate) async fn create_exactly(
     let request = Request { node, settings, name, declaration };
     let Some(number) = number else { return request.without_number().await };
     if !wait_for_numbers(node).await {
-        let why = "this node does not know the database numbers of its cluster yet; try again";
+        let why = "this node has not received the database numbers from its cluster yet; try again";
         return Err(OperationError::not_yet(why.to_owned()));
     }
     if table_name(node, number) == name {
@@ -98,8 +98,8 @@ pub(crate) async fn create_exactly(
         }
     }
     Err(OperationError::not_yet(format!(
-        "clients select database {number} again and again, which creates a strict table with \
-         that number; try again"
+        "cannot assign database number {number}, because clients keep selecting it, which creates \
+         a strict table with that number; try again"
     )))
 }
 
@@ -160,8 +160,9 @@ impl Request<'_> {
         if node.raw_table(&default).is_some_and(|it| it.was_written()) {
             // The number is not taken back, because clients may have written to the new table.
             return Err(OperationError::Conflict(format!(
-                "{name} is database {number} now, but a client has written to that database \
-                 meanwhile; its keys are in the table {default}"
+                "{name} is database {number} now, but a client wrote to that database in the \
+                 meantime; those keys are in the table {default}; read them after `SELECT \
+                 {default}`"
             )));
         }
         Ok(())
@@ -194,7 +195,8 @@ async fn record_number(
 
 fn taken(number: u8, owner: &str) -> OperationError {
     OperationError::Conflict(format!(
-        "the table is there, but database {number} is the table {owner}: choose another number, \
-         or run `tombolo drop {owner}` if nobody needs its keys"
+        "the table exists, but did not get its database number, because database {number} is the \
+         table {owner}; choose another number, or run `tombolo drop {owner}` if nobody needs its \
+         keys"
     ))
 }

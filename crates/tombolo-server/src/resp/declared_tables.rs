@@ -44,7 +44,9 @@ pub(super) async fn create_declared(
         match try_create(node, settings, spec).await {
             Ok(()) => break,
             Err(OperationError::Bad(reason)) => {
-                tracing::error!("the declared table {name} cannot be created: {reason}");
+                tracing::error!(
+                    "cannot create the table {name} from the setting `tables`: {reason}"
+                );
                 break;
             }
             Err(error) => pending.postpone(name, error.to_string()),
@@ -119,7 +121,7 @@ async fn bind_function(node: &Node, name: &str) {
                 false => old,
             };
             if let Err(error) = node.admin().alter_with(name, change).await {
-                return tracing::warn!("table {name} does not get its conflict function: {error}");
+                return tracing::warn!("cannot set the conflict function of table {name}: {error}");
             }
         }
         sleep(FUNCTION_INTERVAL).await;

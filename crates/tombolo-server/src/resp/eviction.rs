@@ -105,14 +105,14 @@ impl Shared {
 /// Keeps the policy of the databases as it was set. Never returns.
 pub(super) async fn keep_policy(shared: Arc<Shared>) {
     while let Err(error) = shared.apply_policy_at_start().await {
-        tracing::warn!("--{POLICY} does not apply yet, and is tried again: {error}");
+        tracing::warn!("cannot apply --{POLICY} yet, will retry: {error}");
         tokio::time::sleep(CHECK).await;
     }
     shared.has_set_policy.store(true, Relaxed);
     loop {
         tokio::time::sleep(CHECK).await;
         if let Err(error) = shared.give_policy_to_new_databases().await {
-            tracing::warn!("a new database does not have the {POLICY}: {error}");
+            tracing::warn!("cannot apply the {POLICY} to a new database: {error}");
         }
     }
 }

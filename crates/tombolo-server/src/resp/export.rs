@@ -66,7 +66,7 @@ pub(crate) async fn begin(
     dialect: Dialect,
 ) -> Result<Pieces, Failure> {
     let place = Semaphore::try_acquire_owned(Arc::clone(&shared.exports)).map_err(|_| {
-        Failure::other("ERR too many exports are being sent: try again when one has ended")
+        Failure::other("ERR too many exports are running; try again when one has finished")
     })?;
     let (numbered, left_out) = if only_functions {
         shared.numbers_known().await?;
@@ -103,7 +103,11 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
         let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
         match numbers.next() {
             Some(number) if !table.is_typed() => {
-                let twice = |it| format!("database {it}: its table {name} is database {number}");
+                let twice = |it| {
+                    format!(
+                        "database {it}: its table {name} is exported as database {number} instead"
+                    )
+                };
                 left_out.extend(numbers.map(twice));
                 if table.hides_collections() {
                     let note = "the collections that its configuration hides; see `tombolo check`";
@@ -112,7 +116,9 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
                 numbered.push((number, table.clone()));
             }
             _ if name.starts_with(OWN_TABLES) || !has_visible_records(&table) => {}
-            _ if !table.is_typed() => left_out.push(format!("table {name}: it has no number")),
+            _ if !table.is_typed() => {
+                left_out.push(format!("table {name}: it has no database number"));
+            }
             _ => left_out.push(format!("table {name}: Redis clients cannot use it")),
         }
     }
@@ -147,7 +153,7 @@ fn refusal(error: BackupError) -> String {
 }
 
 fn given_up(error: BackupError) -> io::Error {
-    tracing::warn!("an export has failed as a backup would: {error}");
+    tracing::warn!("an export failed: {error}");
     io::Error::other(error)
 }
 
@@ -196,7 +202,10 @@ impl Export {
                 taken.extend(names());
                 return true;
             };
-            self.left_out.push(format!("library {}: another one has {name} too", library.name));
+            self.left_out.push(format!(
+                "library {}: another library also defines the function {name}",
+                library.name
+            ));
             false
         });
         Ok(all)
@@ -241,15 +250,16 @@ fn write_losses(file: &mut rdb::Writer<impl Write>, table: &TableExport) -> io::
     }
     if owned_by_nodes > 0 {
         let note = format!(
-            "table {name}: {owned_by_nodes} records end with their node here, but stay in Redis \
-             until they are deleted"
+            "table {name}: {owned_by_nodes} records are tied to the node that wrote them, but will \
+             stay in Redis until they are deleted"
         );
         write_note(file, WARNING, &note)?;
     }
     if member_expiries > 0 {
         let note = format!(
-            "table {name}: {member_expiries} members of sets have an expiry or a lease here, but \
-             stay in Redis until they are removed, because other members of their sets have none"
+            "table {name}: {member_expiries} set members have a TTL or a lease, but will stay in \
+             Redis until they are removed, because Redis can expire only an entire set, and other \
+             members of those sets do not expire"
         );
         write_note(file, WARNING, &note)?;
     }

@@ -46,8 +46,8 @@ pub(crate) fn of_call(error: WriteError, waited: Duration) -> Failure {
 pub(crate) fn unacknowledged(lacking: &AckTimeout, waited: Duration) -> Failure {
     let shortfall = lacking.shortfall().map(|text| text + "; ").unwrap_or_default();
     Failure::Other(format!(
-        "NOACK applied here, but acknowledged only by [{}] within {} ms, missing [{}]; \
-         {shortfall}replication continues",
+        "NOACK the write was applied here, but acknowledged only by [{}] within {} ms, missing \
+         [{}]; {shortfall}replication continues, so do not repeat the write",
         lacking.by.join(", "),
         waited.as_millis(),
         lacking.missing.join(", "),
@@ -69,13 +69,14 @@ impl From<OperationError> for Failure {
 #[cold]
 pub(crate) fn typed() -> Failure {
     Failure::other(
-        "WRONGTYPE the table is typed: it holds the values of a Rust program. Use `tombolo get`, \
-         `set`, `del` and `scan` or HTTP, which show and take JSON. To share a table with Redis \
-         clients, the program creates it with Definition::plain",
+        "WRONGTYPE the table is typed: it stores the values of a Rust application, which Redis \
+         commands cannot read or write. Use `tombolo get`, `set`, `del` and `scan`, or the HTTP \
+         API, which use JSON. To share a table with Redis clients, the application must create it \
+         with Definition::plain",
     )
 }
 
 /// Returns the reply to a command on a table that was dropped.
 pub(crate) fn dropped(table: &RawTable) -> Failure {
-    Failure::Other(format!("ERR the table {} was dropped; SELECT another", table.name()))
+    Failure::Other(format!("ERR the table {} was dropped; SELECT another table", table.name()))
 }

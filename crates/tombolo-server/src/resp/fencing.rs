@@ -38,7 +38,10 @@ impl Fencing {
         if let Majority::JustLost(why) = majority
             && (sentinel.is_some() || requires_majority)
         {
-            tracing::warn!("this node disconnects the clients of its Redis port: {why}");
+            tracing::warn!(
+                "this node disconnects the clients of its Redis port, so that they fail over to \
+                 another node: {why}"
+            );
             disconnects_once = true;
             let of_master = sentinel.filter(|_| self.was_master);
             self.named_until = of_master.map(|sentinel| Instant::now() + sentinel.named_after_loss);

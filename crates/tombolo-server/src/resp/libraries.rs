@@ -179,7 +179,8 @@ impl Libraries {
             bytes += loaded.size();
             if earlier == MOST || bytes > room {
                 return Err(Failure::Other(format!(
-                    "OOM the nodes keep {MOST} libraries, of {room} bytes together; delete others"
+                    "OOM the cluster stores at most {MOST} libraries with {room} bytes in total; \
+                     delete unused libraries with FUNCTION DELETE"
                 )));
             }
             let mut functions = loaded.library.functions.iter().map(|function| &function.name);

@@ -87,14 +87,16 @@ const OPEN_AGAIN: Duration = Duration::from_millis(200);
 /// Time for which the first clients wait for a strict database 0, before they get an error.
 const OPENS_WITHIN: Duration = Duration::from_secs(3);
 /// Reply to them while the node waits for its cluster.
-const JOINING: &str = "-LOADING this node is waiting for its cluster, which has database 0\r\n";
+const JOINING: &str =
+    "-LOADING this node is waiting to get database 0 from its cluster; try again shortly\r\n";
 
 /// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
 /// the same time again. Both times are as in Redis.
 const PROBE_AFTER: Duration = Duration::from_secs(300);
 
 /// Reply to a client on another machine that does not use TLS.
-const NEEDS_TLS: &str = "-ERR this node takes only TLS from other machines: use rediss://\r\n";
+const NEEDS_TLS: &str =
+    "-ERR this node accepts only TLS connections from other machines: use rediss://\r\n";
 
 impl AclFile {
     /// Reads an ACL file.
@@ -345,13 +347,16 @@ async fn open_default(
                 ) => why,
                 Err(error @ CreateError::Uncertain(_)) => error.to_string(),
                 Ok(table) if !table.is_strict() && settings.strict_databases.contains(&0) => {
-                    let text = "strict-databases has 0, and database 0 exists and is not strict";
+                    let text = "the setting strict-databases includes 0, but database 0 already \
+                                exists and is not strict; remove 0 from the setting";
                     return Err(CreateError::Strict(text.to_owned()));
                 }
                 opened => return opened,
             };
             if lock(&told).replace(why.clone()).is_none_or(|before| before != why) {
-                tracing::warn!("database 0 is not there yet: {why}");
+                tracing::warn!(
+                    "Redis clients must wait, because database 0 is not available yet: {why}"
+                );
             }
             tokio::time::sleep(OPEN_AGAIN).await;
         }

@@ -50,7 +50,8 @@ impl Shared {
         }
         let table = self.node.raw_table(name).ok_or_else(|| {
             Failure::Other(format!(
-                "ERR there is no table '{name}'; TOMBOLO CREATE {name} would create it"
+                "ERR there is no table '{name}'; create it with TOMBOLO CREATE {name}, or list the \
+                 tables with TOMBOLO TABLES"
             ))
         })?;
         Ok(self.after_initial_sync(table).await)
@@ -177,14 +178,15 @@ impl Shared {
                     continue;
                 }
                 tracing::warn!(
-                    "closed the Redis connection of {}: database {number} is the table {is} now. \
-                     What it has written stays in the table {was}",
+                    "closed the Redis connection of {}, because database {number} is now the table \
+                     {is}. The client's earlier writes stay in the table {was}",
                     client.address
                 );
                 client.kill();
             } else if !client.is_sentinel && !details.is_strict && is_strict(was) {
                 tracing::warn!(
-                    "closed the Redis connection of {}: {was} is strict",
+                    "closed the Redis connection of {}, because its table {was} is now a strict \
+                     table; the client can reconnect",
                     client.address
                 );
                 client.kill();

@@ -47,14 +47,19 @@ fn of_databases(shared: &Shared) -> Vec<String> {
         let consistency = shared.settings.consistency_of(number);
         if declared.consistency != consistency {
             found.push(format!(
-                "--consistency {consistency} does not apply to database {number}, which exists and \
-                 is {}; use `tombolo alter`, or to or from strict copy its keys to a new table",
+                "--consistency {consistency} does not apply to database {number}, which already \
+                 exists and is {}; change the mode with `tombolo alter`. A change to or from \
+                 strict requires copying the keys to a new table",
                 declared.consistency
             ));
         }
         let can_evict = declared.kind != Kind::Bag && !table.is_strict();
         if let Some(policy) = policy.filter(|policy| *policy != declared.evict) {
-            let remedy = if can_evict { "CONFIG SET changes that" } else { "it cannot evict" };
+            let remedy = if can_evict {
+                "change it with CONFIG SET maxmemory-policy"
+            } else {
+                "a bag or a strict table cannot evict keys"
+            };
             found.push(format!(
                 "--maxmemory-policy {policy} does not apply to database {number}, which has {}; \
                  {remedy}",
@@ -75,8 +80,8 @@ fn of_declared_tables(shared: &Shared) -> Vec<String> {
         }
         let Some(table) = shared.node.raw_table(name) else {
             found.push(format!(
-                "the setting `tables` has {name}, which does not exist any more; remove it there, \
-                 or the next start of this node creates it again"
+                "the setting `tables` lists the table {name}, which was dropped; remove it from \
+                 the setting, or this node will create it again at its next start"
             ));
             continue;
         };
@@ -93,8 +98,9 @@ fn of_declared_tables(shared: &Shared) -> Vec<String> {
         }
         if let Some(number) = spec.number().filter(|number| shared.table_name(*number) != name) {
             found.push(format!(
-                "the setting `tables` does not give {name} the number {number}, because that \
-                 database is the table {}; choose another number, or drop that table and restart",
+                "the setting `tables` cannot give {name} the database number {number}, because \
+                 that database is the table {}; choose another number, or drop that table and \
+                 restart",
                 shared.table_name(number)
             ));
         }

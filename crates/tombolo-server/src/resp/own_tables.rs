@@ -25,10 +25,10 @@ pub(crate) fn check_filled(node: &Node, name: &str) -> Result<(), Failure> {
 /// Puts a change of one of these tables on this node's disk, before a client is told of it.
 pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
     let saved = tokio::time::timeout(PATIENCE, node.admin().save(name)).await;
-    saved.unwrap_or_else(|_| Err(io::Error::other("its disk hangs"))).map_err(|error| {
+    saved.unwrap_or_else(|_| Err(io::Error::other("the disk does not respond"))).map_err(|error| {
         Failure::Other(format!(
-            "ERR the change applies, but this node cannot save it: {error}; mend its data \
-             directory, and send the command again"
+            "ERR the change is in effect, but this node cannot save it to disk: {error}; fix the \
+             node's data directory, and send the command again"
         ))
     })
 }

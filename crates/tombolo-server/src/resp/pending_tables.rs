@@ -71,7 +71,9 @@ impl PendingTables {
     /// Notes why a table is still pending, and logs each new reason.
     pub(super) fn postpone(&self, name: &str, reason: String) {
         if let Some(pending) = lock(&self.by_name).get_mut(name).filter(|it| it.reason != reason) {
-            tracing::info!("the declared table {name} is not there yet: {reason}");
+            tracing::info!(
+                "the table {name} from the setting `tables` is not created yet: {reason}"
+            );
             pending.reason = reason;
         }
     }

@@ -62,8 +62,10 @@ impl Interpreter for Lua {
             return known.clone();
         }
         let found = self.node.upgrade().and_then(|node| find(&node, function));
-        let (name, library) =
-            found.ok_or("has no text on this node; `tombolo status` says what to do")?;
+        let (name, library) = found.ok_or(
+            "cannot run, because this node does not have its source code; `tombolo status` shows \
+             the fix",
+        )?;
         let decision = decide(&library, name, key, values);
         let (decided, bytes) = &mut *lock(&self.decided);
         if *bytes > REMEMBERED {
@@ -87,8 +89,8 @@ pub(crate) fn may_choose(rights: Rights<'_>, table: &str, policy: &Policy) -> bo
 }
 
 /// The refusal of a user that may not.
-pub(crate) const NEEDED: &str = "a policy in Lua needs the rights to FUNCTION LOAD, and to \
-    read and write all keys of its table";
+pub(crate) const NEEDED: &str = "setting a Lua conflict function requires the permissions to run \
+                                 FUNCTION LOAD, and to read and write all keys of the table";
 
 /// Refuses a policy for `table` that no node can carry out. A function in Lua gets the digest of
 /// the library that has it now, whose text all linked nodes have afterwards.
@@ -103,8 +105,9 @@ pub(crate) async fn prepare(
     }
     if let Some(name) = node.admin().missing_function(policy) {
         return Err(OperationError::Bad(format!(
-            "no node can carry out policy={policy}: no Rust program in the cluster has registered \
-             {name:?}. Start one first, or load a function in Lua and declare lua(NAME)"
+            "no node can run policy={policy}, because no Rust application in the cluster has \
+             registered the conflict function {name:?}. Start that application first, or load a \
+             Lua function and use the policy lua(NAME)"
         )));
     }
     let Policy::Lua(function) = policy else { return Ok(()) };
@@ -112,11 +115,16 @@ pub(crate) async fn prepare(
         return Ok(());
     }
     let Some((loaded, _)) = Libraries::new(node.clone()).with_function(function.as_bytes()) else {
-        let text = format!("there is no function {function:?}; load its library by FUNCTION LOAD");
+        let text =
+            format!("there is no function {function:?}; load its library with FUNCTION LOAD");
         return Err(OperationError::Bad(text));
     };
     let digest = &loaded.sha1[..DIGITS];
-    let refusal = |failure| OperationError::Conflict(format!("the text was not kept: {failure}"));
+    let refusal = |failure| {
+        OperationError::Conflict(format!(
+            "cannot store the source code of the conflict function: {failure}"
+        ))
+    };
     let texts = own_table(node, TEXTS).await.map_err(refusal)?;
     let receipt = texts.insert(digest.as_bytes(), &loaded.source, None)?;
     let acked = texts.acknowledged(receipt, Ack::All, PATIENCE).await;
@@ -147,8 +155,9 @@ pub(super) async fn prepare_create(
     {
         if !loaded.sha1.starts_with(digest) {
             tracing::info!(
-                "table {table} keeps the function {function}, although the loaded library \
-                 differs; `TOMBOLO ALTER {table} POLICY {policy}` applies the loaded one"
+                "table {table} still uses the previous version of the conflict function \
+                 {function}; run `TOMBOLO ALTER {table} POLICY {policy}` to apply the version that \
+                 is loaded now"
             );
         } else if find(node, function).is_none() {
             // The cluster has lost the text, and the client has loaded it again.

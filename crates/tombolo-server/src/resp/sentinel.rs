@@ -127,7 +127,11 @@ impl Sentinel {
         let due = named.replaced.take_if(|(_, due)| *due <= Instant::now());
         let Some(((old, _), new)) = due.zip(named.latest.clone()) else { return };
         drop(named);
-        tracing::info!("the Sentinel's master is {}, and was {}", new.node, old.node);
+        tracing::info!(
+            "the master that Sentinel reports is now {}, and was {}",
+            new.node,
+            old.node
+        );
         let is_down = !self.offers().contains(&old);
         for name in &self.names {
             // node-redis does not listen to `+switch-master`.

@@ -81,8 +81,8 @@ impl Settings {
             return Ok(());
         }
         Err(OperationError::Conflict(format!(
-            "strict-databases keeps database {number} for a strict table, and this one is not \
-             strict; drop it if it exists, or change the setting"
+            "the setting strict-databases reserves database {number} for a strict table, and this \
+             table is not strict; drop the table if it exists, or change the setting"
         )))
     }
 }

@@ -48,7 +48,7 @@ pub(crate) struct Shared {
     pub(crate) master_choice: MasterChoice,
     pub(crate) sentinel: Option<Sentinel>,
     /// True while the node closes new connections to its Redis port, for lack of a majority.
-    pub(super) turns_away: AtomicBool,
+    pub(crate) turns_away: AtomicBool,
     pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
     /// The same moment, in seconds since the Unix epoch.

@@ -45,10 +45,12 @@ impl Use {
 
     fn loss(self) -> &'static str {
         match self {
-            Use::Locks => "In a split, or after a crash, two clients can hold the same lock.",
+            Use::Locks => {
+                "In a network partition, or after a crash, two clients can hold the same lock."
+            }
             Use::Queues => {
-                "In a split, two workers can get the same job. A crash of all nodes loses the \
-                 latest jobs."
+                "In a network partition, two workers can get the same job. A crash of all nodes \
+                 loses the latest jobs."
             }
         }
     }
@@ -179,9 +181,9 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
                 shown.loss()
             ),
             remedy: format!(
-                "Move the {name} to a strict table: after `TOMBOLO CREATE {name} CONSISTENCY \
-                 strict INDEX N`, with a free number N, their clients select database N. This \
-                 risk is named for an hour after the last use."
+                "Move the {name} to a strict table: run `TOMBOLO CREATE {name} CONSISTENCY strict \
+                 INDEX N` with a free database number N, and let the clients select database N. \
+                 This risk is listed until an hour after the last such use."
             ),
         })
     };

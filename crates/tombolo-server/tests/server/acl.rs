@@ -52,7 +52,10 @@ fn a_user_can_be_locked_out_when_the_memory_is_full() {
 fn requirepass_is_the_password_of_the_default_user_on_every_node() {
     let servers = pair();
     let mut client = servers[0].connect();
-    client.refused("config set timeout 0 requirepass word", &["requirepass", "command of its own"]);
+    client.refused(
+        "config set timeout 0 requirepass word",
+        &["requirepass", "separate CONFIG SET command"],
+    );
     client.ask("config set requirepass word", "+OK|");
     // As in Redis, connections that were let in stay.
     client.ask("ping", "+PONG|");
@@ -267,7 +270,7 @@ fn a_conflict_of_users_concerns_only_those_who_may_do_everything() {
     reader.call("hello 3");
     assert_eq!(reader.call("tombolo conflicts")["conflicts"], json!([]));
     let undo = format!("tombolo undo {}", noted[0]["id"].as_str().unwrap());
-    reader.refused(&undo, &["has an entry"]);
+    reader.refused(&undo, &["there is no entry"]);
     admins[at].ask(&undo, "+OK|");
 }
 
@@ -389,7 +392,7 @@ fn http_has_the_same_users() {
     assert_eq!((code, found["records"].as_array().unwrap().len()), (200, 1), "{found}");
     assert_eq!(get("/api/v1/record?table=default&key=app:a").1["value"], "1");
     assert_eq!(get("/api/v1/status").0, 200);
-    let refused = |answer| web::refused(answer, 403, &["the user reader has no right"]);
+    let refused = |answer| web::refused(answer, 403, &["user reader has no permission"]);
     refused(get("/api/v1/record?table=default&key=other"));
     assert_eq!(get("/api/v1/conflicts").0, 200);
     refused(get("/api/v1/backup"));

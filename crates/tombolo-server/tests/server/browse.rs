@@ -168,7 +168,7 @@ fn records_of_every_kind_are_found_by_a_pattern() {
     refused(get(server.http, "/api/v1/records?table=set&limit=0"), 400, &["from 1 to 1000"]);
     refused(get(server.http, "/api/v1/records?table=set&cursor=x"), 400, &["cursor"]);
     refused(get(server.http, "/api/v1/record?table=set&key=none"), 404, &["no such record"]);
-    refused(get(server.http, "/api/v1/record?table=set"), 400, &["one of key"]);
+    refused(get(server.http, "/api/v1/record?table=set"), 400, &["one of the parameters key"]);
 }
 
 #[test]
@@ -199,7 +199,11 @@ fn a_watch_tells_every_change_once_also_over_several_streams() {
     assert_eq!(told(event), "insert room:2 go");
     refused(get(server.http, "/api/v1/watch?table=default&cursor=x"), 400, &["cursor"]);
     let both = json!({ "table": "default", "key": "a", "key_base64": "YQ==", "value": "b" });
-    refused(post(server.http, "/api/v1/records/set", both), 400, &["one of key and key_base64"]);
+    refused(
+        post(server.http, "/api/v1/records/set", both),
+        400,
+        &["one of the parameters key and key_base64"],
+    );
     let member = json!({ "table": "default", "key_base64": "/1T/aA==", "value": "x" });
     refused(post(server.http, "/api/v1/records/set", member), 400, &["FF 54 FF"]);
 }

@@ -119,7 +119,7 @@ fn an_export_has_every_type_database_and_library_and_names_what_it_lacks() {
     let keys = keys.map(|(database, key, expires, items)| (database, key, expires, items.into()));
     assert_eq!(found.collect::<Vec<_>>(), keys);
     assert_eq!(content.libraries, [LIBRARY.as_bytes()]);
-    assert_eq!(content.left_out, ["table other: it has no number"]);
+    assert_eq!(content.left_out, ["table other: it has no database number"]);
 
     client.ask("replconf rdb-filter-only functions", "+OK|");
     let content = export(&mut client);
@@ -142,7 +142,7 @@ fn of_two_libraries_with_one_function_an_export_has_one_and_names_the_other() {
     until("it has both", || client.call("function list").as_array().unwrap().len() == 2);
     let content = export(&mut client);
     assert_eq!(content.libraries, [LIBRARY.as_bytes()]);
-    assert_eq!(content.left_out, ["library bank: another one has one too"]);
+    assert_eq!(content.left_out, ["library bank: another library also defines the function one"]);
 }
 
 #[test]
@@ -486,8 +486,8 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     let [unresolved] = &content.left_out[..] else { panic!("{:?}", content.left_out) };
     assert!(unresolved.starts_with("table t: all but the newest value of 1 unresolved keys"));
     let [owned, members] = &content.warnings[..] else { panic!("{:?}", content.warnings) };
-    assert!(owned.starts_with("table online: 2 records end with their node"), "{owned}");
-    assert!(members.starts_with("table teams: 3 members of sets"), "{members}");
+    assert!(owned.starts_with("table online: 2 records are tied to the node"), "{owned}");
+    assert!(members.starts_with("table teams: 3 set members"), "{members}");
 
     // A daemon has no Rust resolver, so it exports the newest value and says so.
     let resolve = |it| tombolo::TableConfig { policy: tombolo::Policy::Resolve("r".into()), ..it };
@@ -573,13 +573,13 @@ fn a_table_without_a_number_is_left_out_only_if_readers_see_a_record() {
         // The table stores the grant of the lease, which readers do not see.
         assert_eq!(export(&mut server.connect()).left_out, [""; 0]);
         client.call(&format!("tombolo with {lease} {write} ada here"));
-        let note = format!("table {name}: it has no number");
+        let note = format!("table {name}: it has no database number");
         assert_eq!(export(&mut server.connect()).left_out, [note]);
         client.ask(&format!("tombolo lease revoke {lease}"), ":1|");
         assert_eq!(export(&mut server.connect()).left_out, [""; 0]);
     }
     client.ask("tombolo create hashes\r\nselect hashes\r\nhset h f v", "+OK|+OK|:1|");
-    assert_eq!(export(&mut server.connect()).left_out, ["table hashes: it has no number"]);
+    assert_eq!(export(&mut server.connect()).left_out, ["table hashes: it has no database number"]);
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn expect_close(mut client: Client) {
 fn a_command_cannot_collect_more_than_the_limit() {
     let server = Server::start(Settings { max_reply: 10_000, ..Settings::default() });
     let mut client = server.connect();
-    let refused = "-ERR the reply is over the limit of 10000 bytes; ask for less at a time|";
+    let refused = "-ERR the reply is over the limit of 10000 bytes; request less data at a time|";
     client.command(&[b"SET", b"large", &vec![b'v'; 50_000]]);
     client.expect("+OK\r\n");
     client.ask("mget large large", refused);
@@ -113,7 +113,7 @@ fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
         client.ask(pop, "+QUEUED|");
         client.ask(
             "exec",
-            "*1|-ERR the reply is over the limit of 1000 bytes; ask for less at a time|",
+            "*1|-ERR the reply is over the limit of 1000 bytes; request less data at a time|",
         );
     });
 }
@@ -151,8 +151,8 @@ fn sort_cannot_multiply_its_elements() {
     client.expect(":50000\r\n");
     let patterns = [b"GET".as_slice(), b"#"].repeat(200_000);
     client.command(&[&[b"SORT".as_slice(), b"l"], &patterns[..]].concat());
-    client.expect("-ERR SORT takes more than 67108864 bytes from other keys; ");
-    assert_eq!(client.line(), "give a LIMIT, or fewer patterns");
+    client.expect("-ERR SORT would read more than 67108864 bytes from other keys; ");
+    assert_eq!(client.line(), "add a LIMIT, or use fewer patterns");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn watched_keys_have_a_limit_in_bytes() {
         client.line()
     };
     (0..4).for_each(|byte| assert_eq!(watch(byte), "+OK"));
-    assert!(watch(4).ends_with("of 4194304 bytes together"));
+    assert!(watch(4).ends_with("with 4194304 bytes in total"));
     client.ask("unwatch", "+OK|");
     client.ask("watch a", "+OK|");
 }

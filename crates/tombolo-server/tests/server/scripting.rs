@@ -389,7 +389,7 @@ fn a_script_works_in_one_database() {
     let set = "redis.call('select', 3); redis.call('set', 'k', 'three')";
     client.refused(
         &format!(r#"eval "{set}; redis.call('select', 0); redis.call('set', 'k', 'zero')" 0"#),
-        &["works in one database"],
+        &["can use only one database"],
     );
     client.ask(&format!(r#"eval "{set}; redis.call('select', 0)" 0"#), "$-1|");
     client.ask("get k", "$-1|");

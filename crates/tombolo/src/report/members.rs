@@ -51,7 +51,7 @@ pub(crate) fn of(engine: &Engine, members: &[NodeStatus], tables: &[TableStatus]
         }
         if !missing.is_empty() || !unknown.is_empty() || !conflicts.is_empty() {
             let node = name.clone();
-            summary.peer_tables.push(PeerTables { node, missing, unknown, conflicts });
+            summary.peer_tables.push(PeerTables { node, missing, unknown, mismatched: conflicts });
         }
     }
     summary

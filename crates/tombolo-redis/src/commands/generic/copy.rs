@@ -80,7 +80,9 @@ pub(super) fn copy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     let Options { database, replaces } = Options::parse(args)?;
     // The option DB gets here only in a script, which is limited to one table.
     if database.is_some() {
-        return Err(Failure::other("ERR COPY works within the selected database only"));
+        return Err(Failure::other(
+            "ERR a script can use only one database; call COPY with DB outside of the script",
+        ));
     }
     if args.at(1) == args.at(2) {
         return Err(Failure::other("ERR source and destination objects are the same"));

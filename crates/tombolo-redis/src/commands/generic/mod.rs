@@ -23,11 +23,11 @@ pub(super) const ROWS: &[Spec] = &[
     row("unlink", -2, WRITE | FAST, ALL, "key [key ...]", "Deletes keys, as DEL does.",
         Data(keys::del)).removes(),
     row("exists", -2, READ | FAST, ALL, "key [key ...]",
-        "The number of the given keys that exist.", Data(keys::exists)).shows_no_content(),
+        "Returns the number of the given keys that exist.", Data(keys::exists)).shows_no_content(),
     row("touch", -2, READ | FAST, ALL, "key [key ...]",
-        "The number of the given keys that exist, as EXISTS.", Data(keys::exists))
+        "Returns the number of the given keys that exist, as EXISTS.", Data(keys::exists))
         .shows_no_content(),
-    row("type", 2, READ | FAST, ONE, "key", "The type of a value.", Data(keys::type_of))
+    row("type", 2, READ | FAST, ONE, "key", "Returns the type of a value.", Data(keys::type_of))
         .shows_no_content(),
     row("rename", 3, WRITE, BOTH, "key newkey", "Renames a key.", Data(copy::rename))
         .takes_elements()
@@ -46,7 +46,7 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content()
         .routed_by(copy::move_route)
         .scope(|_| Scope::All),
-    row("dump", 2, READ, ONE, "key", "A value in the format of Redis's data files.",
+    row("dump", 2, READ, ONE, "key", "Serializes a value in the RDB format of Redis.",
         Data(dump::dump)),
     row("restore", -4, WRITE, ONE,
         "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
@@ -54,49 +54,52 @@ pub(super) const ROWS: &[Spec] = &[
         .routed_by(dump::restore_route)
         .listed_in(&[Category::Keyspace, Category::Dangerous]),
     row("expire", -3, WRITE | FAST, ONE, "key seconds [NX|XX|GT|LT]",
-        "Lets a key expire after some seconds.",
+        "Sets the TTL of a key in seconds.",
         Data(|at, args, reply| expiry::change(at, args, reply, Expiry::Seconds))),
     row("pexpire", -3, WRITE | FAST, ONE, "key milliseconds [NX|XX|GT|LT]",
-        "Lets a key expire after some milliseconds.",
+        "Sets the TTL of a key in milliseconds.",
         Data(|at, args, reply| expiry::change(at, args, reply, Expiry::Millis))),
     row("expireat", -3, WRITE | FAST, ONE, "key unix-seconds [NX|XX|GT|LT]",
-        "Lets a key expire at a time in seconds.",
+        "Sets the expiry time of a key in Unix seconds.",
         Data(|at, args, reply| expiry::change(at, args, reply, Expiry::UnixSeconds))),
     row("pexpireat", -3, WRITE | FAST, ONE, "key unix-milliseconds [NX|XX|GT|LT]",
-        "Lets a key expire at a time in milliseconds.",
+        "Sets the expiry time of a key in Unix milliseconds.",
         Data(|at, args, reply| expiry::change(at, args, reply, Expiry::UnixMillis))),
-    row("ttl", 2, READ | FAST, ONE, "key", "The seconds that a key has left.",
+    row("ttl", 2, READ | FAST, ONE, "key", "Returns the remaining TTL of a key in seconds.",
         Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::Seconds))),
-    row("pttl", 2, READ | FAST, ONE, "key", "The milliseconds that a key has left.",
+    row("pttl", 2, READ | FAST, ONE, "key", "Returns the remaining TTL of a key in milliseconds.",
         Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::Millis))),
-    row("expiretime", 2, READ | FAST, ONE, "key", "The expiry time of a key in Unix seconds.",
+    row("expiretime", 2, READ | FAST, ONE, "key",
+        "Returns the expiry time of a key in Unix seconds.",
         Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::UnixSeconds))),
     row("pexpiretime", 2, READ | FAST, ONE, "key",
-        "The expiry time of a key in Unix milliseconds.",
+        "Returns the expiry time of a key in Unix milliseconds.",
         Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::UnixMillis))),
     row("persist", 2, WRITE | FAST, ONE, "key", "Removes the expiry of a key.",
         Data(expiry::persist)),
     row("scan", -2, READ, NONE, "cursor [MATCH pattern] [COUNT count] [TYPE type]",
-        "Some of the keys, and a cursor for the next call.", Data(scan::scan)),
-    row("keys", 2, READ, NONE, "pattern", "All keys that match a pattern.",
+        "Iterates over the keys with a cursor.", Data(scan::scan)),
+    row("keys", 2, READ, NONE, "pattern", "Returns all keys that match a pattern.",
         Data(scan::keys)).listed_in(&[Category::Keyspace, Category::Dangerous]),
-    row("randomkey", 1, READ, NONE, "", "A random key.", Data(scan::randomkey)),
+    row("randomkey", 1, READ, NONE, "", "Returns a random key.", Data(scan::randomkey)),
     row("sort", -2, WRITE, ONE,
         "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC|DESC] \
          [ALPHA] [STORE destination]",
-        "The elements of a list, set or sorted set in another order.", Data(sort::sort))
+        "Sorts the elements of a list, set or sorted set.", Data(sort::sort))
         .stores(Store { from: 2, options: &["store"] })
         .needs_on_all(sort::needs_on_all)
         .listed_in(SORTING),
     row("sort_ro", -2, READ, ONE,
         "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC|DESC] [ALPHA]",
-        "The elements of a list, set or sorted set in another order.", Data(sort::sort_ro))
+        "Sorts the elements of a list, set or sorted set.", Data(sort::sort_ro))
         .needs_on_all(sort::needs_on_all)
         .listed_in(SORTING),
-    Spec::container("object", Group::Generic, "Details of how a value is stored."),
+    Spec::container("object", Group::Generic, "Inspects how a value is stored."),
     row("object|encoding", 3, READ, Keys(2, 2, 1), "key",
-        "The name that Redis has for the encoding.", Data(keys::encoding)).shows_no_content(),
-    row("object|refcount", 3, READ, Keys(2, 2, 1), "key", "Always 1: no value is shared.",
+        "Returns the name that Redis would use for the encoding of a \
+         value.", Data(keys::encoding)).shows_no_content(),
+    row("object|refcount", 3, READ, Keys(2, 2, 1), "key",
+        "Always returns 1, because values are not shared.",
         Data(keys::refcount)).shows_no_content(),
     Spec::help("object|help", Group::Generic),
 ];

@@ -47,8 +47,8 @@ impl LookUps<'_, '_> {
         // A pattern may name the same large value for every element.
         if self.size > MOST {
             let text = format!(
-                "ERR SORT takes more than {MOST} bytes from other keys; give a LIMIT, or fewer \
-                 patterns"
+                "ERR SORT would read more than {MOST} bytes from other keys; add a LIMIT, or use \
+                 fewer patterns"
             );
             return Err(Failure::Other(text));
         }

@@ -13,16 +13,16 @@ pub(super) const ROWS: &[Spec] = &[
     row("geoadd", -5, WRITE, ONE,
         "key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
         "Adds members at positions.", Data(positions::geoadd)),
-    row("geopos", -2, READ, ONE, "key [member [member ...]]", "The positions of members.",
+    row("geopos", -2, READ, ONE, "key [member [member ...]]", "Returns the positions of members.",
         Data(positions::geopos)),
     row("geohash", -2, READ, ONE, "key [member [member ...]]",
-        "The positions of members as geohashes.", Data(positions::geohash)),
+        "Returns the positions of members as geohashes.", Data(positions::geohash)),
     row("geodist", -4, READ, ONE, "key member1 member2 [M|KM|FT|MI]",
-        "The distance between two members.", Data(positions::geodist)),
+        "Returns the distance between two members.", Data(positions::geodist)),
     row("geosearch", -7, READ, ONE,
         "key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width \
          height unit [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
-        "The members within an area.", Data(search::geosearch)),
+        "Returns the members within an area.", Data(search::geosearch)),
     row("geosearchstore", -8, WRITE, BOTH,
         "destination source FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius \
          unit|BYBOX width height unit [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
@@ -30,16 +30,19 @@ pub(super) const ROWS: &[Spec] = &[
         .needs(Access::WRITE, Access::READ),
     row("georadius", -6, WRITE, ONE,
         "key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count \
-         [ANY]] [ASC|DESC] [STORE key|STOREDIST key]", "The members around a position.",
+         [ANY]] [ASC|DESC] [STORE key|STOREDIST key]", "Returns the members around a position.",
         Data(search::georadius)).stores(Store { from: 6, options: STORES }),
     row("georadius_ro", -6, READ, ONE,
         "key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count \
-         [ANY]] [ASC|DESC]", "The members around a position.", Data(search::georadius_ro)),
+         [ANY]] [ASC|DESC]", "Returns the members around a position.", Data(search::georadius_ro)),
     row("georadiusbymember", -5, WRITE, ONE,
         "key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \
-         [ASC|DESC] [STORE key|STOREDIST key]", "The members around another.",
+         [ASC|DESC] [STORE key|STOREDIST key]",
+        "Returns the members within a radius of another member.",
         Data(search::georadiusbymember)).stores(Store { from: 5, options: STORES }),
     row("georadiusbymember_ro", -5, READ, ONE,
         "key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \
-         [ASC|DESC]", "The members around another.", Data(search::georadiusbymember_ro)),
+         [ASC|DESC]",
+        "Returns the members within a radius of another \
+         member.", Data(search::georadiusbymember_ro)),
 ];

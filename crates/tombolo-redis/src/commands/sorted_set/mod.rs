@@ -29,41 +29,42 @@ pub(super) const ROWS: &[Spec] = &[
         "Adds to the score of a member.", Data(scores::zincrby)).shows_content(),
     row("zrem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.",
         Data(scores::zrem)).routed_by(scores::zrem_route).removes(),
-    row("zcard", 2, READ | FAST, ONE, "key", "The number of members.", Data(scores::zcard))
+    row("zcard", 2, READ | FAST, ONE, "key", "Returns the number of members.", Data(scores::zcard))
         .shows_no_content(),
-    row("zscore", 3, READ | FAST, ONE, "key member", "The score of a member.",
+    row("zscore", 3, READ | FAST, ONE, "key member", "Returns the score of a member.",
         Data(scores::zscore)),
     row("zmscore", -3, READ | FAST, ONE, "key member [member ...]",
-        "The scores of several members.", Data(scores::zmscore)),
+        "Returns the scores of several members.", Data(scores::zmscore)),
     row("zrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
-        "The number of members with a lower score.",
+        "Returns the number of members with a lower score.",
         Data(|at, args, reply| scores::rank(at, args, reply, End::Left))),
     row("zrevrank", -3, READ | FAST, ONE, "key member [WITHSCORE]",
-        "The number of members with a higher score.",
+        "Returns the number of members with a higher score.",
         Data(|at, args, reply| scores::rank(at, args, reply, End::Right))),
     row("zcount", 4, READ | FAST, ONE, "key min max",
-        "The number of members within a range of scores.",
+        "Returns the number of members within a range of scores.",
         Data(|at, args, reply| ranges::count(at, args, reply, By::Score))),
     row("zlexcount", 4, READ | FAST, ONE, "key min max",
-        "The number of members within a range of names.",
+        "Counts the members within a lexicographical range.",
         Data(|at, args, reply| ranges::count(at, args, reply, By::Name))),
     row("zrange", -4, READ, ONE,
         "key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
-        "Members within a range of ranks, scores or names.", Data(ranges::zrange)),
+        "Returns the members within a range of ranks or scores, or a lexicographical \
+         range.", Data(ranges::zrange)),
     row("zrevrange", -4, READ, ONE, "key start stop [WITHSCORES]",
-        "Members within a range of ranks, the highest score first.",
+        "Returns the members within a range of ranks, the highest score first.",
         Data(|at, args, reply| ranges::range(at, args, reply, By::Rank, End::Right))),
     row("zrangebyscore", -4, READ, ONE, "key min max [WITHSCORES] [LIMIT offset count]",
-        "Members within a range of scores.",
+        "Returns the members within a range of scores.",
         Data(|at, args, reply| ranges::range(at, args, reply, By::Score, End::Left))),
     row("zrevrangebyscore", -4, READ, ONE, "key max min [WITHSCORES] [LIMIT offset count]",
-        "Members within a range of scores, the highest first.",
+        "Returns the members within a range of scores, the highest first.",
         Data(|at, args, reply| ranges::range(at, args, reply, By::Score, End::Right))),
     row("zrangebylex", -4, READ, ONE, "key min max [LIMIT offset count]",
-        "Members within a range of names.",
+        "Returns the members within a lexicographical range.",
         Data(|at, args, reply| ranges::range(at, args, reply, By::Name, End::Left))),
     row("zrevrangebylex", -4, READ, ONE, "key max min [LIMIT offset count]",
-        "Members within a range of names, the greatest first.",
+        "Returns the members within a lexicographical range, in reverse order.",
         Data(|at, args, reply| ranges::range(at, args, reply, By::Name, End::Right))),
     row("zrangestore", -5, WRITE, BOTH,
         "dst src min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", "Stores a range of members.",
@@ -77,7 +78,7 @@ pub(super) const ROWS: &[Spec] = &[
         Data(|at, args, reply| ranges::remove(at, args, reply, By::Score)))
         .removes_in_portions(|at, args| ranges::divide_removal(at, args, By::Score)),
     row("zremrangebylex", 4, WRITE, ONE, "key min max",
-        "Deletes the members within a range of names.",
+        "Deletes the members within a lexicographical range.",
         Data(|at, args, reply| ranges::remove(at, args, reply, By::Name)))
         .removes_in_portions(|at, args| ranges::divide_removal(at, args, By::Name)),
     row("zpopmin", -2, WRITE | FAST | LEADER, ONE, "key [count]",
@@ -89,21 +90,21 @@ pub(super) const ROWS: &[Spec] = &[
         Data(|at, args, reply| scores::pop_some(at, args, reply, End::Right)))
         .shows_content().removes(),
     row("zmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] MIN|MAX [COUNT count]",
-        "Removes members of the first sorted set that has any.", Data(scores::zmpop))
+        "Pops members from the first non-empty sorted set.", Data(scores::zmpop))
         .counted_at(1)
         .shows_content().removes(),
     row("bzpopmin", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
-        "Removes the member with the lowest score. Waits for one.",
+        "Pops the member with the lowest score, blocking until there is one.",
         pop(|at, args, reply| scores::pop_first(at, args, reply, End::Left),
             waits::all_keys, Reply::null_array))
         .shows_content().removes(),
     row("bzpopmax", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
-        "Removes the member with the highest score. Waits for one.",
+        "Pops the member with the highest score, blocking until there is one.",
         pop(|at, args, reply| scores::pop_first(at, args, reply, End::Right),
             waits::all_keys, Reply::null_array))
         .shows_content().removes(),
     row("bzmpop", -5, WRITE | LEADER, NONE, "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
-        "Removes members of the first sorted set that has any. Waits for them.",
+        "Pops members from the first non-empty sorted set, blocking until there is one.",
         pop(scores::bzmpop, waits::counted_keys, Reply::null_array))
         .counted_at(2)
         .shows_content().removes(),
@@ -111,27 +112,27 @@ pub(super) const ROWS: &[Spec] = &[
         Data(scores::zrandmember)),
     row("zunion", -3, READ, NONE,
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
-        "The members of any of the sorted sets.",
+        "Returns the union of sorted sets.",
         Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Union)))
         .counted_at(1),
     row("zinter", -3, READ, NONE,
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]",
-        "The members that all sorted sets have.",
+        "Returns the intersection of sorted sets.",
         Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Intersection)))
         .counted_at(1),
     row("zdiff", -3, READ, NONE, "numkeys key [key ...] [WITHSCORES]",
-        "The members that only the first sorted set has.",
+        "Returns the members that only the first sorted set has.",
         Data(|at, args, reply| algebra::reply_with(at, args, reply, Operation::Difference)))
         .counted_at(1),
     row("zunionstore", -4, WRITE, ONE,
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
-        "Stores the members of any of the sorted sets.",
+        "Stores the union of sorted sets.",
         Data(|at, args, reply| algebra::store_with(at, args, reply, Operation::Union)))
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
     row("zinterstore", -4, WRITE, ONE,
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM|MIN|MAX]",
-        "Stores the members that all sorted sets have.",
+        "Stores the intersection of sorted sets.",
         Data(|at, args, reply| algebra::store_with(at, args, reply, Operation::Intersection)))
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
@@ -141,9 +142,9 @@ pub(super) const ROWS: &[Spec] = &[
         .counted_at(2)
         .needs(Access::WRITE, Access::READ),
     row("zintercard", -3, READ, NONE, "numkeys key [key ...] [LIMIT limit]",
-        "The number of members that all sorted sets have.", Data(algebra::zintercard))
+        "Counts the members of the intersection of sorted sets.", Data(algebra::zintercard))
         .counted_at(1),
     row("zscan", -3, READ, ONE, "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
-        "Some of the members with their scores, and a cursor.",
+        "Iterates over the members and scores of a sorted set with a cursor.",
         Data(|at, args, reply| paging::scan(at, args, reply, SortedSet))),
 ];

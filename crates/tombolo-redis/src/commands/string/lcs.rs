@@ -53,7 +53,8 @@ pub(super) fn lcs(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -
     // Time and memory grow with the product of the lengths, and the comparison never yields.
     if one.len().saturating_mul(other.len()) > WORK {
         return Err(Failure::Other(format!(
-            "ERR the values are too long to compare: the product of their lengths may be {WORK}"
+            "ERR the values are too long to compare: the product of their lengths must not exceed \
+             {WORK}"
         )));
     }
     let cells = (one.len() + 1) * (other.len() + 1);

@@ -13,7 +13,7 @@ use crate::spec::{ALL, BOTH, FAST, LEADER, NONE, ONE, PAIRS, READ, Run::Data, Sp
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
-    row("get", 2, READ | FAST, ONE, "key", "The value of a key.", Data(get::get)),
+    row("get", 2, READ | FAST, ONE, "key", "Returns the value of a key.", Data(get::get)),
     row("set", -3, WRITE, ONE,
         "key value [NX|XX|IFEQ value|IFNE value|IFDEQ digest|IFDNE digest] [GET] \
          [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL]",
@@ -29,7 +29,7 @@ pub(super) const ROWS: &[Spec] = &[
         Data(set::setnx)),
     row("mset", -3, WRITE, PAIRS, "key value [key value ...]", "Sets several keys together.",
         Data(set::mset)),
-    row("mget", -2, READ | FAST, ALL, "key [key ...]", "The values of several keys.",
+    row("mget", -2, READ | FAST, ALL, "key [key ...]", "Returns the values of several keys.",
         Data(get::mget)),
     row("getset", 3, WRITE | FAST | LEADER, ONE, "key value",
         "Sets a key and returns its old value.", Data(set::getset)).shows_content(),
@@ -41,7 +41,7 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content().removes(),
     row("delifeq", 3, WRITE | FAST | LEADER, ONE, "key value", "Deletes a key if it has a value.",
         Data(get::delifeq)).shows_content().removes(),
-    row("digest", 2, READ | FAST, ONE, "key", "A hash of a value, for IFDEQ and IFDNE.",
+    row("digest", 2, READ | FAST, ONE, "key", "Returns a hash of a value, for IFDEQ and IFDNE.",
         Data(condition::digest)),
     row("msetex", -4, WRITE, NONE,
         "numkeys key value [key value ...] [NX|XX] \
@@ -55,7 +55,8 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content(),
     row("getex", -2, WRITE | FAST, ONE,
         "key [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|PERSIST]",
-        "The value of a key. Can change the key's expiry.", Data(get::getex)).shows_content(),
+        "Returns the value of a key, and optionally changes its \
+         expiry.", Data(get::getex)).shows_content(),
     row("incr", 2, WRITE | FAST | LEADER, ONE, "key", "Adds one to a number.", Data(numbers::incr))
         .shows_content(),
     row("decr", 2, WRITE | FAST | LEADER, ONE, "key", "Subtracts one from a number.",
@@ -68,15 +69,16 @@ pub(super) const ROWS: &[Spec] = &[
         "Adds a floating-point number to a number.", Data(numbers::incrbyfloat)).shows_content(),
     row("append", 3, WRITE | FAST | LEADER, ONE, "key value", "Adds bytes to the end of a value.",
         Data(ranges::append)),
-    row("strlen", 2, READ | FAST, ONE, "key", "The length of a value.", Data(get::strlen))
+    row("strlen", 2, READ | FAST, ONE, "key", "Returns the length of a value.", Data(get::strlen))
         .shows_no_content(),
-    row("getrange", 4, READ, ONE, "key start end", "A part of a value.", Data(ranges::getrange)),
-    row("substr", 4, READ, ONE, "key start end", "A part of a value, as GETRANGE.",
+    row("getrange", 4, READ, ONE, "key start end",
+        "Returns a part of a value.", Data(ranges::getrange)),
+    row("substr", 4, READ, ONE, "key start end", "Returns a part of a value, as GETRANGE.",
         Data(ranges::getrange)),
     row("setrange", 4, WRITE | LEADER, ONE, "key offset value", "Overwrites a part of a value.",
         Data(ranges::setrange)),
     row("lcs", -3, READ, BOTH, "key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]",
-        "The longest common subsequence of two values.", Data(lcs::lcs)),
+        "Returns the longest common subsequence of two values.", Data(lcs::lcs)),
     row("msetnx", -3, WRITE | LEADER, PAIRS, "key value [key value ...]",
         "Sets several keys if none of them exists.", Data(set::msetnx)),
 ];

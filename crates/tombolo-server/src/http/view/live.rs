@@ -9,6 +9,9 @@ use tombolo::status::{NodeConvergence, TableStatus};
 pub struct LiveView {
     /// True if the node allows drills.
     pub fault_injection: bool,
+    /// True while the node refuses the connections of Redis clients because it has no majority,
+    /// for example with the setting `require-majority`.
+    pub refuses_clients: bool,
     /// User that the request came from.
     pub user: UserView,
     /// The node's status, without its tables.
@@ -21,14 +24,14 @@ pub struct LiveView {
     pub samples: Vec<Sample>,
 }
 
-/// A user with its rights.
+/// A user, and what its ACL permissions allow on the dashboard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct UserView {
     /// Name of the user.
     pub name: String,
-    /// The rights of the user, out of `read`, `set`, `delete`, `slowlog`, `write`, `operate` and
-    /// `drill`.
-    pub rights: Vec<String>,
+    /// What the user may do: any of `read`, `set`, `delete`, `slowlog`, `write`, `operate` and
+    /// `inject_faults`.
+    pub permissions: Vec<String>,
 }
 
 /// A table in an event.

@@ -292,15 +292,15 @@ impl Users {
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         if users.len() > MOST {
             return Err(Failure::Other(format!(
-                "ERR a cluster has at most {MOST} users: delete some with ACL DELUSER"
+                "ERR a cluster can have at most {MOST} users; delete some with ACL DELUSER"
             )));
         }
         if let Some(name) =
             users.iter().find(|(_, it)| it.describe().len() > LONGEST).map(|it| it.0)
         {
             return Err(Failure::Other(format!(
-                "ERR the rules of user '{name}' have more than {LONGEST} bytes: use patterns and \
-                 categories"
+                "ERR the rules of user '{name}' have more than {LONGEST} bytes; shorten them with \
+                 key patterns and command categories"
             )));
         }
         // The changes are one batch, so that no node sees a part of them.
@@ -401,9 +401,12 @@ impl Users {
     pub(crate) fn overruled(&self) -> Vec<String> {
         let default = self.default_user();
         let of_password = self.password.and(if !default.is_on() {
-            Some("--password does not apply: the user `default` is off")
+            Some("--password has no effect, because the user `default` is disabled")
         } else if default.passwords().len() > 1 {
-            Some("--password is not the only password of the user `default`: see ACL GETUSER")
+            Some(
+                "--password is not the only password of the user `default`; ACL GETUSER default \
+                 lists the hashes of all",
+            )
         } else {
             None
         });
@@ -421,8 +424,9 @@ impl Users {
         let more = if names.len() > LISTED { " and more" } else { "" };
         (!names.is_empty()).then(|| {
             format!(
-                "the ACL file {path} does not apply: the cluster's users overrule it, and differ \
-                 in {first:?}{more}. ACL LOAD applies the file, and ACL SAVE overwrites it"
+                "the ACL file {path} is ignored, because the cluster already has users, which \
+                 differ from the file in {first:?}{more}. Run ACL LOAD to apply the file, or ACL \
+                 SAVE to overwrite the file with the cluster's users"
             )
         })
     }

@@ -69,7 +69,7 @@ impl Monitoring {
         context: &mut Context<'_>,
         reply: &mut Reply,
     ) -> Poll<io::Result<()>> {
-        let unread = || io::Error::other("the client does not read the commands that it monitors");
+        let unread = || io::Error::other("the client does not read its MONITOR output fast enough");
         self.0
             .poll_recv(context)
             .map(|line| line.map(|line| reply.simple(&line)).ok_or_else(unread))

@@ -162,8 +162,8 @@ impl Task {
         let task = self.clone();
         node.account(move || {
             tracing::warn!(
-                "closed the Redis connection of {address}: the clients of this node hold too much \
-                 memory, and this one the most"
+                "closed the Redis connection of {address}: the clients of this node use too much \
+                 memory, and this client used the most"
             );
             task.abort();
         })

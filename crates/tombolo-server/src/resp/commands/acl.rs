@@ -18,33 +18,36 @@ use crate::resp::shared::Shared;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("acl", Group::Server, "Users and their rights, on every node.")),
+    help(Spec::container("acl", Group::Server,
+        "Manages users and their ACL permissions on all nodes.")),
     now(cat, Spec::server("acl|cat", -2, 0, Group::Server, "[category]",
-        "The categories of commands, or the commands of one.")),
+        "Returns the categories of commands, or the commands of one.")),
     later(boxed!(deluser), Spec::server("acl|deluser", -3, ADMIN, Group::Server,
-        "username [username ...]", "Deletes users, and ends their connections and leases."))
+        "username [username ...]",
+        "Deletes users, closes their connections and revokes their leases."))
         .takes_mib(1),
     now(dryrun, Spec::server("acl|dryrun", -4, ADMIN, Group::Server,
-        "username command [arg [arg ...]]", "Says if a user may execute a command."))
+        "username command [arg [arg ...]]", "Checks whether a user may execute a command."))
         .secret_from(|_| Some(4)).takes_mib(1),
     now(genpass, Spec::server("acl|genpass", -2, 0, Group::Server, "[bits]",
-        "A random password, of 256 bits by default.")),
+        "Generates a random password, of 256 bits by default.")),
     now(getuser, Spec::server("acl|getuser", 3, ADMIN, Group::Server, "username",
-        "The rights of a user.")),
+        "Returns the ACL permissions of a user.")),
     now(list, Spec::server("acl|list", 2, ADMIN, Group::Server, "",
-        "The users in the format of the ACL file.")),
+        "Returns the users in the format of the ACL file.")),
     later(boxed!(load), Spec::server("acl|load", 2, ADMIN, Group::Server, "",
-        "Replaces the users of all nodes by those in the ACL file of this one.")),
+        "Replaces the users on all nodes with those in this node's ACL file.")),
     now(log, Spec::server("acl|log", -2, ADMIN, Group::Server, "[count|RESET]",
-        "The latest commands and logins refused here.")),
+        "Lists the commands and logins that this node recently refused.")),
     later(boxed!(save), Spec::server("acl|save", 2, ADMIN, Group::Server, "",
         "Writes the users to the ACL file of this node.")),
     later(boxed!(setuser), Spec::server("acl|setuser", -3, ADMIN, Group::Server,
-        "username [rule [rule ...]]", "Changes the rights of a user, or creates it."))
+        "username [rule [rule ...]]", "Creates a user, or changes a user's ACL permissions."))
         .secret_from(|_| Some(2)).takes_mib(1),
-    now(users, Spec::server("acl|users", 2, ADMIN, Group::Server, "", "The names of the users.")),
+    now(users, Spec::server("acl|users", 2, ADMIN, Group::Server, "",
+        "Returns the names of the users.")),
     now(whoami, Spec::server("acl|whoami", 2, WHILE_JOINING, Group::Server, "",
-        "The user of this connection.")),
+        "Returns the user of this connection.")),
     help(Spec::help("acl|help", Group::Server)),
 ];
 
@@ -215,8 +218,9 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
     if name == DEFAULT_USER && session.shared.users.would_revoke_configured_password(rules) {
         return Err(Failure::other(
-            "ERR the password that this node was started with would stay valid, so nothing was \
-             changed: change --password, or turn the user off. Remove others with <password",
+            "ERR nothing was changed, because the password from --password would stay valid; \
+             change --password, or disable the user with `off`. To remove another password, use \
+             the rule <password",
         ));
     }
     let commands = session.shared.commands;
@@ -252,8 +256,8 @@ async fn revoke_leases_of_deleted(shared: &Shared) {
 
 /// Error of ACL LOAD and ACL SAVE without `--acl-file`. The first sentence is Redis's.
 const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. Start the \
-                       node with --acl-file, or change users with ACL SETUSER, which all nodes \
-                       keep";
+                       node with --acl-file, or change users with ACL SETUSER, which is replicated \
+                       to all nodes";
 
 async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let file = session.shared.users.file().ok_or_else(|| Failure::other(NO_FILE))?;
@@ -293,7 +297,11 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 async fn on_the_disk<R: Send + 'static>(
     step: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, Failure> {
-    let hangs = |_| Failure::other("ERR the disk of the ACL file hangs; mend it, and try again");
+    let hangs = |_| {
+        Failure::other(
+            "ERR the disk with the ACL file does not respond; check the disk, and try again",
+        )
+    };
     let ended = tokio::time::timeout(PATIENCE, task::spawn_blocking(step)).await;
     ended.map_err(hangs)?.map_err(|_| Failure::Stopped)
 }

@@ -22,25 +22,28 @@ use crate::resp::tuning::Tuning;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("config", Group::Server, "Settings, under Redis's names.")),
+    help(Spec::container("config", Group::Server,
+        "Reads and changes settings, under their Redis names.")),
     now(get, Spec::server("config|get", -3, ADMIN | WHILE_JOINING, Group::Server,
-        "pattern [pattern ...]", "Settings that match a pattern.")),
+        "pattern [pattern ...]", "Returns the settings that match a pattern.")),
     later(boxed!(set), Spec::server("config|set", -4, ADMIN, Group::Server,
         "parameter value [parameter value ...]",
-        "Changes settings. Most are given when the node starts.").scope(scope_of_set))
+        "Changes settings. Most settings can be set only when the node \
+         starts.").scope(scope_of_set))
         .secret_from(password_in),
     now(reset_counters, Spec::server("config|resetstat", 2, ADMIN, Group::Server, "",
-        "Sets the counters of INFO to 0.")),
+        "Resets the counters of INFO.")),
     help(Spec::help("config|help", Group::Server)),
     now(no_cluster, Spec::server("cluster", -2, 0, Group::Cluster, "subcommand",
-        "Always refused: this is no Redis Cluster.")),
+        "Always fails, because Tombolo does not implement the Redis Cluster protocol.")),
     now(no_cluster, Spec::server("readonly", 1, FAST | WHILE_JOINING, Group::Connection, "",
-        "Always refused: this is no Redis Cluster.")),
+        "Always fails, because Tombolo does not implement the Redis Cluster protocol.")),
     now(no_cluster, Spec::server("readwrite", 1, FAST | WHILE_JOINING, Group::Connection, "",
-        "Always refused: this is no Redis Cluster.")),
+        "Always fails, because Tombolo does not implement the Redis Cluster protocol.")),
     now(no_cluster, Spec::server("asking", 1, FAST | WHILE_JOINING, Group::Connection, "",
-        "Always refused: this is no Redis Cluster.")),
-    help(Spec::container("module", Group::Server, "Modules, of which there are none.")),
+        "Always fails, because Tombolo does not implement the Redis Cluster protocol.")),
+    help(Spec::container("module", Group::Server,
+        "Exists for compatibility. Tombolo does not support modules.")),
     now(no_modules, Spec::server("module|list", 2, ADMIN, Group::Server, "", "Always empty.")),
     help(Spec::help("module|help", Group::Server)),
 ];
@@ -229,7 +232,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             // holds.
             None if (setting.get)(session).as_bytes() == value => {}
             None => {
-                let why = "can't set immutable config: give it when the node starts, by a flag, an \
+                let why = "can't set immutable config: set it at startup with a flag, an \
                            environment variable or the configuration file";
                 return Err(refusal(setting.name, why));
             }
@@ -274,11 +277,11 @@ const PASSWORD: &str = "requirepass";
 /// off.
 async fn set_password(session: &mut Session, args: Args<'_>) -> Done {
     if args.len() > 4 {
-        return Err(refusal(PASSWORD, "set it in a command of its own"));
+        return Err(refusal(PASSWORD, "set this parameter in a separate CONFIG SET command"));
     }
     if session.shared.settings.password.is_some() {
-        let why = "this node was started with a password: change it there, or add another one with \
-                   ACL SETUSER";
+        let why = "this node was started with --password: change that setting, or add another \
+                   password with ACL SETUSER";
         return Err(refusal(PASSWORD, why));
     }
     let rule = match args.at(3) {

@@ -16,17 +16,21 @@ use crate::time::millis;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(list), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
-        "[TABLE table] [LIMIT count]", "Writes that merges discarded, and unresolved conflicts.")
+        "[TABLE table] [LIMIT count]",
+        "Lists the conflict log, with the values that merges discarded, and the unresolved \
+         conflicts.")
         .listed_in(&[Category::Read]).scope(listed_table)),
     now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
-        "All values of a key.").keys(Keys(2, 2, 1))).takes_mib(1),
+        "Returns all concurrently written values (siblings) of a \
+         key.").keys(Keys(2, 2, 1))).takes_mib(1),
     later(boxed!(resolve), Spec::server("tombolo|resolve", -5, 0, Group::Server,
         "table key TAKE dot|VALUE value|DELETE [IF dot [dot ...]]",
-        "Resolves a conflict: decides what the key holds.").keys(Keys(3, 3, 1))
+        "Resolves a conflict by choosing the value of the key.").keys(Keys(3, 3, 1))
         .needs(Access::WRITE, Access::WRITE).listed_in(&[Category::Write])
         .scope(|_| Scope::Named(2))).takes_mib(128),
     later(boxed!(undo), Spec::server("tombolo|undo", 3, 0, Group::Server, "id",
-        "Reverts the outcome of a merge.").listed_in(&[Category::Write]).scope(|_| Scope::All)
+        "Reverts the resolution of a conflict in the conflict \
+         log.").listed_in(&[Category::Write]).scope(|_| Scope::All)
         .needs_on_all(|_| Some(Access::BOTH))),
 ];
 
@@ -76,7 +80,9 @@ impl Wanted {
                     let limit = parse_i64(value).and_then(|limit| usize::try_from(limit).ok());
                     let limit = limit.filter(|limit| (1..=MOST_LISTED).contains(limit));
                     wanted.limit = limit.ok_or_else(|| {
-                        Failure::Other(format!("ERR LIMIT is a number from 1 to {MOST_LISTED}"))
+                        Failure::Other(format!(
+                            "ERR LIMIT must be a number from 1 to {MOST_LISTED}"
+                        ))
                     })?;
                 }
                 _ => return Err(wrong()),
@@ -140,8 +146,8 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
         let seen = (end + 1..args.len()).map(dot).collect::<Option<Vec<_>>>()?;
         (word.eq_ignore_ascii_case(b"if") && !seen.is_empty()).then_some((choice, Some(seen)))
     };
-    let text = "ERR give the new content of the key: TAKE dot, VALUE value or DELETE. IF and the \
-                dots of its siblings may follow";
+    let text = "ERR choose the new content of the key with TAKE dot, VALUE value or DELETE, \
+                optionally followed by IF and the dots (write ids) of the siblings that you expect";
     parse().ok_or_else(|| Failure::other(text))
 }
 
@@ -192,8 +198,8 @@ mod tests {
         let cases = [
             ("tombolo conflicts table", "syntax error"),
             ("tombolo conflicts t x", "TABLE table or LIMIT count"),
-            ("tombolo conflicts limit 0", "LIMIT is a number from 1"),
-            ("tombolo conflicts limit 1000000", "LIMIT is a number from 1"),
+            ("tombolo conflicts limit 0", "LIMIT must be a number from 1"),
+            ("tombolo conflicts limit 1000000", "LIMIT must be a number from 1"),
         ];
         for (line, part) in cases {
             let refusal = with_args(line, |args| Wanted::parse(args).unwrap_err().to_string());

@@ -13,27 +13,27 @@ use crate::resp::statistics::Entry;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("slowlog", Group::Server, "The latest commands that took long.")),
+    help(Spec::container("slowlog", Group::Server, "Inspects the log of slow commands.")),
     now(slow_log, Spec::server("slowlog|get", -2, ADMIN, Group::Server, "[count]",
-        "The entries, the newest first.")),
+        "Returns the entries, the newest first.")),
     now(slow_log_len, Spec::server("slowlog|len", 2, ADMIN, Group::Server, "",
-        "The number of entries.")),
+        "Returns the number of entries.")),
     now(slow_log_reset, Spec::server("slowlog|reset", 2, ADMIN, Group::Server, "",
         "Deletes the entries.")),
     help(Spec::help("slowlog|help", Group::Server)),
     now(monitor, Spec::server("monitor", 1, ADMIN, Group::Server, "",
-        "Shows the commands of all clients of this node.").scope(|_| Scope::All)),
-    help(Spec::container("latency", Group::Server, "The times that commands take.")),
+        "Streams the commands of all clients of this node.").scope(|_| Scope::All)),
+    help(Spec::container("latency", Group::Server, "Inspects the latency of commands.")),
     now(latest, Spec::server("latency|latest", 2, ADMIN, Group::Server, "",
-        "The latest and the longest time of slow commands.")),
+        "Returns the latest and the highest latency of each event.")),
     now(history, Spec::server("latency|history", 3, ADMIN, Group::Server, "event",
-        "The seconds in which commands were slow.")),
+        "Returns the latency samples of an event.")),
     now(reset, Spec::server("latency|reset", -2, ADMIN, Group::Server, "[event [event ...]]",
-        "Forgets slow commands.")),
+        "Deletes the latency samples.")),
     now(doctor, Spec::server("latency|doctor", 2, ADMIN, Group::Server, "",
-        "Slow commands in words.")),
+        "Returns a human-readable latency report.")),
     now(histogram, Spec::server("latency|histogram", -2, ADMIN, Group::Server,
-        "[command [command ...]]", "The calls of commands by their duration.")),
+        "[command [command ...]]", "Returns a latency histogram for each command.")),
     help(Spec::help("latency|help", Group::Server)),
 ];
 
@@ -118,7 +118,10 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     }
     if text.is_empty() {
         text = match monitor.threshold.load(Ordering::Relaxed) {
-            0 => "The latency monitor is off: CONFIG SET latency-monitor-threshold milliseconds.\n",
+            0 => {
+                "The latency monitor is off. Turn it on with CONFIG SET latency-monitor-threshold \
+                 MILLISECONDS.\n"
+            }
             _ => "No command was slower than latency-monitor-threshold.\n",
         }
         .to_owned();

@@ -12,7 +12,7 @@ use crate::resp::session::Session;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(flushall), Spec::server("flushall", -1, WRITE, Group::Server, "[ASYNC|SYNC]",
-        "Deletes every key of the selected table and of all numbered ones.")
+        "Deletes every key of the selected table and of all tables with a database number.")
         .listed_in(&[Category::Keyspace, Category::Dangerous]).scope(|_| Scope::All)),
 ];
 
@@ -48,8 +48,8 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> D
 /// Returns the reply to a FLUSHALL that has emptied some tables, and has failed at another.
 fn incomplete(table: &str, failure: &Failure) -> Failure {
     Failure::Other(format!(
-        "ERR FLUSHALL has emptied only some databases; send it again. The table {table} answers: \
-         {failure}"
+        "ERR FLUSHALL has emptied only some databases; send it again. It failed on the table \
+         {table} with: {failure}"
     ))
 }
 

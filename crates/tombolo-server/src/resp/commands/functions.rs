@@ -20,7 +20,7 @@ use crate::resp::session::Session;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("function", Group::Scripting, "Libraries of functions in Lua.")),
+    help(Spec::container("function", Group::Scripting, "Manages libraries of Lua functions.")),
     later(boxed!(load), Spec::server("function|load", -3, 0, Group::Scripting,
         "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING))
         .takes_mib(32),
@@ -29,16 +29,17 @@ pub(super) const ROWS: &[Row] = &[
     later(boxed!(flush), Spec::server("function|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
         "Deletes all libraries.").listed_in(CHANGING)),
     now(list, Spec::server("function|list", -2, 0, Group::Scripting,
-        "[LIBRARYNAME library-name-pattern] [WITHCODE]", "The libraries and their functions.")),
+        "[LIBRARYNAME library-name-pattern] [WITHCODE]",
+        "Returns the libraries and their functions.")),
     now(dump, Spec::server("function|dump", 2, 0, Group::Scripting, "",
-        "All libraries, for RESTORE here or in Redis.")),
+        "Serializes all libraries, for FUNCTION RESTORE in Tombolo or Redis.")),
     later(boxed!(restore), Spec::server("function|restore", -3, 0, Group::Scripting,
         "serialized-value [FLUSH|APPEND|REPLACE]", "Loads what DUMP returned.")
         .listed_in(CHANGING)).takes_mib(32),
     now(scripts::kill, Spec::server("function|kill", 2, 0, Group::Scripting, "",
-        "Ends the functions and scripts that run on any node.")),
+        "Kills the functions and scripts that are running on any node.")),
     now(stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
-        "The numbers of libraries and functions.")),
+        "Returns the numbers of libraries and functions.")),
     help(Spec::help("function|help", Group::Scripting)),
 ];
 

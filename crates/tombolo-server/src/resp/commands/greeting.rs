@@ -23,16 +23,16 @@ use crate::resp::session::watches::Watches;
 pub(super) const ROWS: &[Row] = &[
     later(boxed!(hello), Spec::server("hello", -1, FAST | NO_AUTH | WHILE_JOINING,
         Group::Connection, "[protover [AUTH username password] [SETNAME clientname]]",
-        "Chooses the version of the protocol.")).secret_from(|_| Some(2)),
+        "Selects the RESP version, and optionally authenticates.")).secret_from(|_| Some(2)),
     later(boxed!(auth), Spec::server("auth", -2, FAST | NO_AUTH | WHILE_JOINING,
         Group::Connection, "[username] password", "Authenticates the connection."))
         .secret_from(|_| Some(1)),
     now(quit, Spec::server("quit", -1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
-        Group::Connection, "", "Ends the connection.")),
+        Group::Connection, "", "Closes the connection.")),
     now(reset, Spec::server("reset", 1, FAST | NO_AUTH | LISTENING | AT_ONCE | WHILE_JOINING,
         Group::Connection, "", "Resets the connection to its initial state.")),
     now(role, Spec::server("role", 1, FAST | ADMIN | WHILE_JOINING, Group::Server, "",
-        "Always master, because every node takes writes.")),
+        "Always returns master, because every node accepts writes.")),
 ];
 
 pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -24,7 +24,7 @@ use crate::time::unix_millis;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     now(info, Spec::server("info", -1, WHILE_JOINING, Group::Server, "[section ...]",
-        "Statistics of the server.").listed_in(&[Category::Dangerous])),
+        "Returns information and statistics about the server.").listed_in(&[Category::Dangerous])),
 ];
 
 type Section = fn(&Session, &mut String) -> fmt::Result;
@@ -310,6 +310,7 @@ fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let status = shared.node.status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
+    write!(text, "cluster_state:{}\r\n", status.cluster_state)?;
     write!(text, "summary:{}\r\n", status.summary)?;
     write!(text, "nodes:{}\r\n", status.nodes.len())?;
     for (at, site) in status.sites.iter().enumerate() {

@@ -17,7 +17,8 @@ pub(super) const ROWS: &[Row] = &[
         "table [USER name] [AFTER id] [LIMIT count]", "Lists the leases of a table, in pages.")
         .scope(|_| Scope::Named(2))),
     later(boxed!(revoke), Spec::server("tombolo|revoke", -4, ADMIN, Group::Server,
-        "table id [id ...]", "Ends leases of any user, with their records.")
+        "table id [id ...]",
+        "Revokes leases of any user, and deletes the records that were written with them.")
         .scope(|_| Scope::Named(2))).takes_mib(2),
 ];
 

@@ -12,17 +12,17 @@ use crate::resp::session::watches::Watches;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     multi(Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
-        "Begins a transaction.")).keeps_caching(),
+        "Starts a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
-        "Executes the commands since MULTI together.")),
+        "Executes the commands that were queued since MULTI.")),
     now(discard, Spec::server("discard", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions,
-        "", "Forgets the commands since MULTI.")),
+        "", "Discards the commands that were queued since MULTI.")),
     now(watch, Spec::server("watch", -2, READ | FAST | AT_ONCE | WHILE_JOINING,
         Group::Transactions, "key [key ...]",
-        "Lets the next EXEC do nothing if one of the keys changes before.").keys(Keys(1, -1, 1))
+        "Aborts the next EXEC if one of the keys changes before it.").keys(Keys(1, -1, 1))
         .needs(Access::NEITHER, Access::NEITHER)).takes_mib(16),
     now(unwatch, Spec::server("unwatch", 1, FAST | WHILE_JOINING, Group::Transactions, "",
-        "Forgets the watched keys.")),
+        "Stops watching all keys.")),
 ];
 
 fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -24,25 +24,28 @@ const MOST_PAUSES: usize = 1024;
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
     if table.is_strict() {
-        let text = "ERR a strict table cannot be paused on one node; CLIENT PAUSE holds the \
-                    clients of this node";
+        let text = "ERR a strict table cannot be paused on one node; use CLIENT PAUSE to suspend \
+                    the clients of this node";
         return Err(Failure::other(text));
     }
     let time = parse_i64(args.at(3)).filter(|time| (1..=LONGEST_PAUSE).contains(time));
     let time = time.ok_or_else(|| {
-        let text = format!("ERR a pause takes 1 to {LONGEST_PAUSE} milliseconds, and then ends");
+        let text = format!("ERR the duration of a pause must be 1 to {LONGEST_PAUSE} milliseconds");
         Failure::Other(text)
     })?;
     // Remove the pauses that have timed out, so that they do not count against the limit.
     session.pauses.retain(|pause| !pause.has_ended());
     if session.pauses.len() >= MOST_PAUSES {
-        return Err(Failure::other("ERR this connection has paused too often; UNPAUSE first"));
+        return Err(Failure::other(
+            "ERR this connection has too many active pauses; UNPAUSE first",
+        ));
     }
     let time = Duration::from_millis(time as u64);
     let charge = session.shared.pause_budget.charge(time).map_err(|left| {
         Failure::Other(format!(
-            "ERR tables of this node were paused for too long, and {} milliseconds of pause are \
-             left; each {REFILL} milliseconds without a pause give one back",
+            "ERR tables of this node were paused for too long: only {} milliseconds of pause are \
+             left; use a shorter pause, or wait (the allowance grows by 1 millisecond for every \
+             {REFILL} milliseconds without a pause)",
             left.as_millis()
         ))
     })?;
@@ -55,8 +58,8 @@ fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
     let Some(held) = session.pauses.iter().rposition(|pause| pause.holds(&name)) else {
         return Err(Failure::Other(format!(
-            "ERR this connection has not paused table {name:?}; a pause ends after its \
-             time, with UNPAUSE on the connection that sent PAUSE, or with that connection"
+            "ERR this connection has not paused table {name:?}; a pause ends when it times out, or \
+             when the connection that sent PAUSE sends UNPAUSE or closes"
         )));
     };
     drop(session.pauses.remove(held));

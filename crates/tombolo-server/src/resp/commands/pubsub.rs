@@ -16,47 +16,49 @@ use crate::resp::session::listening::{Listens, check_channel};
 pub(super) const ROWS: &[Row] = &[
     now(|session, args, reply| listen(Listens::Channel, session, args, reply),
         Spec::server("subscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "channel [channel ...]", "Listens to channels.").channels(Channels::All))
+            "channel [channel ...]", "Subscribes to channels.").channels(Channels::All))
         .takes_mib(16),
     now(|session, args, reply| listen(Listens::Pattern, session, args, reply),
         Spec::server("psubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "pattern [pattern ...]", "Listens to all channels that match patterns.")
+            "pattern [pattern ...]", "Subscribes to all channels that match patterns.")
             .channels(Channels::Patterns))
         .takes_mib(16),
     now(|session, args, reply| listen(Listens::Shard, session, args, reply),
         Spec::server("ssubscribe", -2, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "shardchannel [shardchannel ...]", "Listens to shard channels.").keys(Keys(1, -1, 1))
+            "shardchannel [shardchannel ...]", "Subscribes to shard channels.").keys(Keys(1, -1, 1))
             .channels(Channels::All))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Channel, session, args, reply),
         Spec::server("unsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "[channel [channel ...]]", "Ends subscriptions to channels."))
+            "[channel [channel ...]]", "Unsubscribes from channels."))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Pattern, session, args, reply),
         Spec::server("punsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "[pattern [pattern ...]]", "Ends subscriptions to patterns."))
+            "[pattern [pattern ...]]", "Unsubscribes from patterns."))
         .takes_mib(16),
     now(|session, args, reply| stop_listening(Listens::Shard, session, args, reply),
         Spec::server("sunsubscribe", -1, LISTENING | WHILE_JOINING, Group::Pubsub,
-            "[shardchannel [shardchannel ...]]", "Ends subscriptions to shard channels.")
+            "[shardchannel [shardchannel ...]]", "Unsubscribes from shard channels.")
             .keys(Keys(1, -1, 1)))
         .takes_mib(16),
-    help(Spec::container("pubsub", Group::Pubsub, "Channels with subscribers on any linked node.")),
+    help(Spec::container("pubsub", Group::Pubsub,
+        "Inspects the subscriptions on this node and all linked nodes.")),
     now(|session, args, reply| list(Listens::Channel, session, args, reply),
         Spec::server("pubsub|channels", -2, 0, Group::Pubsub, "[pattern]",
-            "The channels that have subscribers.")),
+            "Returns the channels that have subscribers.")),
     now(|session, args, reply| count_each(Listens::Channel, session, args, reply),
         Spec::server("pubsub|numsub", -2, 0, Group::Pubsub, "[channel [channel ...]]",
-            "The number of subscribers of channels."))
+            "Returns the number of subscribers of channels."))
         .takes_mib(16),
     now(numpat, Spec::server("pubsub|numpat", 2, 0, Group::Pubsub, "",
-        "The number of patterns that have subscribers.")),
+        "Returns the number of patterns that have subscribers.")),
     now(|session, args, reply| list(Listens::Shard, session, args, reply),
         Spec::server("pubsub|shardchannels", -2, 0, Group::Pubsub, "[pattern]",
-            "The shard channels that have subscribers.")),
+            "Returns the shard channels that have subscribers.")),
     now(|session, args, reply| count_each(Listens::Shard, session, args, reply),
         Spec::server("pubsub|shardnumsub", -2, 0, Group::Pubsub,
-            "[shardchannel [shardchannel ...]]", "The number of subscribers of shard channels."))
+            "[shardchannel [shardchannel ...]]",
+        "Returns the number of subscribers of shard channels."))
         .takes_mib(16),
     help(Spec::help("pubsub|help", Group::Pubsub).listed_in(&[])),
 ];

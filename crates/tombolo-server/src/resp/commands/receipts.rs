@@ -14,7 +14,7 @@ use crate::resp::session::Session;
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     now(receipt, Spec::server("tombolo|receipt", 2, 0, Group::Server, "",
-        "The receipt of this connection's latest write.")),
+        "Returns the receipt that identifies this connection's latest write.")),
     waits(boxed!(waitfor), Spec::server("tombolo|waitfor", 4, 0, Group::Server,
         "ALL|STABLE|nodes milliseconds",
         "Waits until other nodes have this connection's latest write.")),
@@ -43,7 +43,7 @@ fn parse(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
             Ack::Count(nodes.ok_or_else(|| {
                 let word = quoted(word, 128);
                 Failure::Other(format!(
-                    "ERR '{word}' is not ALL, STABLE or a number of nodes, this node included"
+                    "ERR '{word}' is not ALL, STABLE or a number of nodes (counting this node)"
                 ))
             })?)
         }
@@ -58,8 +58,8 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         return Err(Failure::other("ERR this connection has not written anything to wait for"));
     };
     if table.is_strict() {
-        let text = "ERR a write to a strict table is on the disks of a majority when it is \
-                    answered, and cannot be waited for further";
+        let text = "ERR there is nothing to wait for: a write to a strict table is already on the \
+                    disks of a majority when its reply is sent";
         return Err(Failure::other(text));
     }
     let asked = table.acknowledged(receipt, ack, timeout).await;

@@ -18,11 +18,11 @@ pub(super) const ROWS: &[Row] = &[
     now(exists, Spec::server("script|exists", -3, 0, Group::Scripting, "sha1 [sha1 ...]",
         "Tests for each script if it is loaded.")).takes_mib(1),
     now(show, Spec::server("script|show", 3, 0, Group::Scripting, "sha1",
-        "The text of a loaded script.")),
+        "Returns the text of a loaded script.")),
     now(kill, Spec::server("script|kill", 2, 0, Group::Scripting, "",
-        "Ends the scripts that run on any node.")),
+        "Kills the scripts that are running on any node.")),
     now(flush, Spec::server("script|flush", -2, 0, Group::Scripting, "[ASYNC|SYNC]",
-        "Forgets all scripts.")),
+        "Removes all loaded scripts.")),
     help(Spec::help("script|help", Group::Scripting)),
 ];
 

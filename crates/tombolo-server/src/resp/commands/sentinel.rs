@@ -12,21 +12,22 @@ use crate::resp::session::Session;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    help(Spec::container("sentinel", Group::Server, "The master, on the Sentinel port.")),
+    help(Spec::container("sentinel", Group::Server,
+        "Tells Sentinel clients which node is the master. Available only on the Sentinel port.")),
     now(address, Spec::server("sentinel|get-master-addr-by-name", 3, WHILE_JOINING, Group::Server,
-        "master-name", "The address of the master.")),
+        "master-name", "Returns the address of the master.")),
     now(master, Spec::server("sentinel|master", 3, WHILE_JOINING, Group::Server, "master-name",
-        "Details of the master.")),
+        "Returns details of the master.")),
     now(masters, Spec::server("sentinel|masters", 2, WHILE_JOINING, Group::Server, "",
-        "Details of the master, for each of its names.")),
+        "Returns details of the master, for each of its names.")),
     now(sentinels, Spec::server("sentinel|sentinels", 3, WHILE_JOINING, Group::Server,
-        "master-name", "The other Sentinels that are ready.")),
+        "master-name", "Returns the other Sentinels that are ready.")),
     now(replicas, Spec::server("sentinel|replicas", 3, WHILE_JOINING, Group::Server, "master-name",
-        "Always empty, because every node takes writes.")),
+        "Always returns an empty list, because every node accepts writes.")),
     now(replicas, Spec::server("sentinel|slaves", 3, WHILE_JOINING, Group::Server, "master-name",
-        "The same as REPLICAS.")),
+        "An alias of SENTINEL REPLICAS.")),
     now(check_quorum, Spec::server("sentinel|ckquorum", 3, WHILE_JOINING, Group::Server,
-        "master-name", "Tests if this node is linked with a majority.")),
+        "master-name", "Checks whether this node reaches a majority of the nodes.")),
     help(Spec::help("sentinel|help", Group::Server)),
 ];
 
@@ -55,15 +56,15 @@ pub(crate) fn check_on_sentinel(spec: &Spec) -> Done {
         return Ok(());
     }
     Err(Failure::Other(format!(
-        "ERR unknown command '{}' on a Sentinel port; use the client's mode for Sentinel, or the \
-         port of --resp",
+        "ERR unknown command '{}' on a Sentinel port; use your client's Sentinel mode, or connect \
+         to the Redis port (--resp)",
         spec.name
     )))
 }
 
 fn sentinel_of(session: &Session) -> Result<&Sentinel, Failure> {
-    let text = "ERR unknown command 'sentinel' on the port for data; start the node with \
-                --sentinel IP:PORT, and give the client that port";
+    let text = "ERR unknown command 'sentinel' on the Redis port; start the node with --sentinel \
+                IP:PORT, and connect the client to that port";
     session.sentinel().ok_or_else(|| Failure::other(text))
 }
 
@@ -72,7 +73,8 @@ fn named<'s>(session: &'s Session, args: Args<'_>) -> Result<(&'s Sentinel, &'s 
     let sentinel = sentinel_of(session)?;
     let Some(name) = sentinel.names.iter().find(|name| name.as_bytes() == args.at(2)) else {
         return Err(Failure::Other(format!(
-            "ERR No such master with that name '{}'; it has the name of the cluster, {}",
+            "ERR No such master with that name '{}'; the master name is the name of the cluster, \
+             {}",
             quoted(args.at(2), 128),
             sentinel.names.join(" or ")
         )));

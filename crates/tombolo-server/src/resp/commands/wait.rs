@@ -16,7 +16,8 @@ pub(super) const ROWS: &[Row] = &[
         "Waits until peers have acknowledged this connection's writes.")
         .listed_in(&[Category::Connection]).in_script(wait_in_script)),
     waits(boxed!(wait_for_disks), Spec::server("waitaof", 4, 0, Group::Generic,
-        "numlocal numreplicas timeout", "Counts the disks that have this connection's writes.")
+        "numlocal numreplicas timeout",
+        "Waits until this connection's writes are on disk, and counts the disks.")
         .listed_in(&[Category::Connection]).in_script(wait_for_disks_in_script)),
 ];
 
@@ -82,7 +83,7 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
     if local == 1 && !is_on_disk {
         return Err(Failure::other(
             "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled. Use a \
-             strict table, whose writes are on disks when they are answered",
+             strict table, whose writes are on disk before the reply is sent",
         ));
     }
     Ok((peers, timeout))

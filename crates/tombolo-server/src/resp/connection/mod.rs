@@ -44,8 +44,9 @@ const LARGE: usize = 256 * 1024;
 const COMMAND_ROOM: usize = 192 << 20;
 
 /// Last words to a client whose requests are over the budget of clients.
-const OVER_BUDGET: &[u8] = b"-OOM this client holds too much of the node's memory, and is \
-                             disconnected; send smaller commands and transactions\r\n";
+const OVER_BUDGET: &[u8] =
+    b"-OOM this client uses too much of the node's memory, and is disconnected; send smaller \
+      commands and transactions\r\n";
 /// Time that a client has to read the last reply before its connection is closed.
 const FAREWELL: Duration = Duration::from_secs(1);
 

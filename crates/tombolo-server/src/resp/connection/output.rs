@@ -88,7 +88,8 @@ impl Connection {
             }
             received = ready => received,
             () = sleep_until(deaf_at), if !is_deaf => return Ok(()),
-            () = sleep_until(deadline) => Err(io::Error::other("the client reads no replies")),
+            () = sleep_until(deadline) => Err(io::Error::other("the client does not read its \
+                replies")),
             // A subscriber that does not read is disconnected as soon as its queue overflows.
             error = session.listening.cut_off() => Err(error),
         };

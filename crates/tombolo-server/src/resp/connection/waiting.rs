@@ -112,7 +112,9 @@ impl Connection {
             let args = self.parser.args(self.read_buffer.unread());
             let session = &mut self.session;
             if !session.follows_user() || session.permits(session.spec(), args).is_err() {
-                return Err(io::Error::other("the client has lost its rights during an export"));
+                return Err(io::Error::other(
+                    "the client's ACL permissions were revoked during an export",
+                ));
             }
             self.reply.begin(usize::MAX);
             self.reply.raw(&piece?);

@@ -253,7 +253,9 @@ pub(crate) async fn catch_up(
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
         Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
         // The usual texts would say that the client's command was executed, or may have been.
-        Err(_) => Err(Failure::other("TRYAGAIN the cluster has not answered; nothing was done")),
+        Err(_) => Err(Failure::other(
+            "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
+        )),
     }
 }
 

@@ -98,8 +98,8 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
         // The usual errors invite the client to repeat the command, which could remove too much.
         done.map_err(|failure| match has_begun {
             true => Failure::Other(format!(
-                "UNCERTAIN a part of the range was removed, so look at the key before you try \
-                 again. The next part got: {failure}"
+                "UNCERTAIN only a part of the range was removed; read the key before retrying. \
+                 Removing the next part failed with: {failure}"
             )),
             false => failure,
         })?;

@@ -69,8 +69,14 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     session.note_opened(&there, transfer.database);
     if there.is_typed() || there.kind() == Kind::Bag {
         let text = match there.is_typed() {
-            true => "has the values of a Rust program; use a table with ENCODING bytes",
-            false => "is a bag, which takes no whole keys; select it, and add members with SADD",
+            true => {
+                "is a typed table, which stores the values of a Rust application; use a table with \
+                 ENCODING bytes"
+            }
+            false => {
+                "is a bag, so keys cannot be moved or copied into it; select it, and add values \
+                 with SADD"
+            }
         };
         return Err(Failure::Other(format!("WRONGTYPE the other database {text}")));
     }
@@ -99,8 +105,12 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
 async fn hold(session: &Session, key: &[u8]) -> Result<Place, Failure> {
     loop {
         let held = Place::hold(session.table.clone(), session.new_ticket(), key).await;
-        let refusal =
-            |_| Failure::other("TRYAGAIN the cluster has not answered; the key was not moved");
+        let refusal = |_| {
+            Failure::other(
+                "TRYAGAIN no reply from the cluster in time; the key was not moved, so it is safe \
+                 to retry",
+            )
+        };
         match held.map_err(refusal)? {
             None => sleep(Duration::from_millis(2)).await,
             Some(place) => return Ok(place),

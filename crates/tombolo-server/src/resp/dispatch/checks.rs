@@ -38,7 +38,7 @@ pub(super) fn check(
     if let Some(limit) = row_of(spec).map(|row| row.largest).filter(|limit| args.size() > *limit) {
         let name = spec.name;
         return Err(Failure::Other(format!(
-            "ERR '{name}' takes at most {limit} bytes; send less at a time"
+            "ERR the arguments of '{name}' can have at most {limit} bytes; send less at a time"
         )));
     }
     if !spec.has(LISTENING) && session.listening.restricts(protocol) {

@@ -122,8 +122,9 @@ impl Exec {
         }
         if !queue.put_first(|table| watches.tables().any(|it| it.name() == table.name())) {
             return Err(Failure::other(
-                "EXECABORT WATCH cannot guard writes to two watched databases, nor writes behind \
-                 MOVE, COPY DB or FLUSHALL; use a transaction for each",
+                "EXECABORT WATCH cannot guard a transaction that writes to two watched databases, \
+                 or that writes after MOVE, COPY DB or FLUSHALL; nothing was written; split the \
+                 transaction",
             ));
         }
         if let Some(place) = &queue.place {

@@ -172,7 +172,8 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
         // This is an HTTP request. A web page can make a browser send one here, with commands in
         // its body. So close the connection without a reply, before the body is read.
         tracing::warn!(
-            "closed a Redis connection that sent an HTTP request, maybe a cross-site attack"
+            "closed a Redis connection that sent an HTTP request; this is either a client that \
+             uses the wrong port, or a cross-site attack"
         );
         session.closes = true;
         session.wanted = Wanted::None;

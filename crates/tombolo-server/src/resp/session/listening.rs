@@ -23,7 +23,9 @@ const AHEAD_LIMIT: usize = 256 << 10;
 /// Refuses a subscription to a topic that nodes use among themselves.
 pub(crate) fn check_channel(name: &[u8]) -> Done {
     match name.starts_with(OWN_TOPICS) {
-        true => Err(Failure::other("ERR the channel belongs to the server; choose another name")),
+        true => {
+            Err(Failure::other("ERR this channel is reserved for the server; choose another name"))
+        }
         false => Ok(()),
     }
 }
@@ -279,7 +281,7 @@ impl Listening {
 }
 
 pub(crate) fn missed() -> io::Error {
-    io::Error::other("the client has missed messages of its channels")
+    io::Error::other("the client has missed messages on its subscribed channels")
 }
 
 fn render(message: &Published, rights: Option<&(Arc<Shared>, Arc<User>)>, reply: &mut Reply) {

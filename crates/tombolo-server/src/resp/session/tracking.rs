@@ -222,7 +222,8 @@ impl Options {
 
     fn check_count(&self) -> Result<(), Failure> {
         let fits = self.prefixes.len() <= PREFIXES;
-        let refusal = || Failure::Other(format!("ERR a client can track {PREFIXES} prefixes"));
+        let refusal =
+            || Failure::Other(format!("ERR a client can track at most {PREFIXES} prefixes"));
         if fits { Ok(()) } else { Err(refusal()) }
     }
 

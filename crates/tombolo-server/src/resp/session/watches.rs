@@ -48,8 +48,9 @@ impl Watches {
         let new: HashSet<&[u8]> = keys.filter(|key| !is_known(key)).collect();
         let bytes: usize = new.iter().map(|key| key.len()).sum();
         if self.keys + new.len() > MOST || self.bytes + bytes > MOST_BYTES {
-            let text =
-                format!("ERR a connection can watch {MOST} keys, of {MOST_BYTES} bytes together");
+            let text = format!(
+                "ERR a connection can watch at most {MOST} keys with {MOST_BYTES} bytes in total"
+            );
             return Err(Failure::Other(text));
         }
         if new.is_empty() {

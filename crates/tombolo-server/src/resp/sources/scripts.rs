@@ -72,8 +72,9 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
     let room = room(&session.shared.node);
     let is_full = || {
         Failure::Other(format!(
-            "OOM the nodes keep {MOST_LOADED} loaded scripts, of {room} bytes together; pass \
-             values as arguments of one script, and drop the others with SCRIPT FLUSH"
+            "OOM the cluster stores at most {MOST_LOADED} loaded scripts with {room} bytes in \
+             total; pass values as arguments instead of generating scripts, and remove the loaded \
+             scripts with SCRIPT FLUSH"
         ))
     };
     if text.len() + OVERHEAD > room {
