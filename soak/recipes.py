@@ -72,7 +72,7 @@ def three_machines(folder):
         serve = f"exec tombolo serve --config {name}.toml --name {name}"
         nodes.append(machines[name].start(serve))
     operator = Shell(folder, profile=quoted("how-to/cluster.md", "alias redis-cli"))
-    operator.wait_for("tombolo status", "healthy: 3 nodes")
+    operator.wait_for("tombolo status", "healthy: all 3 nodes")
     assert "PONG" in plain.run(f"echo {PASSWORD} | " + quoted("how-to/cluster.md", "--askpass"))
     # Otherwise all that follows could pass without TLS or the password.
     assert "TLS" in plain.run("redis-cli -h node-1 -p 7379 ping || true")
@@ -120,7 +120,7 @@ def move_from_redis(folder, operator):
     shell.run(f"{old} set before 1")
     shell.run(quoted(page, '"$NEW" --dry-run'))
     following = shell.start("exec " + quoted(page, '$SOURCE_TLS --resp "$NEW"\n'))
-    until(following.output, "in step")
+    until(following.output, "in sync")
     assert "equal" in shell.run(quoted(page, '"$NEW" --compare'))
     until(following.output, "warning: Sentinels")
     shell.run(f"{old} set meanwhile 2")
@@ -218,7 +218,7 @@ def two_machines(folder):
         (folder / f"{node}.toml").write_text(own)
         command = serve.replace("node-1", node).replace("node.toml", f"{node}.toml")
         Shell(folder, address).start(f"exec {command} --name {node}")
-    shell.wait_for(quoted("how-to/security.md", "tombolo status --http"), "healthy: 2 nodes")
+    shell.wait_for(quoted("how-to/security.md", "tombolo status --http"), "healthy: all 2 nodes")
     shell.wait_for(f"echo {PASSWORD} | {ping}", "PONG")
 
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::{Api, DEFAULT_HTTP};
+use crate::client::{Api, CONNECTION, DEFAULT_HTTP};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
@@ -26,13 +26,12 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 #[command(
     name = "tombolo",
     version = VERSION.as_str(),
-    about = "Replicated in-memory tables for any Redis client",
-    after_help = "Commands that ask a node on another machine take its password from the \
-        environment variable TOMBOLO_PASSWORD."
+    about = "A Redis-compatible in-memory store that replicates to every node"
 )]
 pub struct Cli {
-    /// Name of the user that requests to a node are made as [default: default].
+    /// ACL user to log in as [default: default].
     #[arg(long, global = true, value_name = "NAME", env = "TOMBOLO_USER")]
+    #[arg(help_heading = CONNECTION)]
     pub user: Option<String>,
     /// The subcommand.
     #[command(subcommand)]
@@ -44,101 +43,153 @@ pub struct Cli {
 
 /// Options of every command that asks a node.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Options for nodes that serve TLS")]
 pub struct TlsArgs {
-    /// Reaches nodes over TLS. Their certificates are checked by the authorities of the system.
-    #[arg(long, global = true)]
+    /// Uses TLS, and verifies the node with the system's CAs.
+    #[arg(long, global = true, help_heading = CONNECTION)]
     pub tls: bool,
-    /// Reaches nodes over TLS. Their certificates are checked by the authority in this file, such
-    /// as certs/ca.pem of `tombolo certs`.
-    #[arg(long, global = true, value_name = "FILE", env = "TOMBOLO_CA")]
+    /// Uses TLS, and verifies the node with this CA certificate.
+    ///
+    /// For example, certs/ca.pem from `tombolo certs init`.
+    #[arg(long, global = true, value_name = "FILE", env = "TOMBOLO_CA", help_heading = CONNECTION)]
     pub ca: Option<PathBuf>,
 }
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Runs one node until SIGTERM or Ctrl-C.
+    /// Runs a node until SIGTERM or Ctrl-C.
     // The arguments are boxed, because they are much larger than those of the other commands.
     Serve(Box<ServeArgs>),
-    /// Shows the nodes, links and tables of the cluster, as one node sees them. Exit status: 0 the
-    /// cluster is healthy (or another --check passes), 1 it is not, 2 the node does not reply.
+    /// Shows the nodes, links and tables of the cluster.
+    ///
+    /// The output is the view of one node. Exit status: 0 if the cluster is healthy (or the
+    /// condition of --check is met), 1 if not, 2 if the node does not reply.
     Status(AtNode<StatusArgs>),
-    /// Prints the release of this program, and the versions of the protocol that it speaks.
+    /// Prints the release and the protocol versions that it supports.
     Version,
-    /// Lists the tables, with their sizes and declarations.
+    /// Lists the tables with their database numbers, sizes and settings.
     Tables(NodeArgs),
-    /// Shows the cluster, its links and its busiest tables, live.
+    /// Shows the links and the busiest tables, updated every second.
     Top(NodeArgs),
     /// Prints the value of a key.
     Get(AtNode<GetArgs>),
-    /// Writes a record.
+    /// Sets the value of a key.
     Set(AtNode<SetArgs>),
-    /// Deletes keys. Exit status 1 if one was not there.
+    /// Deletes keys.
+    ///
+    /// Exit status: 1 if a key did not exist.
     Del(AtNode<DelArgs>),
     /// Lists the keys of a table that match a pattern.
     Scan(AtNode<ScanArgs>),
-    /// Prints the records of a table, and then every change on any node.
+    /// Prints the keys of a table, and then every change.
     Watch(AtNode<WatchArgs>),
-    /// Writes the manual pages and the completions of the shells.
+    /// Writes the man pages and shell completions to a directory.
     Manual(ManualArgs),
-    /// Starts a cluster on this machine to try Tombolo out.
+    /// Starts a temporary cluster on this machine, to try Tombolo.
     Demo(DemoArgs),
-    /// Lists conflicts: writes that merges discarded, and keys that wait for a decision.
+    /// Lists unresolved conflicts, and the values that merges discarded.
+    ///
+    /// A conflict arises when nodes write different values to one key concurrently, for example on
+    /// two sides of a network partition.
     Conflicts(AtNode<ConflictsArgs>),
-    /// Decides the content of a key in conflict.
+    /// Chooses the value of a key that has an unresolved conflict.
     Resolve(AtNode<ResolveArgs>),
-    /// Reverts the outcome of a merge.
+    /// Restores a value that a merge discarded.
     Undo(AtNode<UndoArgs>),
-    /// Lists the leases of a table, with their users and their numbers of records.
+    /// Lists the leases of a table.
+    ///
+    /// A lease is a timer that a client keeps renewing. When the lease ends, the records written
+    /// with it disappear.
     Leases(AtNode<LeasesArgs>),
-    /// Ends leases of any user, with their records. Exit status 1 if one was not there.
+    /// Ends leases, and deletes their records.
+    ///
+    /// The leases may belong to any user. Exit status: 1 if a lease did not exist.
     Revoke(AtNode<RevokeArgs>),
-    /// Tries a conflict function in Lua for order, grouping and repeats, without a node. Exit
-    /// status: 0 it keeps these laws, 1 it does not.
+    /// Tests a Lua conflict function, without a node.
+    ///
+    /// Nodes may merge values in any order, in any grouping, and more than once. This command
+    /// checks that the function's result does not depend on any of these. Exit status: 0 if the
+    /// function passes, 1 if not.
     TryFunction(LawsArgs),
-    /// Compares all tables of all nodes. Exit status: 0 equal, 1 different or unknown, 2 no answer.
+    /// Checks that all nodes have the same data.
+    ///
+    /// Exit status: 0 if all tables are equal, 1 if a table differs or could not be compared, 2 if
+    /// no node replies.
     Verify(VerifyArgs),
-    /// Previews the merge of tables that wait for an operator.
+    /// Shows what a blocked merge would change.
+    ///
+    /// After a network partition, the merge of a table is blocked if the table has merge=manual or
+    /// policy=ignore. Each side serves its own data until you run `tombolo approve` or `tombolo
+    /// choose`.
     Preview(AtNode<PreviewArgs>),
-    /// Merges a table with the islands that it is kept apart from.
+    /// Lets a blocked merge proceed, keeping the writes of both sides.
+    ///
+    /// The table's conflict policy decides each key that both sides changed.
     Approve(AtNode<TableArgs>),
-    /// Replaces the other islands' changes to a table by those of the asked node's island.
+    /// Ends a blocked merge by keeping only this node's side.
+    ///
+    /// The changes that the other sides made to the table are discarded, and recorded in the
+    /// conflict log. Use --http to select a node of the side that you want to keep.
     Choose(AtNode<TableArgs>),
-    /// Forgets a member that is down and does not come back, on all nodes.
+    /// Stops waiting for a node that is down and will not come back.
+    ///
+    /// All nodes free what they kept for that node, and the node loses its vote in strict tables.
+    /// Writes that only the forgotten node had are lost unless it returns with its data. Do not use
+    /// this command in a network partition, where the node may still be running.
     Forget(AtNode<MemberArgs>),
-    /// Takes a node out of the cluster for good: it loses its vote, stops, and is forgotten. Ask
-    /// another node.
-    Remove(AtNode<MemberArgs>),
-    /// Lets strict tables go on from one node's log, after most voters are lost for good.
-    /// Acknowledged writes may be lost.
+    /// Removes a node from the cluster permanently.
+    ///
+    /// The node loses its vote in strict tables, stops, and is forgotten. It cannot start again
+    /// with its data directory. Send the command to another node than the one to remove.
+    Remove(AtNode<RemoveArgs>),
+    /// Restarts strict tables after most voters are lost (can lose writes).
+    ///
+    /// The strict tables continue from the log of one node. Acknowledged writes that only the lost
+    /// voters had are lost. Do not use this command in a network partition: wait for the partition
+    /// to heal.
     Recover(AtNode<RecoverArgs>),
     /// Finishes a rolling upgrade.
     Upgrade(UpgradeArgs),
     /// Creates a table on all nodes.
+    ///
+    /// The command also succeeds if the table already exists with the same settings.
     Create(AtNode<CreateArgs>),
-    /// Alters the declaration of a table while the cluster runs. Options left out stay unchanged.
+    /// Changes the settings of a table while the cluster runs.
+    ///
+    /// Settings that you do not give stay unchanged.
     Alter(AtNode<AlterArgs>),
-    /// Drops a table with all its records, on all nodes and for good.
+    /// Deletes a table and all its data permanently, on all nodes.
     Drop(AtNode<TableArgs>),
-    /// Prints a new random secret for the nodes of a cluster.
+    /// Generates a random cluster secret.
     Secret,
-    /// Makes certificates for nodes, which show them to clients and to each other.
+    /// Creates a CA and TLS certificates for nodes.
     Certs(CertsArgs),
-    /// Names the weaknesses of a configuration, and the risks of its cluster if the node runs.
-    /// Without any setting it checks /etc/tombolo/tombolo.toml, if that exists. With --http alone
-    /// or just a client's variables, it only asks that node. Exit status: 0 nothing was found, 1
-    /// something was, or the node does not see its whole cluster, 2 `serve` would refuse the
-    /// configuration, or that node does not answer.
+    /// Checks a node's settings and its cluster for risks.
+    ///
+    /// Give the same settings as to `tombolo serve`. If that node is running, the command also
+    /// lists the risks of its cluster. Without any setting, it checks /etc/tombolo/tombolo.toml, if
+    /// that file exists. With only --http, or only the environment variables of a client, it checks
+    /// only the running node's cluster.
+    ///
+    /// Exit status: 0 if no problem was found; 1 if a problem was found, or the node cannot reach
+    /// all other nodes; 2 if `tombolo serve` would refuse the settings, or the node given by --http
+    /// alone does not reply.
     Check(Box<ServeArgs>),
-    /// Backs up the tables of a running node into a file.
+    /// Saves the tables of a running node to a file.
     Backup(AtNode<BackupArgs>),
-    /// Gives each key of a backup its saved type, value and expiry, on every node.
+    /// Restores the keys of a backup on all nodes.
+    ///
+    /// Each key in the backup gets its saved type, value and expiry. Other keys stay, unless you
+    /// add --exact.
     Restore(AtNode<RestoreArgs>),
-    /// Copies the data of Redis, Valkey or KeyDB: from an RDB file, or from a running server, which
-    /// it then follows until Ctrl-C.
+    /// Copies data from Redis, Valkey or KeyDB.
+    ///
+    /// The source is an RDB file or a running server. The import follows the writes of a running
+    /// server until you press Ctrl-C.
     Import(ImportArgs),
-    /// Writes the numbered databases and the functions into an RDB file for Redis or Valkey.
+    /// Writes an RDB file for Redis or Valkey.
+    ///
+    /// The file contains the numbered databases and the functions.
     Export(ExportArgs),
 }
 
@@ -147,9 +198,11 @@ pub enum Command {
 /// All values are text here, so that flags, variables and the file share the same checks and error
 /// messages.
 #[derive(Args, Clone, Debug, Default)]
-#[command(after_help = "Every flag but --config is also a key of that file (cluster-name or \
-    cluster_name) and an environment variable (TOMBOLO_CLUSTER_NAME). Flags override variables, \
-    and variables override the file.")]
+#[command(
+    after_help = "Every setting also works as a key in the --config file (cluster-name) and as \
+                  an\nenvironment variable (TOMBOLO_CLUSTER_NAME). Flags override variables, which \
+                  override the file."
+)]
 pub struct ServeArgs {
     /// Configuration file in TOML, with the same keys as the flags.
     #[arg(long, value_name = "FILE.toml")]
@@ -168,7 +221,7 @@ pub struct CertsArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: CertsCommand,
-    /// Folder of the certificates and keys.
+    /// Directory of the certificates and keys.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
 }
@@ -176,7 +229,7 @@ pub struct CertsArgs {
 /// Subcommands of `tombolo certs`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum CertsCommand {
-    /// Makes a private authority. Clients check the nodes' certificates by its `ca.pem`.
+    /// Creates a private CA, whose `ca.pem` verifies the nodes' certificates.
     Init,
     /// Issues a certificate for a node.
     Issue(IssueArgs),
@@ -187,7 +240,7 @@ pub enum CertsCommand {
 pub struct IssueArgs {
     /// Name of the node, which is also a host name that clients may use.
     pub name: String,
-    /// Further host name or IP address that clients use. May be repeated.
+    /// Another host name or IP address of the node; may be repeated.
     #[arg(long = "host", value_name = "HOST")]
     pub hosts: Vec<String>,
 }
@@ -198,10 +251,13 @@ pub struct StatusArgs {
     /// Prints the node's response as JSON.
     #[arg(long)]
     pub json: bool,
-    /// Condition for exit status 0. The output is the same for every condition.
+    /// Condition for exit status 0.
+    ///
+    /// The output is the same for every condition.
     #[arg(long, value_name = "CONDITION", value_enum, default_value_t = StatusCheck::Healthy)]
     pub check: StatusCheck,
-    /// Waits until the condition of --check is met, and shows the progress of syncs meanwhile.
+    /// Waits until the condition of --check is met, and shows sync progress.
+    ///
     /// Exits with 2 if the node does not reply, except with --check alive.
     #[arg(long)]
     pub wait: bool,
@@ -214,7 +270,7 @@ pub enum StatusCheck {
     Alive,
     /// All tables of the node are synced and writable. Other nodes may be down.
     Synced,
-    /// The cluster state is `whole` or `alone`, all expected nodes are up, and neither snapshots
+    /// The cluster state is `healthy` or `alone`, all expected nodes are up, and neither snapshots
     /// nor strict tables have a fault.
     Healthy,
 }
@@ -240,8 +296,9 @@ impl<T: Args> AtNode<T> {
 /// Option of every subcommand that asks one node.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// HTTP address of the node to ask.
+    /// HTTP address of the node.
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_HTTP", default_value = DEFAULT_HTTP)]
+    #[arg(help_heading = CONNECTION)]
     pub http: String,
 }
 
@@ -251,7 +308,7 @@ const DEFAULT_TABLE: &str = "default";
 /// Options of `tombolo get`.
 #[derive(Args, Clone, Debug)]
 pub struct GetArgs {
-    /// The key. A typed table takes JSON, or a string without its quotes.
+    /// The key (in a typed table: JSON, or a string without quotes).
     pub key: String,
     /// Table of the key.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
@@ -261,12 +318,14 @@ pub struct GetArgs {
 /// Options of `tombolo set`.
 #[derive(Args, Clone, Debug)]
 pub struct SetArgs {
-    /// The key. A typed table takes JSON, or a string without its quotes.
+    /// The key (in a typed table: JSON, or a string without quotes).
     pub key: String,
-    /// The value; JSON in a typed table. A table of kind bag adds it to those that the key has.
+    /// The value (in a typed table: JSON).
+    ///
+    /// In a table of kind bag, the value is added to the key's other values.
     #[arg(allow_hyphen_values = true)]
     pub value: String,
-    /// Time after which the record expires.
+    /// Time to live, such as 30s or 5m.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
     /// Table of the key.
@@ -291,7 +350,7 @@ pub struct ScanArgs {
     /// Pattern for the keys, as in Redis: user:*
     #[arg(default_value = "*")]
     pub pattern: String,
-    /// Prints the values, too: the first 1,000 bytes of each.
+    /// Also prints the first 1,000 bytes of each value.
     #[arg(long)]
     pub values: bool,
     /// Table to search.
@@ -323,10 +382,12 @@ pub struct DemoArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// Plays a tour with a split, a heal and a crash. Exit status 0 only if every step succeeded.
+    /// Runs a guided tour with a network partition, a merge and a crash.
+    ///
+    /// Exit status: 0 only if every step succeeded.
     #[arg(long)]
     pub tour: bool,
-    /// Starts three sites of two nodes, with the round trips of three continents between them.
+    /// Starts three sites of two nodes, with intercontinental latency between them.
     #[arg(long, conflicts_with_all = ["tour", "nodes"])]
     pub zones: bool,
     /// Redis port of the first node. Its HTTP and cluster ports are the next two; each further
@@ -358,7 +419,7 @@ pub struct ResolveArgs {
     /// New content of the key.
     #[command(flatten)]
     pub choice: ChoiceArgs,
-    /// Reads KEY and V as base64, for bytes that are not text.
+    /// Reads KEY and VALUE as base64, for binary data.
     #[arg(long)]
     pub base64: bool,
 }
@@ -368,12 +429,12 @@ pub struct ResolveArgs {
 // With this group, clap asks for exactly one of the three.
 #[group(required = true, multiple = false)]
 pub struct ChoiceArgs {
-    /// Keeps the value written by this write. `tombolo conflicts` lists the names of the writes.
+    /// Keeps the value of this write, as listed by `tombolo conflicts`.
     #[arg(long, value_name = "NODE:SEQ@PROCESS")]
     pub take: Option<String>,
     /// Writes this value.
     // A value such as -5 is not an option.
-    #[arg(long, value_name = "V", allow_hyphen_values = true)]
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub value: Option<String>,
     /// Deletes the key.
     #[arg(long)]
@@ -385,7 +446,7 @@ pub struct ChoiceArgs {
 pub struct UndoArgs {
     /// Identifier of the conflict, as listed by `tombolo conflicts`.
     pub id: String,
-    /// Table of the conflict. By default, all ledgers are searched.
+    /// Table of the conflict [default: search all tables].
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,
 }
@@ -393,8 +454,10 @@ pub struct UndoArgs {
 /// Options of `tombolo verify`.
 #[derive(Args, Clone, Debug)]
 pub struct VerifyArgs {
-    /// HTTP addresses of nodes. Further nodes are found through the first, if the distance between
-    /// HTTP and cluster port is the same on all.
+    /// HTTP addresses of the nodes.
+    ///
+    /// One address is enough if, on every node, the HTTP port has the same offset from the port for
+    /// other nodes.
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -402,6 +465,7 @@ pub struct VerifyArgs {
         default_value = DEFAULT_HTTP,
         value_delimiter = ','
     )]
+    #[arg(help_heading = CONNECTION)]
     pub http: Vec<String>,
     /// Compares only this table.
     #[arg(long, value_name = "TABLE")]
@@ -409,7 +473,7 @@ pub struct VerifyArgs {
     /// Prints the result as JSON.
     #[arg(long)]
     pub json: bool,
-    /// Longest wait for writes in progress.
+    /// Maximum time to wait for writes that are still replicating.
     #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = parse_duration)]
     pub within: Duration,
@@ -433,14 +497,26 @@ pub struct TableArgs {
 /// Options of `tombolo forget` and `tombolo remove`.
 #[derive(Args, Clone, Debug)]
 pub struct MemberArgs {
-    /// Name of the member, as `tombolo status` shows it.
+    /// Name of the node, as `tombolo status` shows it.
+    #[arg(value_name = "NODE")]
     pub member: String,
+}
+
+/// Options of `tombolo remove`.
+#[derive(Args, Clone, Debug)]
+pub struct RemoveArgs {
+    /// The node to remove.
+    #[command(flatten)]
+    pub node: MemberArgs,
+    /// Also succeeds if the cluster has no such node, so that a script can repeat the command.
+    #[arg(long)]
+    pub if_exists: bool,
 }
 
 /// Options of `tombolo recover`.
 #[derive(Args, Clone, Debug)]
 pub struct RecoverArgs {
-    /// Accepts the loss. Without it, the command only says what may be lost.
+    /// Accepts the loss of writes; without it, the command only explains the risk.
     #[arg(long)]
     pub yes: bool,
 }
@@ -450,14 +526,15 @@ pub struct RecoverArgs {
 pub struct CreateArgs {
     /// Name of the table.
     pub table: String,
-    /// set, ordered_set or bag [default: set].
+    /// set, ordered_set (sorted keys) or bag (several values per key) [default: set].
     #[arg(long, value_parser = word::<tombolo::Kind>)]
     pub kind: Option<String>,
-    /// bytes, or typed for a table that Rust programs open with their types [default: bytes].
+    /// bytes, or typed for a table of Rust values [default: bytes].
     #[arg(long, value_parser = word::<tombolo::Encoding>)]
     pub encoding: Option<String>,
-    /// Database number from 1 to 15, by which Redis clients select the table. A number is free
-    /// until a client has written to it.
+    /// Database number for SELECT, from 1 to 15.
+    ///
+    /// A number is free until a client has written to that database.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=15))]
     pub index: Option<u8>,
     /// Removed in 0.4.0. It is parsed only to tell users so.
@@ -481,7 +558,7 @@ pub struct AlterArgs {
 /// Options of `tombolo backup`.
 #[derive(Args, Clone, Debug)]
 pub struct BackupArgs {
-    /// File to write. An existing file is replaced once the backup is complete.
+    /// File to write; an existing file is replaced once the backup is complete.
     pub file: PathBuf,
     /// Backs up only this table.
     #[arg(long, value_name = "TABLE")]
@@ -493,15 +570,18 @@ pub struct BackupArgs {
 pub struct RestoreArgs {
     /// File to read.
     pub file: PathBuf,
-    /// Checks the file and reports what would be restored. Writes nothing.
+    /// Checks the file and shows what would be restored, without writing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Also deletes the keys that the backup lacks. With a backup of all tables, that empties the
-    /// tables that it lacks.
+    /// Also deletes the keys that are not in the backup.
+    ///
+    /// With a backup of all tables, this also empties the tables that are not in the backup.
     #[arg(long)]
     pub exact: bool,
-    /// Also restores the records of tables with owner_down=hide, which belonged to leases or nodes.
-    /// They then stay until the restoring node restarts. By default such records are left alone.
+    /// Also restores the records of tables with owner_down=hide.
+    ///
+    /// These records belonged to leases or nodes, and are skipped by default. With this option,
+    /// they stay until the node that restores them restarts.
     #[arg(long)]
     pub adopt: bool,
     /// Restores only this table.
@@ -512,30 +592,38 @@ pub struct RestoreArgs {
 /// Fields of a declaration that can be altered later.
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DeclaredArgs {
-    /// Policy for concurrent writes: last_writer_wins, newest, merge_only, last_version(/FIELD),
-    /// last_modified, lua(NAME), resolve(NAME), ignore or larger_side_wins.
+    /// Conflict policy, which decides between concurrent writes to a key.
+    ///
+    /// One of last_writer_wins, newest, merge_only, last_version(/FIELD), last_modified, lua(NAME),
+    /// resolve(NAME), ignore or larger_side_wins.
     #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
     pub policy: Option<String>,
-    /// Treatment of records whose node is down: keep or hide.
+    /// Whether to hide a record while its node or lease is down.
     #[arg(long, value_name = "keep|hide", value_parser = word::<tombolo::OwnerDown>)]
     pub owner_down: Option<String>,
-    /// Merge with islands that return: auto, or hold to wait for `tombolo approve`.
+    /// After a network partition: merge at once, or wait for `tombolo approve`.
     #[arg(long, value_name = "auto|manual", value_parser = word::<tombolo::Merge>)]
     pub merge: Option<String>,
-    /// Time to live of records that are written without an expiry. None means for ever.
+    /// Default time to live, for keys written without an expiry.
+    ///
+    /// With none, such keys never expire.
     #[arg(long, value_name = "DURATION|none", value_parser = ttl)]
     #[serde(rename = "ttl_ms")]
     pub ttl: Option<u64>,
-    /// Node that executes a write: eventual for the one that is asked, ordered for the leader,
-    /// zonal for the leader of its site, strict for the leader of a majority that has it on disk.
-    /// Only a new table can be strict.
-    #[arg(long, value_name = "LEVEL", value_parser = word::<tombolo::Consistency>)]
+    /// Consistency mode: eventual, ordered, zonal or strict.
+    ///
+    /// In `eventual`, every node executes writes itself. In `ordered`, one leader executes every
+    /// write. In `zonal`, each site has a leader. In `strict`, a majority of the voters stores
+    /// every write on disk. Only a new table can be strict.
+    #[arg(long, value_name = "MODE", value_parser = word::<tombolo::Consistency>)]
     pub consistency: Option<String>,
-    /// Bytes that the records may take on each node: 100MB, 2GiB, or none.
+    /// Memory limit of the table on each node, such as 100MB or 2GiB.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
     pub max_memory: Option<u64>,
-    /// Records to delete when the memory is full: noeviction, allkeys-lru, allkeys-lfu,
-    /// allkeys-random, volatile-lru, volatile-lfu, volatile-random or volatile-ttl.
+    /// Eviction policy when memory is full, as in Redis.
+    ///
+    /// One of noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu,
+    /// volatile-random or volatile-ttl.
     #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Evict>)]
     pub evict: Option<String>,
 }

@@ -40,11 +40,12 @@ fn init(dir: &Path) -> anyhow::Result<String> {
     let key = KeyPair::generate()?;
     let authority = authority()?.self_signed(&key)?;
     let made = disk::create_dir(dir, 0o755);
-    made.with_context(|| format!("cannot make {}", dir.display()))?;
+    made.with_context(|| format!("cannot create {}", dir.display()))?;
     write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &authority.pem())?;
     Ok(format!(
-        "{dir}/ca.pem is for clients, which check nodes by it. Keep {dir}/ca-key.pem to yourself: \
-         it issues certificates. Next: tombolo certs issue NAME",
+        "created a CA. Give {dir}/ca.pem to clients and nodes, so that they can verify \
+         certificates.\nKeep {dir}/ca-key.pem secret: anyone who has it can issue \
+         certificates.\nNext: tombolo certs issue NAME",
         dir = dir.display()
     ))
 }
@@ -53,13 +54,16 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || ".-_".contains(char);
     let name = &args.name;
     if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) {
-        anyhow::bail!("NAME names two files, so it has letters, digits, `.`, `-` and `_` only");
+        anyhow::bail!(
+            "NAME is used in file names, so it may contain only letters, digits, `.`, `-` and `_`, \
+             and must not start with `.`"
+        );
     }
     let file = dir.join("ca-key.pem");
     let missing = || format!("cannot read {}: run `tombolo certs init`", file.display());
     let authority_key = fs::read_to_string(&file).with_context(missing)?;
     let authority_key =
-        KeyPair::from_pem(&authority_key).context("the authority's key cannot be used")?;
+        KeyPair::from_pem(&authority_key).context("the private key of the CA is not valid")?;
     // Authorities differ only in their keys, so the issuer is rebuilt. `ca.pem` is read only for
     // its expiry.
     let issuer = Issuer::new(authority()?, authority_key);
@@ -82,9 +86,9 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
     let certificate = certificate.display();
     let private = private.display();
     Ok(format!(
-        "valid for {days} days, for clients and for other nodes:\n\
-         tombolo serve --tls-cert {certificate} --tls-key {private} \\\n    \
-         --link-cert {certificate} --link-key {private} --link-ca {}",
+        "issued a certificate, valid for {days} days. To use it for clients and for other \
+         nodes:\ntombolo serve --tls-cert {certificate} --tls-key {private} \\\n    --link-cert \
+         {certificate} --link-key {private} --link-ca {}",
         authority.display()
     ))
 }
@@ -97,8 +101,8 @@ fn days_within(authority: &Path) -> anyhow::Result<u64> {
     let days = end.expires.saturating_sub(now) / DAY;
     anyhow::ensure!(
         days > 0,
-        "the authority in {} is at its end: make a new one with `tombolo certs init` in another \
-         folder",
+        "the CA in {} has expired, or expires within a day. Create a new CA with `tombolo certs \
+         init --dir NEW_DIR`",
         authority.display()
     );
     Ok(days.min(ISSUED_DAYS))
@@ -121,7 +125,7 @@ fn params(name: &str, hosts: &[&str], days: u64) -> anyhow::Result<CertificatePa
             names.push((*host).to_owned());
         }
     }
-    let mut params = CertificateParams::new(names).context("a host name is not accepted")?;
+    let mut params = CertificateParams::new(names).context("a host name is not valid")?;
     params.distinguished_name.push(DnType::CommonName, name);
     // Backdate by an hour, because the clocks of clients may be behind.
     params.not_before = (SystemTime::now() - Duration::from_secs(3_600)).into();
@@ -150,5 +154,5 @@ fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
         new.keep()
     });
     let file = file.display();
-    written.with_context(|| format!("cannot write {file}; an old one must be moved away first"))
+    written.with_context(|| format!("cannot write {file} (if the file exists, move it away first)"))
 }

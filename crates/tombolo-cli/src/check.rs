@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::ExitCode;
 use std::time::SystemTime;
 
 use serde::Deserialize;
@@ -31,12 +32,12 @@ pub fn run(args: &ServeArgs) -> Exit {
     let given = Sources::of_process(None, &args.settings);
     let asked = args.settings.http_alone().or_else(|| given.as_ref().ok()?.http_of_client());
     if let Some(address) = asked.filter(|_| args.config.is_none()) {
-        return Ok(status_of(check_cluster(&Api::new(address))?));
+        return Ok(conclude(&check_cluster(&Api::new(address))?));
     }
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
     let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
     if packaged.is_some() {
-        print_line(format!("the configuration of the service, {PACKAGED}:"));
+        print_line(format!("checking the configuration of the service, {PACKAGED}:"));
     }
     let file = args.config.as_deref().or(packaged);
     let sources = Sources::of_process(file, &args.settings)?;
@@ -66,22 +67,37 @@ pub fn run(args: &ServeArgs) -> Exit {
         weak.extend(short_password(&users));
     }
     for weakness in &weak {
-        print_line(format!("weak: {weakness}"));
+        print_line(format!("warning: {weakness}"));
     }
+    let mut problems = Vec::from_iter(count_of(weak.len(), "security warning"));
     // A configuration is also checked before its node starts.
-    let is_safe = match check_cluster(&Api::new(&config.http.to_string())) {
-        Ok(is_safe) => is_safe,
+    match check_cluster(&Api::new(&config.http.to_string())) {
+        Ok(of_cluster) => problems.extend(of_cluster),
         Err(ApiError::NoNode(why)) => {
             print_line(format!("only the settings were checked, not the cluster: {why}"));
-            risk_of_the_start(&config).inspect(print_risk).is_none()
+            let risk = risk_of_the_start(&config).inspect(print_risk);
+            problems.extend(count_of(risk.iter().count(), "risk"));
         }
         Err(ApiError::Refused(why)) => {
-            print_line(format!("the node runs, and does not tell its risks: {why}"));
-            print_line("for a login, set TOMBOLO_PASSWORD, and --user unless that is `default`");
-            false
+            print_line(format!("the node is running, but refused to report its risks: {why}"));
+            problems.push("the cluster was not checked".to_owned());
         }
-    };
-    Ok(status_of(weak.is_empty() && is_safe))
+    }
+    Ok(conclude(&problems))
+}
+
+/// Prints the last line, which agrees with the exit status that is returned.
+fn conclude(problems: &[String]) -> ExitCode {
+    match problems {
+        [] => print_line("result: no problems found"),
+        _ => print_line(format!("result: {}", problems.join("; "))),
+    }
+    status_of(problems.is_empty())
+}
+
+/// Returns, for example, "2 risks", or `None` for a count of 0.
+fn count_of(count: usize, noun: &str) -> Option<String> {
+    (count > 0).then(|| format!("{count} {noun}{}", if count == 1 { "" } else { "s" }))
 }
 
 /// The part of a node's status that is shown.
@@ -103,20 +119,18 @@ struct TableReport {
     missing_function: Option<String>,
 }
 
-/// Prints the risks that a node names. Returns true if it sees the whole cluster, and no risk.
-fn check_cluster(api: &Api) -> Result<bool, ApiError> {
+/// Prints the risks that a node names. Returns the problems for the last line.
+fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
     let report: Report = api.get("status")?;
     let Report { name, cluster, cluster_state, strict, risks, tables } = report;
     let blind_spot = match cluster_state {
-        ClusterState::Joining => Some("has not joined its cluster: check again when it has"),
+        ClusterState::Joining => Some("has not joined its cluster; check again when it has joined"),
         ClusterState::Degraded | ClusterState::Split => {
-            Some("does not reach every member: check again when it does")
+            Some("cannot reach every node; check again when all nodes are up")
         }
         _ => None,
     };
-    if let Some(why) = blind_spot {
-        print_line(format!("{name} {why}"));
-    }
+
     if strict.is_some_and(|group| group.has_fault()) {
         print_line(format!("the strict tables have a fault on {name}: see `tombolo status`"));
     }
@@ -125,19 +139,20 @@ fn check_cluster(api: &Api) -> Result<bool, ApiError> {
             print_line(format!("table {}: {alarm}", table.name));
         }
     }
-    let found = match risks.len() {
-        0 => "no known risk".to_owned(),
-        1 => "1 risk".to_owned(),
-        count => format!("{count} risks"),
-    };
-    print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
+    let found = count_of(risks.len(), "risk");
+    // A node that sees only a part of the cluster cannot tell that there is no risk.
+    if found.is_some() || blind_spot.is_none() {
+        let found = found.as_deref().unwrap_or("no known risk");
+        print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
+    }
     risks.iter().for_each(print_risk);
-    Ok(risks.is_empty() && blind_spot.is_none())
+    let incomplete = blind_spot.map(|why| format!("the check is incomplete, because {name} {why}"));
+    Ok(found.into_iter().chain(incomplete).collect())
 }
 
 fn print_risk(risk: &Risk) {
     print_line(format!("risk: {}", risk.danger));
-    print_line(format!("      {}", risk.remedy));
+    print_line(format!(" fix: {}", risk.remedy));
 }
 
 /// Returns the risk that a running node would name too late, because it hurts at the start.
@@ -147,8 +162,9 @@ fn risk_of_the_start(config: &Config) -> Option<Risk> {
         && config.bootstrap_timeout.is_some();
     lacks_expect.then(|| Risk {
         name: "no_expect".to_owned(),
-        danger: "Discovery is used without --expect. If this node finds no other at its start, it \
-                 begins a second cluster, whose writes can be lost when the clusters meet."
+        danger: "Discovery is used without --expect. If this node finds no other node when it \
+                 starts, it bootstraps a second cluster, whose writes can be lost when the two \
+                 clusters merge."
             .to_owned(),
         remedy: "Set --expect to the number of nodes.".to_owned(),
     })
@@ -165,8 +181,8 @@ pub fn users(config: &Config) -> anyhow::Result<Option<AclFile>> {
     let needs_password = config.password.is_some() || file.default_needs_password();
     anyhow::ensure!(
         needs_password || config.insecure || config.resp.ip().is_loopback(),
-        "--resp: anyone who reaches {} could read and write as the user `default`. Give it a \
-         password in {}, turn it off there, or set --password",
+        "--resp: anyone who reaches {} could read and write as the user `default`. Give that user \
+         a password in {}, turn the user off there, or set --password",
         config.resp,
         path.display()
     );
@@ -180,30 +196,37 @@ pub fn doors(config: &Config) -> Vec<String> {
     let has_users = config.acl_file.is_some();
     let tls = if config.tls_cert.is_some() { ", over TLS from other machines" } else { "" };
     let redis = match (is_outside(config.resp), password) {
-        _ if has_users => "what the rules of each user allow",
-        (true, true) => "everything with the password",
-        (true, false) => "everything, for everybody",
-        (false, true) => "everything with the password, from this machine",
-        (false, false) => "everything, from this machine",
+        _ if has_users => "access according to each user's ACL permissions",
+        (true, true) => "full access with the password",
+        (true, false) => "full access for everyone, without a password",
+        (false, true) => "full access with the password, only from this machine",
+        (false, false) => "full access, only from this machine",
     };
     let http = match (is_outside(config.http), password) {
         (false, _) if has_users => {
-            "what the rules of each user allow, and those of `default` without a password"
+            "access according to each user's ACL permissions; the user `default` needs no \
+             password"
         }
-        (false, _) => "everything, from this machine",
-        (true, false) if config.insecure && !has_users => "everything, for everybody",
+        (false, _) => "full access, only from this machine",
+        (true, false) if config.insecure && !has_users => {
+            "full access for everyone, without a password"
+        }
         (true, _) if has_users => {
-            "health, readiness and metrics; everything else as the rules of each user allow"
+            "/health, /ready and /metrics are open; the rest follows each user's ACL permissions"
         }
-        (true, true) => "health, readiness and metrics; everything else with the password",
-        (true, false) => "health, readiness and metrics; everything else from this machine",
+        (true, true) => "/health, /ready and /metrics are open; the rest needs the password",
+        (true, false) => "/health, /ready and /metrics are open; the rest is only for this machine",
     };
     let nodes = match (config.link_cert.is_some(), config.secrets.is_empty(), config.plain_links) {
-        _ if config.accept_no_secret => "join without a secret, too, and then unencrypted",
+        _ if config.accept_no_secret => {
+            "may also join without the cluster secret, and such links are unencrypted"
+        }
         (true, true, _) => "join with a certificate, over TLS",
         (true, false, _) => "join with a certificate or the secret",
         (false, true, _) => "join without a secret, unencrypted",
-        (false, false, true) => "join with the secret; unencrypted if both ends want it",
+        (false, false, true) => {
+            "join with the cluster secret; a link is unencrypted if both nodes set --plain-links"
+        }
         (false, false, false) => "join with the secret, encrypted",
     };
     let mut doors = vec![
@@ -212,7 +235,10 @@ pub fn doors(config: &Config) -> Vec<String> {
         format!("other nodes on {}: {nodes}", config.listen),
     ];
     doors.extend(config.sentinel.map(|address| {
-        format!("Sentinel clients on {address}: the nodes' addresses, for every Redis user{tls}")
+        format!(
+            "Sentinel clients on {address}: every Redis user may read the addresses of the \
+             nodes{tls}"
+        )
     }));
     doors
 }
@@ -245,19 +271,19 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     );
     note(
         config.secrets.iter().any(|secret| is_guessable(secret, WEAK_SECRET)),
-        "a secret has fewer than 16 characters, or few different ones, and could be guessed: \
-         `tombolo secret` prints a strong one",
+        "a secret has fewer than 16 characters, or too few different characters, and could be \
+         guessed. Generate a strong one with `tombolo secret`",
     );
     note(
         config.password.as_ref().is_some_and(|password| config.secrets.contains(password)),
-        "the password is also the secret, so every client can join as a node: `tombolo secret` \
-         prints another one",
+        "the password is also the secret, so every client can join as a node. Generate a separate \
+         cluster secret with `tombolo secret`",
     );
     let short = |password: &String| is_guessable(password, WEAK_PASSWORD);
     note(
         clients && config.password.as_ref().is_some_and(short),
-        "the password has fewer than 12 characters, or few different ones: `tombolo secret` prints \
-         a strong one",
+        "the password has fewer than 12 characters, or too few different characters. Generate a \
+         strong one with `tombolo secret`",
     );
     note(
         nodes && config.accept_no_secret,
@@ -266,17 +292,19 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
     );
     note(
         nodes && config.plain_links && !config.secrets.is_empty(),
-        "--plain-links: whoever can change the traffic between nodes can write any record",
+        "--plain-links: whoever can change the traffic between nodes can write any record. Remove \
+         this flag to encrypt the links",
     );
     note(
         clients && config.tls_cert.is_none() && !config.private_network,
-        "passwords and data of clients on other machines pass unencrypted: set --tls-cert and \
-         --tls-key (`tombolo certs` makes them), or --private-network if nobody else can read \
-         their network",
+        "passwords and data of clients on other machines are sent unencrypted. Set --tls-cert and \
+         --tls-key (`tombolo certs` creates the files), or set --private-network if nobody else \
+         can read the network",
     );
     note(
         is_outside(config.http) && config.drills,
-        "--fault-injection: whoever has the password can cut this node's links",
+        "--fault-injection: whoever has the password can cut this node's links. Remove this flag \
+         in production",
     );
     weak
 }
@@ -356,8 +384,8 @@ mod tests {
         }
         assert!(!weak.contains("hunter2"));
         let [redis, http, nodes] = <[String; 3]>::try_from(doors(&config(outside))).unwrap();
-        assert!(redis.ends_with("everything with the password"), "{redis}");
-        assert!(http.ends_with("everything, from this machine"), "{http}");
+        assert!(redis.ends_with("full access with the password"), "{redis}");
+        assert!(http.ends_with("full access, only from this machine"), "{http}");
         assert!(nodes.contains("unencrypted if both"), "{nodes}");
     }
 

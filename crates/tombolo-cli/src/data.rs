@@ -21,7 +21,10 @@ pub fn get(api: &Api, args: &GetArgs) -> Exit {
     let value = STANDARD.decode(&record.value_base64).unwrap_or_default();
     // The HTTP interface truncates long values, and a partial value must not be printed.
     let bytes = record.bytes;
-    ensure!(value.len() >= bytes, "the value has {bytes} bytes: get it with redis-cli");
+    ensure!(
+        value.len() >= bytes,
+        "the value has {bytes} bytes, which is too large for this command: read it with redis-cli"
+    );
     let is_json = record.collection.as_deref() == Some(RecordView::JSON);
     print_value(if is_json { record.value.as_bytes() } else { &value });
     Ok(ExitCode::SUCCESS)

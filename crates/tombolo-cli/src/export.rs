@@ -21,21 +21,25 @@ use crate::transfer;
 /// Longest wait for the node. It counts the members of a collection before it sends the first.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const NAME_IT: &str = "No file with that starts every Redis and every Valkey. Name your server, \
-                       as in --for redis-8.0 or --for valkey-9.1";
+const NAME_IT: &str = "Redis and Valkey cannot both load a file with this data. Name the target \
+                       server, for example with --for redis-8.0 or --for valkey-9.1";
 
 /// Options of `tombolo export`.
 #[derive(Args, Clone, Debug)]
 pub struct ExportArgs {
-    /// File to write. An existing file is replaced once the export is complete.
+    /// File to write; an existing file is replaced once the export is complete.
     pub file: PathBuf,
-    /// The server that is to load the file, such as redis-7.0, valkey-9.1 or keydb. A name without
-    /// a version stands for the newest. Without this option, the file is for Valkey and for Redis
-    /// 7.2 and later alike, and the export fails if they share no encoding for some data.
+    /// Server that will load the file, such as redis-7.0, valkey-9.1 or keydb.
+    ///
+    /// A name without a version means the newest version. Without this option, the file works with
+    /// both Valkey and Redis 7.2 or later, and the export fails if they have no common encoding for
+    /// some data.
     #[arg(long = "for", value_name = "SERVER", value_parser = known_server)]
     pub server: Option<String>,
-    /// Ends with status 0 even if the file lacks data, such as a table without a database number.
-    /// Without this option, such a file is written too, but the status is 3.
+    /// Exits with 0 instead of 3 if some data cannot be exported.
+    ///
+    /// For example, a table without a database number cannot be exported. The file is written with
+    /// or without this option.
     #[arg(long)]
     pub allow_incomplete: bool,
     /// The node to ask.
@@ -66,15 +70,19 @@ pub fn run(args: &ExportArgs) -> Exit {
         let size = file.stream_position()?;
         file.rewind()?;
         let input = Reading::start("checking", file, Some(size));
-        summarize(input, args.server.is_some()).context("the export is not kept")
+        summarize(input, args.server.is_some())
+            .context("the export failed, and no file was written")
     })?;
     let [keys, libraries] = [keys, libraries].map(grouped);
     let file = args.file.display();
-    print_line(format!("{} in {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
+    print_line(format!("wrote {} to {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
     left_out.iter().for_each(|note| print_line(format!("left out: {note}")));
     warnings.iter().for_each(|note| print_line(format!("warning: {note}")));
     if args.server.is_none() {
-        print_line("Valkey loads it, and Redis 7.2 or later. An older Redis or KeyDB needs --for");
+        print_line(
+            "Valkey and Redis 7.2 or later can load this file. For an older Redis or for KeyDB, \
+             export again with --for",
+        );
     }
     if left_out.is_empty() || args.allow_incomplete {
         return Ok(ExitCode::SUCCESS);
@@ -101,8 +109,9 @@ fn download(
     let file = client.snapshot().context("the node refuses the export")?;
     transfer::receive(file, out, keys).map_err(|error| {
         anyhow!(
-            "the export broke off: {error}. The node has ended, or its tables changed faster than \
-             the file was written; its log says which. Try again, over a faster connection"
+            "the export was interrupted, and no file was written: {error}. Either the node \
+             stopped, or its tables changed faster than the export could be sent; the node's log \
+             says which. Try again over a faster connection"
         )
     })?;
     Ok(out.flush()?)

@@ -16,11 +16,11 @@ use crate::terminal::print_line;
 /// Arguments of `tombolo try-function`.
 #[derive(Args, Debug)]
 pub struct LawsArgs {
-    /// The file with the library, as FUNCTION LOAD takes it.
+    /// File with the Lua library, in the format of FUNCTION LOAD.
     pub file: PathBuf,
     /// The name of the function.
     pub function: String,
-    /// Values that a key could have, 2 to 20. All their pairs and triples are tried.
+    /// 2 to 20 sample values; all their pairs and triples are tested.
     #[arg(required = true, num_args = 2..=20)]
     pub values: Vec<String>,
     /// The key that the function is called with.
@@ -40,7 +40,8 @@ type Merge<'m> = &'m dyn Fn(&[&Term]) -> Result<Term, String>;
 /// Runs `tombolo try-function`.
 pub fn run(args: &LawsArgs) -> Exit {
     let LawsArgs { file, function, values, key } = args;
-    let source = disk::read_to_string(file).with_context(|| format!("{}", file.display()))?;
+    let source =
+        disk::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let library = Library::load(source.as_bytes(), None).map_err(Misuse)?;
     if !library.functions.iter().any(|it| it.name.eq_ignore_ascii_case(function)) {
         return Err(Misuse(format!("the library has no function {function:?}")).into());

@@ -90,7 +90,10 @@ pub fn revoke(api: &Api, args: &RevokeArgs) -> Exit {
     print_line(format!("table {table}: revoked {revoked} of {} leases", ids.len()));
     if revoked < ids.len() as u64 {
         let hint = api.hint();
-        bail!("the node has no lease with the other ids; see `tombolo leases {table}{hint}`");
+        bail!(
+            "some ids belong to no lease of this table; `tombolo leases {table}{hint}` lists the \
+             leases"
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

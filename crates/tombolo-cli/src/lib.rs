@@ -16,6 +16,7 @@ pub mod exit;
 pub mod export;
 #[cfg(test)]
 mod fixtures;
+mod help;
 pub mod import;
 mod interrupt;
 pub mod join;
@@ -40,7 +41,7 @@ pub mod verify;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use args::{Cli, Command};
 use client::Api;
@@ -49,7 +50,8 @@ use misuse::Misuse;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let result = match Cli::try_parse() {
+    let matches = help::command().try_get_matches();
+    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli),
         Err(error) => Err(removed::explain(&error).unwrap_or_else(|| error.exit()).into()),
     };

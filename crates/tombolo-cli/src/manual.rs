@@ -6,19 +6,20 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::anyhow;
-use clap::CommandFactory;
+
 use clap_complete::{Shell, generate_to};
 
-use crate::args::{Cli, ManualArgs};
+use crate::args::ManualArgs;
 use crate::exit::Exit;
+use crate::help;
 
 /// Runs `tombolo manual`.
 pub fn run(args: &ManualArgs) -> Exit {
     let directory = args.directory.display();
     write(&args.directory).map_err(|error| {
         anyhow!(
-            "cannot write below {directory}: {error}. Name a directory that is yours, such as \
-             ~/.local/share"
+            "cannot write below {directory}: {error}. Choose a directory that you can write to, \
+             such as ~/.local/share"
         )
     })?;
     Ok(ExitCode::SUCCESS)
@@ -27,7 +28,7 @@ pub fn run(args: &ManualArgs) -> Exit {
 fn write(directory: &Path) -> io::Result<()> {
     let pages = directory.join("man/man1");
     fs::create_dir_all(&pages)?;
-    clap_mangen::generate_to(Cli::command(), pages)?;
+    clap_mangen::generate_to(help::command(), pages)?;
     for (shell, folder) in [
         (Shell::Bash, "bash-completion/completions"),
         (Shell::Zsh, "zsh/vendor-completions"),
@@ -35,7 +36,7 @@ fn write(directory: &Path) -> io::Result<()> {
     ] {
         let folder = directory.join(folder);
         fs::create_dir_all(&folder)?;
-        generate_to(shell, &mut Cli::command(), "tombolo", folder)?;
+        generate_to(shell, &mut help::command(), "tombolo", folder)?;
     }
     Ok(())
 }

@@ -16,6 +16,9 @@ use crate::text::{bytes, grouped, span};
 /// Interval for redrawing the progress.
 pub(crate) const DRAW_EVERY: Duration = Duration::from_millis(200);
 
+/// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
+const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";
+
 /// The lines of all threads.
 static LINES: LazyLock<MultiProgress> =
     LazyLock::new(|| MultiProgress::with_draw_target(ProgressDrawTarget::stdout()));
@@ -58,7 +61,7 @@ impl Line {
 
     /// Creates a line that has a bar before its text.
     pub(crate) fn with_bar() -> Line {
-        Line::new(style("[{bar:16}] {msg}"), Some(100))
+        Line::new(style(BAR_TEMPLATE), Some(100))
     }
 
     /// Replaces the text.

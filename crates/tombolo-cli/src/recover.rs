@@ -12,11 +12,13 @@ use crate::exit::Exit;
 use crate::misuse::Misuse;
 use crate::terminal::print_line;
 
-const WARNING: &str = "nothing was done. A recovery continues all strict tables from the log of \
-    the asked node. Acknowledged writes that only the lost voters had are gone then: a lock can \
-    get a second holder, an id can be given out again, and a job can be lost or come back. If \
-    the missing voters can return with their data directories, start them instead. Otherwise \
-    make sure that they are off, and add --yes";
+const WARNING: &str = "nothing was done, because a recovery can lose acknowledged writes.\nIt \
+                       restarts all strict tables from this node's log. Writes that only the other \
+                       voters had are lost: a lock can get a second holder, an id can be issued \
+                       twice, and a job can be lost or run again.\nIf the other voters are only \
+                       cut off by a network partition, or can restart with their data directories, \
+                       bring them back instead.\nIf they are permanently lost, make sure that they \
+                       are switched off, and repeat this command with --yes";
 
 /// Runs `tombolo recover`.
 pub fn run(api: &Api, args: &RecoverArgs) -> Exit {

@@ -2,15 +2,16 @@
 
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use serde_json::{Value, json};
 use tombolo::status::TableStatus;
 
 use crate::args::{AlterArgs, CreateArgs, DeclaredArgs, TableArgs};
-use crate::client::Api;
+use crate::client::{Api, ApiError, STATUS_WITHIN};
 use crate::exit::Exit;
 use crate::misuse::Misuse;
 use crate::terminal::print_line;
+use crate::text::suggestion;
 
 /// Runs `tombolo create`.
 pub fn create(api: &Api, args: &CreateArgs) -> Exit {
@@ -29,17 +30,31 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
 
 /// Runs `tombolo alter`.
 pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
-    let nothing = "nothing to alter. Name what is to change: --policy, --owner-down, --merge, \
-                   --ttl, --consistency, --max-memory or --evict";
+    let nothing = "nothing to alter. Give at least one of --policy, --owner-down, --merge, --ttl, \
+                   --consistency, --max-memory or --evict";
     ensure!(args.declared != DeclaredArgs::default(), Misuse(nothing.to_owned()));
     declare(api, "tables/alter", &args.table, json!(args.declared))
 }
 
 /// Runs `tombolo drop`.
 pub fn drop(api: &Api, args: &TableArgs) -> Exit {
-    api.post("tables/drop", &json!({ "name": args.table }))?;
-    print_line(format!("dropped {} on every node", args.table));
+    post_to_table(api, "tables/drop", &args.table)?;
+    print_line(format!("dropped table {} on every node", args.table));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Posts a request about the table `name`. If the table does not exist, the error suggests a
+/// similar name.
+pub(crate) fn post_to_table(api: &Api, path: &str, name: &str) -> anyhow::Result<()> {
+    let Err(error) = api.post(path, &json!({ "name": name })) else { return Ok(()) };
+    let ApiError::Refused(_) = error else { bail!(error) };
+    let tables = api.status(STATUS_WITHIN).map(|status| status.tables).unwrap_or_default();
+    let known = tables.iter().map(|table| table.name.as_str());
+    let exists = tables.iter().any(|table| table.name == name);
+    match suggestion(name, known).filter(|_| !exists) {
+        Some(advice) => bail!("{error}\n{advice}"),
+        None => bail!(error),
+    }
 }
 
 /// Sends the fields of a declaration, and prints the declaration that the table has then.
@@ -47,7 +62,7 @@ fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
     let epoch = if table.config_version > 0 {
-        format!(" epoch={}", table.config_version)
+        format!(" config_version={}", table.config_version)
     } else {
         String::new()
     };

@@ -80,6 +80,19 @@ pub fn shortened(text: &str, most: usize) -> String {
     }
 }
 
+/// Returns "Did you mean …?" with the name in `known` that is most similar to the mistyped `name`.
+///
+/// A name that only adds a suffix comes first: `node-1` suggests `node-1-7381`, not `node-2`.
+pub fn suggestion<'k>(name: &str, known: impl IntoIterator<Item = &'k str>) -> Option<String> {
+    const MIN_SIMILARITY: f64 = 0.7;
+    let score = |other: &str| {
+        let suffix = other.strip_prefix(name).filter(|suffix| suffix.starts_with(['-', '.', '_']));
+        if suffix.is_some() { 1.0 } else { strsim::jaro(name, other) }
+    };
+    let best = known.into_iter().max_by(|a, b| score(a).total_cmp(&score(b)))?;
+    (score(best) > MIN_SIMILARITY).then(|| format!("Did you mean {best}?"))
+}
+
 /// Quotes `text` as one word for a shell.
 pub fn shell_word(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/,+@%".contains(c);
@@ -161,6 +174,14 @@ mod tests {
         let micros = |count| measured(Duration::from_micros(count));
         assert_eq!([41, 12_340, 999_900].map(micros), ["0.04 ms", "12.3 ms", "1.00 s"]);
         assert_eq!([96, 1536, 12 << 20].map(bytes), ["96 B", "1.5 KiB", "12 MiB"]);
+    }
+
+    #[test]
+    fn only_a_similar_name_is_suggested() {
+        let known = ["node-2", "node-1-7381", "node-10-7381", "carts"];
+        assert_eq!(suggestion("node-1", known).unwrap(), "Did you mean node-1-7381?");
+        assert_eq!(suggestion("crats", known).unwrap(), "Did you mean carts?");
+        assert_eq!(suggestion("xyz", known), None);
     }
 
     #[test]

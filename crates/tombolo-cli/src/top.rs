@@ -63,7 +63,7 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
     };
     let links = Grid::of(&now.links)
         .column("LINK", |link| &link.peer)
-        .toned(">BEHIND", |link| counted(link.lag_ops, Tone::Busy))
+        .toned(">LAG OPS", |link| counted(link.lag_ops, Tone::Busy))
         .column(">ROUND TRIP", |link| measured(link.round_trip))
         .column(">SENT/S", |link| traffic(link, |link| link.ops_out))
         .column(">RECEIVED/S", |link| traffic(link, |link| link.ops_in));
@@ -76,7 +76,7 @@ fn render(before: &Status, now: &Status, most: usize, colours: bool) -> Page {
         .column("TABLE", |table| &table.name)
         .column(">WRITES/S", |table| grouped(writes(table)))
         .column(">RECORDS", |table| grouped(table.records as u64))
-        .toned(">TO DECIDE", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad));
+        .toned(">UNRESOLVED", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad));
     let mut page = verdict_line(now, colours);
     page.gap().add("", &links.render("", colours)).gap().add("", &tables.render("", colours));
     page

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::client::{Api, DEFAULT_HTTP};
+use crate::client::{Api, CONNECTION, DEFAULT_HTTP};
 use crate::exit::Exit;
 use crate::terminal::print_line;
 
@@ -15,8 +15,8 @@ pub struct UpgradeArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: UpgradeCommand,
-    /// HTTP address of the node to ask.
-    #[arg(long, global = true, value_name = "HOST:PORT")]
+    /// HTTP address of the node.
+    #[arg(long, global = true, value_name = "HOST:PORT", help_heading = CONNECTION)]
     #[arg(env = "TOMBOLO_HTTP", default_value = DEFAULT_HTTP)]
     pub http: String,
 }
@@ -24,8 +24,10 @@ pub struct UpgradeArgs {
 /// The subcommands of `tombolo upgrade`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UpgradeCommand {
-    /// Lets the cluster write the formats of the new release, once every member runs it. No node
-    /// can go back to the old release afterwards.
+    /// Switches the cluster to the protocol version of the new release.
+    ///
+    /// Run this command once every node runs the new release. Afterwards, no node can be
+    /// downgraded. The command also succeeds if the cluster already uses that protocol version.
     Finish,
 }
 
@@ -35,6 +37,6 @@ pub fn run(args: &UpgradeArgs) -> Exit {
     let api = Api::new(&args.http);
     let answer: Value = api.parsed(&api.post("upgrade/finish", &json!({}))?)?;
     let level = &answer["protocol_version"];
-    print_line(format!("the cluster is at protocol level {level}; no upgrade is under way"));
+    print_line(format!("the cluster uses protocol version {level}; no upgrade is left to finish"));
     Ok(ExitCode::SUCCESS)
 }

@@ -7,6 +7,8 @@ use tombolo::Status;
 use tombolo_server::http::view::ErrorView;
 
 use super::http::{self, Request};
+use super::login::credentials;
+use super::socket::connection_failure;
 
 /// Time limit for a response. The slowest is a digest, which walks a whole table.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -88,7 +90,7 @@ impl Api {
     ///
     /// If the text is not the JSON that a node of this version sends.
     pub fn parsed<T: DeserializeOwned>(&self, text: &str) -> Result<T, ApiError> {
-        let wrong = |error| self.no_node(&format!("cannot read its answer: {error}"));
+        let wrong = |error| self.no_node(&format!("cannot read its response: {error}"));
         serde_json::from_str(text).map_err(wrong)
     }
 
@@ -121,7 +123,7 @@ impl Api {
             Ok(count) => Ok(count),
             // A node streams every successful response, so any other response is an error.
             Err(answer) => {
-                self.checked(Ok(answer)).and(Err(self.no_node("an answer of unknown length")))
+                self.checked(Ok(answer)).and(Err(self.no_node("its response is not streamed")))
             }
         }
     }
@@ -152,22 +154,34 @@ impl Api {
         }
         // A node explains every refusal in JSON, so any other body comes from a different program.
         match serde_json::from_str::<ErrorView>(&answer.body) {
+            // The node's text is about HTTP headers, which a user of this program does not write.
+            Ok(_) if answer.code == 401 => Err(ApiError::Refused(self.login_advice())),
             Ok(body) => Err(ApiError::Refused(body.error)),
             Err(_) => Err(self.no_node(&format!("HTTP {}", answer.code))),
         }
     }
 
-    fn silent(&self, error: &io::Error) -> ApiError {
+    fn login_advice(&self) -> String {
         let address = &self.address;
-        ApiError::NoNode(format!(
-            "no node answers at {address}: {error}. Is `tombolo serve` running, and is {address} \
-             its --http address? Name another one with --http HOST:PORT"
-        ))
+        match credentials() {
+            None => format!(
+                "the node at {address} requires a password. Set it in the environment variable \
+                 TOMBOLO_PASSWORD. For a user other than `default`, also add --user NAME"
+            ),
+            Some((user, _)) => format!(
+                "the node at {address} rejected the login as user `{user}`: the user or the \
+                 password is wrong. Check the environment variable TOMBOLO_PASSWORD, and --user"
+            ),
+        }
+    }
+
+    fn silent(&self, error: &io::Error) -> ApiError {
+        ApiError::NoNode(connection_failure(&self.address, "--http", error))
     }
 
     fn no_node(&self, why: &str) -> ApiError {
         ApiError::NoNode(format!(
-            "what answers at {} is no node of this version ({why}). Name the node's --http \
+            "the server at {} is not a Tombolo node of this version ({why}). Give the node's HTTP \
              address with --http HOST:PORT",
             self.address
         ))
@@ -224,7 +238,21 @@ mod tests {
         let refused = api.checked(answer(404, "{\"error\": \"no table\\u001b\"}")).unwrap_err();
         assert_eq!((refused.to_string().as_str(), api.address()), ("no table\x1b", "a:1"));
         let strange = api.checked(answer(404, "<html>")).unwrap_err().to_string();
-        assert!(strange.contains("no node of this version (HTTP 404)"), "{strange}");
+        assert!(strange.contains("not a Tombolo node of this version (HTTP 404)"), "{strange}");
+    }
+
+    #[test]
+    fn a_refused_login_names_the_variable_for_the_password() {
+        let body = "{\"error\": \"Basic or Bearer\"}".to_owned();
+        let error = Api::new("a:1").checked(Ok(http::Answer { code: 401, body })).unwrap_err();
+        assert!(error.to_string().contains("TOMBOLO_PASSWORD"), "{error}");
+    }
+
+    #[test]
+    fn a_certificate_of_an_unknown_ca_names_the_flag_for_the_ca() {
+        let cause = io::Error::other("invalid peer certificate: UnknownIssuer");
+        let error = Api::new("a:1").silent(&cause).to_string();
+        assert!(error.contains("--ca FILE") && !error.contains("tombolo serve"), "{error}");
     }
 
     #[test]
@@ -233,6 +261,8 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
         let error = Api::new(&address).get_text("status").unwrap_err();
-        assert!(matches!(&error, ApiError::NoNode(text) if text.contains("Name another one")));
+        assert!(
+            matches!(&error, ApiError::NoNode(text) if text.contains("its address with --http"))
+        );
     }
 }

@@ -23,8 +23,8 @@ const LONGEST_HEAD: usize = 16 * 1024;
 /// Size of a connection's buffer for each direction.
 const BUFFER: usize = 64 * 1024;
 
-const NOT_HTTP: &str = "what answers does not speak HTTP";
-const CUT_OFF: &str = "the answer was cut off";
+const NOT_HTTP: &str = "the server does not speak HTTP";
+const CUT_OFF: &str = "the response was cut off";
 
 /// Response to a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -127,7 +127,9 @@ fn explained(error: Error, malformed: &str) -> io::Error {
     match error {
         Error::Io(cause) if cause.kind() != io::ErrorKind::UnexpectedEof => cause,
         Error::Timeout(_) => io::ErrorKind::TimedOut.into(),
-        Error::BodyExceedsLimit(_) => wrong("the answer is too long to be a node's"),
+        Error::BodyExceedsLimit(_) => {
+            wrong("the response is too large to come from a Tombolo node")
+        }
         _ => wrong(malformed),
     }
 }
@@ -253,10 +255,10 @@ mod tests {
         let error = |bytes| ask(bytes).unwrap_err().to_string();
         assert_eq!(
             error(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nno"),
-            "the answer was cut off"
+            "the response was cut off"
         );
-        assert_eq!(error(b"-ERR unknown command\r\n"), "what answers does not speak HTTP");
-        assert_eq!(error(b"SSH-2.0-x\r\n\r\n"), "what answers does not speak HTTP");
+        assert_eq!(error(b"-ERR unknown command\r\n"), "the server does not speak HTTP");
+        assert_eq!(error(b"SSH-2.0-x\r\n\r\n"), "the server does not speak HTTP");
     }
 
     #[test]

@@ -2,6 +2,9 @@
 
 use std::sync::OnceLock;
 
+/// Heading in `--help` of the flags that select a node and log in to it.
+pub(crate) const CONNECTION: &str = "Connecting to a node";
+
 /// User name that this process sends with its requests.
 static USER: OnceLock<String> = OnceLock::new();
 

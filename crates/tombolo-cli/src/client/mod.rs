@@ -8,6 +8,7 @@ mod socket;
 
 pub use api::{Api, ApiError, DEFAULT_HTTP, STATUS_WITHIN, dialled, escaped};
 pub use http::{Answer, request};
+pub(crate) use login::CONNECTION;
 pub use login::{credentials, log_in_as};
 pub use resp::{Batch, Client, NodeAddress, Reply};
 pub use socket::use_tls;

@@ -20,6 +20,7 @@ const DEEPEST: usize = 32;
 #[derive(Args, Clone, Debug)]
 pub struct NodeAddress {
     /// Redis address of the node.
+    #[arg(help_heading = super::login::CONNECTION)]
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
     pub resp: String,
 }
@@ -94,7 +95,7 @@ impl Reply {
 }
 
 fn no_reply(line: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("no reply of Redis: {line:.80}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("not a Redis reply: {line:.80}"))
 }
 
 /// Reads a line. Skips the empty ones by which a busy primary keeps its replica waiting.
@@ -209,12 +210,7 @@ impl Client {
     ///
     /// If no node answers there, or it refuses the user.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
-        let unanswered = |error| {
-            Misuse(format!(
-                "no answer from {address}: {error}. Is `tombolo serve` running, and is that its \
-                 --resp address?"
-            ))
-        };
+        let unanswered = |error| Misuse(socket::connection_failure(address, "--resp", &error));
         let mut client = Client::connect(&dialled(address), timeout).map_err(unanswered)?;
         let reply = match credentials() {
             Some((user, password)) => client.call(&["AUTH", user, &password]),
@@ -223,8 +219,8 @@ impl Client {
         match reply.map_err(unanswered)? {
             // A user without this right has logged in all the same.
             Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
-                "{address} answers: {error}\nThe password is taken from the variable \
-                 TOMBOLO_PASSWORD, and the user from --user"
+                "{address} replied: {error}\nSet the password in the environment variable \
+                 TOMBOLO_PASSWORD, and the user with --user"
             ))),
             _ => Ok(client),
         }

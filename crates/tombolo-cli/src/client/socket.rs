@@ -9,6 +9,10 @@ use std::time::Duration;
 
 use tombolo_tls::{Secured, TlsError, Trust};
 
+const NO_TLS: &str = "this port has no TLS: connect without it, or give the server a certificate";
+const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS with --ca FILE or \
+                            --tls";
+
 /// Trusted certificate authorities, if this command uses TLS. All its connections then use TLS,
 /// including those to nodes that it discovers.
 static TRUST: OnceLock<Trust> = OnceLock::new();
@@ -83,17 +87,40 @@ impl Write for Socket {
 /// Linux's `Resource temporarily unavailable` for a timeout.
 fn clear(error: io::Error) -> io::Error {
     if tombolo_tls::is_plain_answer(&error) {
-        let advice = "this port has no TLS: connect without it, or give the server a certificate";
-        return io::Error::new(error.kind(), advice);
+        return io::Error::new(error.kind(), NO_TLS);
     }
     let is_timeout = error.kind() == io::ErrorKind::WouldBlock;
     if is_timeout { io::ErrorKind::TimedOut.into() } else { error }
 }
 
+/// Describes a failed exchange with the node at `address`, with the next step that fits the cause.
+/// `flag` is the option that sets the address.
+pub(super) fn connection_failure(address: &str, flag: &str, error: &io::Error) -> String {
+    // `rustls` is not a dependency of this crate, so its errors are recognised by their text.
+    let cause = error.to_string();
+    let advice = if cause.contains("UnknownIssuer") || cause.contains("BadSignature") {
+        "The node's certificate is not from a trusted CA. Give the certificate of its CA with --ca \
+         FILE, for example --ca certs/ca.pem"
+            .to_owned()
+    } else if cause.contains("not valid for name") {
+        "Use a host name that the certificate lists".to_owned()
+    } else if cause.contains("invalid peer certificate") {
+        "Replace the node's certificate".to_owned()
+    } else if cause == NO_TLS || cause == URL_WITH_TLS {
+        return format!("cannot reach a node at {address}: {cause}");
+    } else {
+        format!(
+            "Check that `tombolo serve` is running there, or give its address with {flag} \
+             HOST:PORT"
+        )
+    };
+    format!("cannot reach a node at {address}: {cause}. {advice}")
+}
+
 /// Connects to a node at `address` (HOST:PORT).
 pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
     if address.starts_with("https://") {
-        return Err(io::Error::other("write HOST:PORT, and ask for TLS by --ca FILE or --tls"));
+        return Err(io::Error::other(URL_WITH_TLS));
     }
     connect_with(address, timeout, TRUST.get())
 }
@@ -119,7 +146,7 @@ pub(super) fn connect_with(
             Err(error) => last = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| io::Error::other("the name stands for no address")))
+    Err(last.unwrap_or_else(|| io::Error::other("the host name resolves to no address")))
 }
 
 fn secured(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {

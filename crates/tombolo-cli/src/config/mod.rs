@@ -38,7 +38,7 @@ impl Config {
         let open = |flag, address, effect, credential| {
             Err(Misuse(format!(
                 "--{flag}: anyone who reaches {address} could {effect}. Set --{credential}, or add \
-                 --insecure if the network is closed to everybody else"
+                 --insecure if only trusted machines can reach it"
             )))
         };
         // An ACL file may protect the port too. That is checked later, when the file is read.
@@ -109,7 +109,7 @@ impl Config {
         if tells_loopback && self.advertise_resp.is_none() {
             return Err(Misuse(format!(
                 "--sentinel: the clients of {sentinel} would be sent to a loopback address. Give \
-                 --resp an address that they reach, or add --advertise-resp HOST:PORT"
+                 --resp an address that they can reach, or add --advertise-resp HOST:PORT"
             )));
         }
         Ok(())
@@ -137,8 +137,8 @@ impl Config {
         }
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             return Err(Misuse(format!(
-                "{}: {} is every address of this machine, so other nodes must be told one that \
-                 they can dial. Add --advertise HOST:PORT",
+                "{}: {} is every address of this machine, so other nodes need to know which \
+                 address to connect to. Add --advertise HOST:PORT",
                 sources.origin("listen"),
                 self.listen
             )));
@@ -166,5 +166,5 @@ impl Config {
 ///
 /// A description of the accepted values.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    value::duration(text).ok_or_else(|| format!("accepted is {}", value::DURATION.accepted))
+    value::duration(text).ok_or_else(|| format!("expected {}", value::DURATION.accepted))
 }

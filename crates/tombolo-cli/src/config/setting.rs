@@ -18,6 +18,29 @@ pub(super) fn alias(name: &str) -> Option<&'static str> {
     }
 }
 
+/// The headings of `tombolo serve --help`, each with the names of its settings.
+pub(super) const GROUPS: [(&str, &str); 9] = [
+    ("Addresses", "resp http listen advertise"),
+    (
+        "Forming a cluster",
+        "name cluster-name zone join discovery expect bootstrap bootstrap-timeout",
+    ),
+    (
+        "Tables and consistency",
+        "tables consistency strict-databases ack ack-timeout conflict-log-bytes",
+    ),
+    ("Memory and disk", "max-memory maxmemory-policy data-dir snapshot-every"),
+    ("Security for clients", "password acl-file tls-cert tls-key private-network insecure"),
+    ("Security between nodes", "secret link-cert link-key link-ca plain-links accept-no-secret"),
+    (
+        "Failover and failure detection",
+        "sentinel advertise-resp failover-scope require-majority ping-interval node-timeout \
+         suspicion-timeout forget-after max-drift",
+    ),
+    ("Limits", "max-clients idle-timeout max-reply threads sync-rate"),
+    ("Logging and testing", "log log-json fault-injection"),
+];
+
 /// Values that a setting accepts.
 pub(super) struct Value<T> {
     /// Word for the value in `--help`.
@@ -47,7 +70,7 @@ pub struct Setting {
     pub name: &'static str,
     /// Value that applies if none is given.
     pub default: Option<&'static str>,
-    /// Description in Markdown, the source of `--help`.
+    /// Description in Markdown. `--help` shows its first sentence, and `tombolo help` all of it.
     help: &'static str,
     placeholder: &'static str,
     is_list: bool,
@@ -71,9 +94,15 @@ impl Setting {
         }
     }
 
-    /// Description for `--help`, which ends with the default value.
-    fn help(&self) -> String {
-        let help = self.help.trim().trim_end_matches('.');
+    /// Returns the position of the setting's heading in [`GROUPS`].
+    pub(super) fn group(&self) -> Option<usize> {
+        GROUPS.iter().position(|(_, names)| names.split(' ').any(|name| name == self.name))
+    }
+
+    /// Returns the first sentence of the description, followed by the default value.
+    fn summary(&self) -> String {
+        let first = self.help.split_once(". ").map_or(self.help, |(first, _)| first);
+        let help = first.trim().trim_end_matches('.');
         match self.default {
             // A switch is off by default, which the help need not state.
             Some(default) if !self.is_switch => format!("{help} [default: {default}]"),
@@ -89,7 +118,12 @@ impl Setting {
             .long(self.name)
             .aliases(alias(self.name))
             .value_name(self.placeholder)
-            .help(self.help())
+            .help(self.summary())
+            .long_help(self.help.split_once(". ").map_or_else(
+                || self.summary(),
+                |(_, details)| format!("{}\n\n{details}", self.summary()),
+            ))
+            .help_heading(self.group().map(|group| GROUPS[group].0))
             .action(action)
             // A generated password may begin with a dash.
             .allow_hyphen_values(CONFIDENTIAL.contains(&self.name));

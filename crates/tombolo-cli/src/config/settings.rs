@@ -63,184 +63,199 @@ macro_rules! settings {
 }
 
 settings! {
-    /// Name of the node, unique in the cluster [default: host name and cluster port].
+    /// Name of the node, unique in the cluster [default: HOSTNAME-PORT]. PORT is the port for other
+    /// nodes, as in node-1-7381.
     "name" name: Option<String> = NAME;
 
-    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. Each site has a
-    /// leader of the zonal tables, and the voters of strict tables are spread over sites and zones
-    /// [default: a zone of its own].
+    /// Location of the node: SITE or SITE/ZONE, such as eu/a. Each site has its own leader for the
+    /// zonal tables, and the voters of strict tables are spread over sites and zones. By default,
+    /// each node is in a zone of its own.
     "zone" zone: Option<String> = ZONE;
 
-    /// Name of the cluster. Nodes of other clusters are refused. Several names are accepted while
-    /// the name of a running cluster is changed, the new one first.
+    /// Name of the cluster. Nodes with another cluster name are refused. To rename a running
+    /// cluster, give the new name and then the old name.
     "cluster-name" cluster_names: Vec<String> = NAMES, default "tombolo";
 
-    /// Address for connections from other nodes.
+    /// Address to listen on for other nodes.
     "listen" listen: SocketAddr = SOCKET, default "127.0.0.1:7381";
 
-    /// Address under which other nodes reach this one [default: that of --listen].
+    /// Address that other nodes connect to [default: same as --listen].
     "advertise" advertise: Option<String> = HOST_PORT;
 
-    /// Address for Redis clients.
+    /// Address to listen on for Redis clients.
     "resp" resp: SocketAddr = SOCKET, default "127.0.0.1:7379";
 
-    /// Address on which the node answers as a Redis Sentinel. The master has the name of the
-    /// cluster [default: no such port].
+    /// Address to listen on as a Redis Sentinel [default: off]. Clients use the cluster name as the
+    /// master name.
     "sentinel" sentinel: Option<SocketAddr> = SOCKET;
 
-    /// Address that Sentinels tell clients for this node [default: that of --resp; if that is every
-    /// address, with the host that other nodes dial].
+    /// Address of this node that Sentinel gives to clients. The default is the address of --resp.
+    /// If that is a wildcard address, the host that other nodes connect to is used.
     "advertise-resp" advertise_resp: Option<String> = HOST_PORT;
 
-    /// Group of nodes that shares one master, for Sentinels and health checks: the cluster, or each
-    /// site. A site with its own master keeps its clients while it is cut off. Set it on all nodes.
+    /// One master for the cluster, or one for each site. This applies to Sentinel and to health
+    /// checks. A site with its own master keeps its clients while it is cut off from the other
+    /// sites. Use the same value on all nodes.
     "failover-scope" failover_scope: FailoverScope = FAILOVER_SCOPE, default "cluster";
 
-    /// Closes all connections of Redis clients while this node has no majority. Set it behind a
-    /// load balancer that leaves connections open on a node that fails its health check.
+    /// Disconnects Redis clients while this node has no majority. Use it behind a load balancer
+    /// that keeps connections open to a node that fails its health check.
     "require-majority" require_majority: bool = TRUTH, default "false";
 
-    /// Address for health, metrics and status over HTTP.
+    /// Address for the dashboard, metrics and admin API.
     "http" http: SocketAddr = SOCKET, default "127.0.0.1:7380";
 
-    /// Addresses of other nodes. They may start later.
+    /// Addresses of other nodes, which may start later.
     "join" join: Vec<String> = SEEDS;
 
-    /// Source of further addresses: a file with one HOST:PORT per line, a name in the DNS, or a
-    /// PostgreSQL database where the nodes register themselves. May be repeated.
+    /// Finds other nodes: file:PATH, dns:NAME or a postgres:// URL. The file has one HOST:PORT per
+    /// line. In PostgreSQL, the nodes register themselves. May be repeated.
     "discovery" discovery: Vec<String> = DISCOVERY;
 
-    /// Time after which a node begins a new cluster if no known address answers, or never. A site
-    /// that restarts during a network partition serves from its snapshots after this time.
+    /// Starts a new cluster if no node replies in time. A site that restarts during a network
+    /// partition serves the data of its snapshots after this time.
     "bootstrap-timeout" bootstrap_timeout: Option<Duration> = PATIENCE, default "30s";
 
-    /// Begins a cluster only when this many new nodes are linked, this one included.
+    /// Number of nodes to wait for before starting a new cluster. The number includes this node.
     "expect" expect: Option<usize> = NODES;
 
-    /// Begins a cluster at once, unless a known address leads to one. Use it only for the first
-    /// start, or when you know that no other node has data.
+    /// Starts a new cluster without waiting. The node still joins an existing cluster if a known
+    /// address leads to one. Use it only for the first start, or when you know that no other node
+    /// has data.
     "bootstrap" begin: bool = TRUTH, default "false";
 
-    /// Shared secret of the cluster's nodes; `tombolo secret` prints a strong one. Prefer the file
-    /// or the variable: other users of the machine can read flags. Repeat it with the old secret
-    /// while the secret of a running cluster is changed.
+    /// Cluster secret that all nodes share; `tombolo secret` generates one. Prefer the
+    /// configuration file or the environment variable, because other users of the machine can read
+    /// flags. To change the secret of a running cluster, give the new secret and repeat the flag
+    /// with the old one.
     "secret" secrets: Vec<String> = SECRETS;
 
-    /// Certificate of this node for other nodes, in place of the secret, in the PEM format with
-    /// those of its issuers after it. `tombolo certs` makes one. With a secret as well, links are
-    /// accepted by either, while a running cluster changes from one to the other.
+    /// Certificate for links to other nodes, instead of a secret. The file is in PEM format, with
+    /// the issuers' certificates after the node's. `tombolo certs` creates one. If you also set a
+    /// secret, a peer may use either, so a running cluster can switch from one to the other.
     "link-cert" link_cert: Option<PathBuf> = FILE;
 
-    /// Private key of that certificate.
+    /// Private key for --link-cert.
     "link-key" link_key: Option<PathBuf> = FILE;
 
-    /// Certificate of the authority of all nodes. Whoever has a certificate of it can join.
+    /// CA certificate that verifies other nodes. Anyone with a certificate from this CA can join
+    /// the cluster.
     "link-ca" link_ca: Option<PathBuf> = FILE;
 
-    /// Leaves the links to other nodes unencrypted although there is a secret. Both ends of a link
-    /// must be set so. Only for networks that nobody else can change or read.
+    /// Does not encrypt links, even with a secret. Both ends of a link must set it. Use it only on
+    /// a network that nobody else can read or modify.
     "plain-links" plain_links: bool = TRUTH, default "false";
 
-    /// Also links with nodes that have no secret, while a running cluster gets its first one.
+    /// Also accepts nodes that have no secret. Use it while you add the first secret to a running
+    /// cluster.
     "accept-no-secret" accept_no_secret: bool = TRUTH, default "false";
 
-    /// Password of the user `default`. Redis clients must send it (AUTH), and HTTP clients on other
-    /// machines. Prefer the file or the variable.
+    /// Password of the user `default`. Redis clients must send it with AUTH, and HTTP clients on
+    /// other machines must send it too. Prefer the configuration file or the environment variable,
+    /// because other users of the machine can read flags.
     "password" password: Option<String> = PASSWORD;
 
-    /// Further users and their rights, in the format of Redis's ACL file. It counts until a user is
-    /// changed by `ACL SETUSER`, which all nodes keep.
+    /// Users and their permissions, as a Redis ACL file. The file applies until a user is changed
+    /// with `ACL SETUSER`, whose changes are stored on all nodes.
     "acl-file" acl_file: Option<PathBuf> = ACL_FILE;
 
-    /// Certificate for Redis and HTTP clients, in the PEM format, with those of its issuers after
-    /// it. Clients on other machines must use TLS then. `tombolo certs` makes one.
+    /// Certificate for Redis and HTTP clients. Clients on other machines must then use TLS. The
+    /// file is in PEM format, with the issuers' certificates after the node's. `tombolo certs`
+    /// creates one.
     "tls-cert" tls_cert: Option<PathBuf> = FILE;
 
-    /// Private key of that certificate.
+    /// Private key for --tls-cert.
     "tls-key" tls_key: Option<PathBuf> = FILE;
 
-    /// States that nobody else can read the network of the clients. The lack of TLS is then no
-    /// weakness for `tombolo check` and the log. Nothing else changes.
+    /// Turns off the warning about clients without TLS. Set it if nobody else can read the clients'
+    /// network. It affects only `tombolo check` and the log.
     "private-network" private_network: bool = TRUTH, default "false";
 
-    /// Serves other machines without a password, and links with nodes without a secret. Only for
-    /// networks that are closed to everybody else.
+    /// Allows other machines without a password or secret. Use it only if no untrusted machine can
+    /// reach the node.
     "insecure" insecure: bool = TRUTH, default "false";
 
-    /// Limit of connected Redis clients. The limit of open files may lower it.
+    /// Maximum number of Redis clients. The limit of open files may lower it.
     "max-clients" max_clients: usize = COUNT, default "16384";
 
-    /// Time without a request after which a Redis client is disconnected, or never.
+    /// Disconnects a Redis client that is idle this long.
     "idle-timeout" idle_timeout: Option<Duration> = PATIENCE, default "never";
 
-    /// Threads that serve clients and links [default: half of the processors, from 1 to 8].
+    /// Worker threads [default: half of the CPUs, from 1 to 8].
     "threads" threads: Option<usize> = THREADS;
 
-    /// Limit of the reply to one Redis command, apart from a single value.
+    /// Maximum size of the reply to one Redis command. A reply with a single value may be larger.
     "max-reply" max_reply: usize = SIZE, default "256MiB";
 
-    /// Consistency of the numbered databases that this node creates: ordered, where the leader
-    /// executes every write, zonal, where each site has a leader, eventual, or strict, where a
-    /// majority has every write on disk. An existing database keeps its own.
+    /// Mode of new databases: ordered, zonal, eventual or strict. In `ordered`, one leader executes
+    /// every write. In `zonal`, each site has a leader. In `eventual`, every node executes writes
+    /// itself. In `strict`, a majority of the voters stores every write on disk. The setting
+    /// applies to the numbered databases that this node creates; an existing database keeps its
+    /// mode.
     "consistency" consistency: Consistency = CONSISTENCY, default "ordered";
 
-    /// Numbers of the databases that are strict, whatever --consistency says. The node never serves
-    /// another table under them, even if it has never met its cluster. Set it on all nodes.
+    /// Database numbers that are always strict. This overrides --consistency. The node never serves
+    /// a table that is not strict under these numbers, even before it has reached its cluster. Use
+    /// the same value on all nodes.
     "strict-databases" strict_databases: Vec<u8> = DATABASES;
 
-    /// Tables that the node creates before it serves a client, unless they exist. Each has a name
-    /// and the options of `tombolo create`, as in 'rooms kind=bag owner_down=hide index=4; codes
-    /// ttl=5m'. May be repeated.
+    /// Tables to create at startup, unless they exist. Give each table a name and the options of
+    /// `tombolo create`, for example 'rooms kind=bag owner_down=hide index=4; codes ttl=5m'. The
+    /// node creates the tables before it serves clients. May be repeated.
     "tables" tables: Vec<String> = TABLES;
 
-    /// Nodes that must have a write before its reply: all, local, or a number that includes this
-    /// node.
+    /// Nodes that must have a write before the reply. `all` means all linked nodes, `local` means
+    /// only this node, and a number includes this node.
     "ack" ack: Ack = ACK, default "all";
 
-    /// Longest wait for these acknowledgements.
+    /// Maximum time to wait for the nodes of --ack.
     "ack-timeout" ack_timeout: Duration = DURATION, default "5s";
 
-    /// Largest difference between the clocks of linked nodes.
+    /// Maximum difference between the clocks of nodes.
     "max-drift" max_drift: Duration = DURATION, default "1s";
 
-    /// Time after which all nodes forget a member that is down, as by `tombolo forget`.
+    /// Forgets a node that is down for this long. The effect is like that of `tombolo forget`, but
+    /// a voter keeps its vote.
     "forget-after" forget_after: Duration = DURATION, default "1h";
 
-    /// Time between two questions to every other node for a sign of life.
+    /// Interval between pings to each other node.
     "ping-interval" ping_interval: Duration = DURATION, default "1s";
 
-    /// Time without any input after which a link is closed; at least twice --ping-interval.
+    /// Closes a link that receives nothing this long. It must be at least twice --ping-interval.
     "node-timeout" node_timeout: Duration = DURATION, default "3s";
 
-    /// Time for which a member that no node can reach still counts as up.
+    /// Time until a node that no node reaches is down.
     "suspicion-timeout" suspicion_timeout: Duration = DURATION, default "2400ms";
 
-    /// Bytes per second that this node sends in syncs, to fill or update other nodes' tables
-    /// [default: unlimited].
+    /// Bytes per second to send in syncs [default: unlimited]. A sync copies data to a node that is
+    /// new or has missed writes.
     "sync-rate" sync_rate: Option<u64> = RATE;
 
-    /// Memory from which on writes that grow are refused: a share of what the container or the
-    /// machine has, a number of bytes, or unlimited. Use the same on every node.
+    /// Memory limit: a percentage, a size such as 4GiB, or unlimited. A percentage refers to the
+    /// memory of the container or machine. At the limit, writes that need more memory are refused.
+    /// Use the same value on all nodes.
     "max-memory" max_memory: MaxMemory = MEMORY, default "70%";
 
-    /// Keys that all numbered databases delete when the memory is full, as in Redis: allkeys-lru,
-    /// volatile-ttl, ... [default: as the cluster has it, at first noeviction].
+    /// Eviction policy of the numbered databases, as in Redis. Examples are allkeys-lru and
+    /// volatile-ttl. By default, the node keeps the cluster's current policy, which is noeviction
+    /// in a new cluster.
     "maxmemory-policy" maxmemory_policy: Option<Evict> = EVICTION;
 
-    /// Size of the conflict ledger of each table.
+    /// Size of each table's conflict log.
     "conflict-log-bytes" conflict_log_bytes: usize = SIZE, default "1MiB";
 
-    /// Directory for the log of strict tables and the snapshots of all others, which the node loads
-    /// when it starts. Each node needs its own [default: nothing is kept].
+    /// Directory for snapshots and strict tables [default: memory only]. The node loads its content
+    /// at startup. Each node needs its own directory.
     "data-dir" data_dir: Option<PathBuf> = FOLDER;
 
-    /// Interval at which snapshots of changed tables are written there.
+    /// Interval between snapshots of changed tables.
     "snapshot-every" snapshot_every: Duration = DURATION, default "60s";
 
-    /// Allows POST /api/v1/fault-injection/..., which cuts and restores links.
+    /// Allows cutting links on purpose, to test network partitions. It enables POST
+    /// /api/v1/fault-injection/... and the dashboard's controls.
     "fault-injection" drills: bool = TRUTH, default "false";
 
-    /// Log messages to write to stderr, such as info, debug or tombolo=debug.
+    /// Log level or filter, such as debug or tombolo=debug. The log goes to stderr.
     "log" log: Targets = FILTER, default "info";
 
     /// Writes each log message as a JSON object.

@@ -9,6 +9,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use super::setting::{CONFIDENTIAL, Parse, Value, alias, variable as variable_of};
 use super::{Config, SETTINGS, Setting};
 use crate::misuse::Misuse;
+use crate::text::suggestion;
 
 /// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
 /// values may contain any character, so no separator would be safe.
@@ -95,7 +96,9 @@ impl FromArgMatches for Flags {
 
 impl Args for Flags {
     fn augment_args(command: Command) -> Command {
-        command.args(SETTINGS.iter().map(Setting::flag))
+        let mut settings = Vec::from_iter(SETTINGS);
+        settings.sort_by_key(|setting| setting.group());
+        command.args(settings.into_iter().map(Setting::flag))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -157,7 +160,7 @@ impl Sources {
                 if let Some((_, loser)) =
                     earlier.filter(|(old, _)| old.join(",") != texts.join(","))
                 {
-                    replaced.push(format!("{loser} does not apply: {} overrules it", origin(name)));
+                    replaced.push(format!("{loser} is ignored: {} overrides it", origin(name)));
                 }
             }
         };
@@ -187,19 +190,18 @@ impl Sources {
         let may_restart_site = config.zone.is_some() && config.data_dir.is_some();
         let reasons = [
             ("snapshot-every", config.data_dir.is_none(), "nothing is saved without --data-dir"),
-            ("advertise-resp", config.sentinel.is_none(), "only --sentinel tells it to clients"),
-            ("expect", config.begin, "--bootstrap overrules it"),
-            ("bootstrap-timeout", config.begin, "--bootstrap overrules it"),
+            ("advertise-resp", config.sentinel.is_none(), "it is used only with --sentinel"),
+            ("expect", config.begin, "--bootstrap overrides it"),
+            ("bootstrap-timeout", config.begin, "--bootstrap overrides it"),
             (
                 "bootstrap-timeout",
                 config.expect.is_some() && !may_restart_site,
-                "--expect overrules it",
+                "--expect overrides it",
             ),
         ];
         let idle =
             reasons.iter().filter(|(name, is_so, _)| *is_so && self.given.contains_key(name));
-        let lines =
-            idle.map(|(name, _, why)| format!("{} does not apply: {why}", self.origin(name)));
+        let lines = idle.map(|(name, _, why)| format!("{} is ignored: {why}", self.origin(name)));
         self.replaced.iter().cloned().chain(lines).collect()
     }
 
@@ -257,7 +259,7 @@ fn parse<T>(name: &str, texts: &[String], origin: &str, value: &Value<T>) -> Res
             CONFIDENTIAL.contains(&name) || joined.contains('@') || joined.contains("-----BEGIN");
         let shown =
             if may_be_secret { "the given value".to_owned() } else { format!("`{joined}`") };
-        Misuse(format!("{origin}: {shown} is not accepted. Accepted is {}", value.accepted))
+        Misuse(format!("{origin}: {shown} is not valid. Expected {}", value.accepted))
     })
 }
 
@@ -292,11 +294,12 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
         // A misspelt key is an error, because ignoring it would silently leave the default in
         // place.
         let key = named(name).ok_or_else(|| {
-            let known = SETTINGS.iter().map(|setting| setting.name).collect::<Vec<_>>().join(", ");
-            Misuse(format!("{}: there is no key `{name}`. The keys are {known}", path.display()))
+            let advice = suggestion(name, SETTINGS.iter().map(|setting| setting.name))
+                .unwrap_or_else(|| "`tombolo serve --help` lists the settings".to_owned());
+            Misuse(format!("{}: there is no key `{name}`. {advice}", path.display()))
         })?;
         let origin = in_file(key, path);
-        let shapes = "a text, a number, true, false, or a list of texts";
+        let shapes = "a string, a number, true, false, or a list of strings";
         let wrong = || Misuse(format!("{origin}: the value must be {shapes}"));
         let value = match value {
             toml::Value::Table(tables) if key == "tables" => {
@@ -350,7 +353,7 @@ fn tables_as_texts(tables: &toml::Table) -> Result<Vec<String>, String> {
                 Some([word]) if is_word(key) && is_word(word) => text += &format!(" {key}={word}"),
                 _ => {
                     return Err(format!(
-                        "table {name}: `{key}` must be a number, or a text without spaces and \
+                        "table {name}: `{key}` must be a number, or a string without spaces and \
                          semicolons"
                     ));
                 }

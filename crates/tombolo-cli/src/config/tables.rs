@@ -38,7 +38,7 @@ impl Config {
     /// Refuses a table that contradicts an earlier table or another setting.
     fn check_beside(&self, spec: &TableSpec, earlier: &[TableSpec]) -> Result<(), String> {
         if earlier.iter().any(|other| other.name() == spec.name()) {
-            return Err("it is declared twice. Keep one".to_owned());
+            return Err("the table is configured twice. Keep one".to_owned());
         }
         let Some(number) = spec.number() else { return Ok(()) };
         if let Some(other) = earlier.iter().find(|other| other.number() == Some(number)) {
@@ -46,8 +46,8 @@ impl Config {
         }
         if self.strict_databases.contains(&number) && !spec.declaration().is_strict() {
             return Err(format!(
-                "strict-databases has its index {number}. Add consistency=strict, or choose \
-                 another index"
+                "its index {number} is listed in strict-databases. Add consistency=strict, or \
+                 choose another index"
             ));
         }
         Ok(())
@@ -57,7 +57,7 @@ impl Config {
 fn parse<'t>(name: &str, options: impl Iterator<Item = &'t str>) -> Result<TableSpec, String> {
     let is_numbered = (1..16).any(|number| name == format!("db{number}"));
     if is_numbered || name == "default" || name.starts_with("tombolo:") {
-        return Err("the server creates the table of this name. Choose another name".to_owned());
+        return Err("this name is reserved for a built-in table. Choose another name".to_owned());
     }
     let mut declaration = TableConfig::default();
     let mut number = None;
@@ -66,7 +66,7 @@ fn parse<'t>(name: &str, options: impl Iterator<Item = &'t str>) -> Result<Table
         let malformed = || format!("`{option}` is not KEY=VALUE. Put a `;` between two tables");
         let (key, value) = option.split_once('=').ok_or_else(malformed)?;
         let key = key.replace('-', "_");
-        let wrong = |accepted: &str| format!("`{option}` is not accepted. Accepted is {accepted}");
+        let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");
         match key.as_str() {
             "kind" => declaration.kind = word(value)?,
             "policy" => declaration.policy = word(value)?,

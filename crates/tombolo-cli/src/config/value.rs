@@ -83,14 +83,14 @@ fn seeds(text: &str) -> Option<Vec<String>> {
 }
 
 pub(super) const DISCOVERY: Value<Vec<String>> = Value {
-    placeholder: "file:PATH|dns:NAME|postgres://...",
+    placeholder: "SOURCE",
     // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the description of a source",
     parse: Parse::Each(|texts| Some(texts.to_vec())),
 };
 
 pub(super) const TABLES: Value<Vec<String>> = Value {
-    placeholder: "'NAME KEY=VALUE ...; ...'",
+    placeholder: "TABLES",
     // Accept any text here: `check_together` validates it with a more precise error.
     accepted: "the name of a table with its settings",
     parse: Parse::Each(|texts| Some(texts.to_vec())),
@@ -98,7 +98,7 @@ pub(super) const TABLES: Value<Vec<String>> = Value {
 
 pub(super) const PASSWORD: Value<String> = Value {
     placeholder: "PASSWORD",
-    accepted: "a text that is not empty",
+    accepted: "a string that is not empty",
     parse: Parse::One(password),
 };
 
@@ -120,7 +120,7 @@ pub(super) const EVICTION: Value<Evict> = Value {
 };
 
 pub(super) const CONSISTENCY: Value<Consistency> = Value {
-    placeholder: "ordered|zonal|eventual|strict",
+    placeholder: "MODE",
     accepted: "ordered, zonal, eventual or strict",
     parse: Parse::One(|text| text.parse().ok()),
 };
@@ -148,13 +148,13 @@ fn ack(text: &str) -> Option<Ack> {
 
 pub(super) const NODES: Value<usize> = Value {
     placeholder: "NODES",
-    accepted: "how many nodes the cluster has, such as 3",
+    accepted: "the number of nodes in the cluster, such as 3",
     parse: Parse::One(count),
 };
 
 pub(super) const COUNT: Value<usize> = Value {
     placeholder: "N",
-    accepted: "a whole number, more than nothing, such as 1000",
+    accepted: "a positive integer, such as 1000",
     parse: Parse::One(count),
 };
 
@@ -170,7 +170,7 @@ fn count(text: &str) -> Option<usize> {
 
 pub(super) const PATIENCE: Value<Option<Duration>> = Value {
     placeholder: "DURATION|never",
-    accepted: "never, or a whole number with its unit, such as 500ms, 5s or 2m",
+    accepted: "never, or a positive integer with a unit, such as 500ms, 5s or 2m",
     parse: Parse::One(patience),
 };
 
@@ -181,7 +181,7 @@ fn patience(text: &str) -> Option<Option<Duration>> {
 
 pub(super) const DURATION: Value<Duration> = Value {
     placeholder: "DURATION",
-    accepted: "a whole number with its unit, more than nothing, such as 500ms, 5s or 2m",
+    accepted: "a positive integer with a unit, such as 500ms, 5s or 2m",
     parse: Parse::One(duration),
 };
 
@@ -202,7 +202,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
 
 pub(super) const FOLDER: Value<PathBuf> = Value {
     placeholder: "DIR",
-    accepted: "the path of a folder, which is made if it is not there",
+    accepted: "the path of a directory, which is created if it does not exist",
     parse: Parse::One(folder),
 };
 
@@ -219,9 +219,8 @@ fn folder(text: &str) -> Option<PathBuf> {
 }
 
 pub(super) const SIZE: Value<usize> = Value {
-    placeholder: "4MiB|...",
-    accepted: "a whole number of bytes, more than nothing, with a unit if you like: 65536, \
-               64KiB, 4MiB, 1GB",
+    placeholder: "SIZE",
+    accepted: "a positive number of bytes with an optional unit, such as 65536, 64KiB, 4MiB, 1GB",
     parse: Parse::One(|text| usize::try_from(byte_count(text)?).ok()),
 };
 
@@ -237,9 +236,9 @@ pub enum MaxMemory {
 }
 
 pub(super) const MEMORY: Value<MaxMemory> = Value {
-    placeholder: "70%|4GiB|unlimited",
-    accepted: "a percentage from 1% to 100%, a whole number of bytes, with a unit if you like, \
-               such as 512MiB or 4GB, or unlimited",
+    placeholder: "LIMIT",
+    accepted: "a percentage from 1% to 100%, a number of bytes with an optional unit such as \
+               512MiB or 4GB, or unlimited",
     parse: Parse::One(memory),
 };
 
@@ -255,9 +254,9 @@ fn memory(text: &str) -> Option<MaxMemory> {
 }
 
 pub(super) const RATE: Value<u64> = Value {
-    placeholder: "50MB|...",
-    accepted: "a whole number of bytes a second, more than nothing, with a unit \
-     if you like: 500000, 500KB, 50MB, 20MiB/s",
+    placeholder: "RATE",
+    accepted: "a positive number of bytes per second with an optional unit, such as 500000, 500KB, \
+               50MB, 20MiB/s",
     parse: Parse::One(|text| byte_count(text.strip_suffix("/s").unwrap_or(text))),
 };
 

@@ -38,11 +38,11 @@ pub fn list(api: &Api, args: &ConflictsArgs) -> Exit {
 pub fn resolve(api: &Api, args: &ResolveArgs) -> Exit {
     let body = resolve_body(args).map_err(Misuse)?;
     let became = match &args.choice {
-        ChoiceArgs { take: Some(dot), .. } => format!("holds the value of {dot} now"),
-        ChoiceArgs { value: Some(_), .. } => "holds the value given now".to_owned(),
-        _ => "holds nothing now".to_owned(),
+        ChoiceArgs { take: Some(dot), .. } => format!("now has the value of the write {dot}"),
+        ChoiceArgs { value: Some(_), .. } => "now has the given value".to_owned(),
+        _ => "is now deleted".to_owned(),
     };
-    let done = format!("table {}, key {}: resolved, it {became}", args.table, args.key);
+    let done = format!("table {}, key {}: resolved; the key {became}", args.table, args.key);
     decide(api, "conflicts/resolve", &body, &done)
 }
 
@@ -51,7 +51,7 @@ fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
         // Validate here, so that the error names the option and not an HTTP parameter.
         for text in [Some(&args.key), args.choice.value.as_ref()].into_iter().flatten() {
             BASE64_STANDARD.decode(text).map_err(|_| {
-                format!("--base64: `{text}` is no base64. Leave --base64 out for plain text")
+                format!("--base64: `{text}` is not valid base64. Leave --base64 out for plain text")
             })?;
         }
     }
@@ -71,7 +71,7 @@ fn resolve_body(args: &ResolveArgs) -> Result<Value, String> {
 pub fn undo(api: &Api, args: &UndoArgs) -> Exit {
     // Without a table, the node looks for the id in all its tables.
     let body = json!({ "id": args.id, "table": args.table });
-    let done = "undone. The discarded value is back here, and replicated to the other nodes";
+    let done = "undone. The discarded value is restored, and replicates to the other nodes";
     decide(api, "conflicts/undo", &body, &format!("{}: {done}", args.id))
 }
 
@@ -81,7 +81,7 @@ fn decide(api: &Api, path: &str, body: &Value, done: &str) -> Exit {
         Ok(_) => print_line(done),
         Err(refusal @ ApiError::Refused(_)) => {
             print_error(refusal);
-            bail!("see `tombolo conflicts{}`", api.hint());
+            bail!("`tombolo conflicts{}` lists the current conflicts", api.hint());
         }
         Err(error) => bail!(error),
     }

@@ -20,24 +20,25 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
         page.gap().add("", &unresolved(waiting, now, hint, colours));
     }
     if view.unresolved_left_out > 0 {
-        page.gap().line(format!("{} more wait and are not listed", view.unresolved_left_out));
+        page.gap()
+            .line(format!("{} more unresolved keys are not listed", view.unresolved_left_out));
     }
     if !view.conflicts.is_empty() {
         page.gap().add("", &ledger(&view.conflicts, now).render("", colours));
         let undoable = view.conflicts.iter().any(|one| one.outcome != Outcome::Unresolved);
         if undoable {
             page.gap()
-                .line(format!("to put back what was lost: tombolo undo ID --table TABLE{hint}"));
+                .line(format!("to restore a discarded value: tombolo undo ID --table TABLE{hint}"));
         }
     }
     if view.conflicts_left_out > 0 {
-        page.line(format!("{} older ones are not listed", view.conflicts_left_out));
+        page.line(format!("{} older conflicts are not listed", view.conflicts_left_out));
     }
     for (table, ledger) in &view.conflict_logs {
         if ledger.dropped > 0 {
             let line = format!(
-                "the ledger of table {table} dropped its {} oldest entries to stay within {}: \
-                 raise --conflict-log-bytes to keep more",
+                "the conflict log of table {table} dropped its {} oldest entries to stay within \
+                 {}: raise --conflict-log-bytes to keep more",
                 grouped(ledger.dropped),
                 bytes(ledger.limit as u64)
             );
@@ -51,10 +52,12 @@ fn headline(view: &ConflictsView) -> (Tone, String) {
     let waiting: usize = view.unresolved.len() + view.unresolved_left_out;
     let noted = view.conflicts.len() + view.conflicts_left_out;
     match (waiting, noted) {
-        (0, 0) => (Tone::Plain, "no conflict was noted, and no key waits for somebody".to_owned()),
-        (0, _) => (Tone::Plain, "no key waits for somebody to decide".to_owned()),
-        (1, _) => (Tone::Bad, "1 key waits for somebody to decide".to_owned()),
-        _ => (Tone::Bad, format!("{waiting} keys wait for somebody to decide")),
+        (0, 0) => {
+            (Tone::Plain, "no unresolved conflicts, and the conflict log is empty".to_owned())
+        }
+        (0, _) => (Tone::Plain, "no unresolved conflicts".to_owned()),
+        (1, _) => (Tone::Bad, "1 key has an unresolved conflict".to_owned()),
+        _ => (Tone::Bad, format!("{waiting} keys have unresolved conflicts")),
     }
 }
 
@@ -62,7 +65,7 @@ fn headline(view: &ConflictsView) -> (Tone, String) {
 fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) -> Page {
     let mut page = Page::new(colours);
     page.line(format!(
-        "table {}, key {}, for {}: {}",
+        "table {}, key {}, unresolved for {}: {}",
         waiting.table,
         shortened(&waiting.key_text, SHOWN),
         age(waiting.since, now),
@@ -70,8 +73,9 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
     ));
     // Siblings come in the order of their stamps, the newest last.
     let dot = waiting.siblings.last().map_or("NODE:SEQ@PROCESS", |sibling| sibling.dot.as_str());
-    let read =
-        |sibling: &KeyEvent| if sibling.dot == dot { "  (the newest: it is read)" } else { "" };
+    let read = |sibling: &KeyEvent| {
+        if sibling.dot == dot { "  (newest; readers see this value)" } else { "" }
+    };
     let grid = Grid::of(&waiting.siblings)
         .column("WRITE", |sibling| &sibling.dot)
         .column(">WRITTEN", |sibling| age(sibling.written, now) + " ago")
@@ -84,8 +88,8 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
         shell_word(&waiting.table),
         shell_word(dot)
     );
-    page.line(format!("  decide: {command}"));
-    page.line("          or --value V, or --delete, in place of --take");
+    page.line(format!("  to resolve: {command}"));
+    page.line("  or replace --take with --value VALUE or with --delete");
     page
 }
 
@@ -114,13 +118,13 @@ fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
         .column("TABLE", |one| &one.table)
         .column("KEY", |one| shortened(&one.key_text, SHOWN))
         .column("POLICY", |one| &one.policy)
-        .toned("OUTCOME", |one| match (one.outcome, one.settled) {
-            (Outcome::Unresolved, Some(_)) => ("unresolved, settled since".to_owned(), Tone::Faint),
+        .toned("RESOLUTION", |one| match (one.outcome, one.settled) {
+            (Outcome::Unresolved, Some(_)) => ("resolved later".to_owned(), Tone::Faint),
             (Outcome::Unresolved, None) => ("unresolved".to_owned(), Tone::Bad),
             (other, _) => (other.to_string(), Tone::Plain),
         })
         .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), event))
-        .column("LOST", |one| one.lost.iter().map(event).collect::<Vec<_>>().join(", "))
+        .column("DISCARDED", |one| one.lost.iter().map(event).collect::<Vec<_>>().join(", "))
 }
 
 fn event(event: &KeyEvent) -> String {

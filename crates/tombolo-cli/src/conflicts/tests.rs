@@ -53,22 +53,22 @@ fn view() -> ConflictsView {
 #[test]
 fn unresolved_keys_come_first_with_the_command_to_resolve_them() {
     let golden = "\
-1 key waits for somebody to decide
+1 key has an unresolved conflict
 
-table carts, key it's, for 10 s: the policy merge_only keeps all values
+table carts, key it's, unresolved for 10 s: the policy merge_only keeps all values
   WRITE   WRITTEN  VALUE
   n1:7   10 s ago  a?[2J
-  n3:2   10 s ago  b  (the newest: it is read)
-  decide: tombolo resolve carts 'it'\\''s' --take n3:2 --http h:1
-          or --value V, or --delete, in place of --take
+  n3:2   10 s ago  b  (newest; readers see this value)
+  to resolve: tombolo resolve carts 'it'\\''s' --take n3:2 --http h:1
+  or replace --take with --value VALUE or with --delete
 
-ID                AGE  TABLE  KEY  POLICY  OUTCOME     KEPT        LOST
+ID                AGE  TABLE  KEY  POLICY  RESOLUTION  KEPT        DISCARDED
 00000000000000bb  5 s  carts  ada  newest  unresolved  -           one (n1:4), a delete (n1:5)
 00000000000000aa  5 s  carts  ada  newest  discarded   two (n2:9)  one (n1:4), a delete (n1:5)
 
-to put back what was lost: tombolo undo ID --table TABLE --http h:1
-3 older ones are not listed
-the ledger of table carts dropped its 1,200 oldest entries to stay within 1.0 MiB: raise \
+to restore a discarded value: tombolo undo ID --table TABLE --http h:1
+3 older conflicts are not listed
+the conflict log of table carts dropped its 1,200 oldest entries to stay within 1.0 MiB: raise \
 --conflict-log-bytes to keep more
 ";
     assert_eq!(&*render(&view(), at(100_000), " --http h:1", false), golden);
@@ -89,7 +89,7 @@ fn a_key_that_cannot_be_typed_is_given_in_base64() {
 #[test]
 fn an_empty_list_is_stated() {
     let text = render(&ConflictsView::default(), at(0), "", false);
-    assert_eq!(&*text, "no conflict was noted, and no key waits for somebody\n");
+    assert_eq!(&*text, "no unresolved conflicts, and the conflict log is empty\n");
 }
 
 fn resolve_args(arguments: &[&str]) -> Result<ResolveArgs, String> {
@@ -115,7 +115,7 @@ fn one_choice_is_sent_and_no_other_number_is_taken() {
 #[test]
 fn base64_is_checked_before_it_is_sent() {
     let error = resolve_body(&resolve_args(&["--delete", "--base64"]).unwrap()).unwrap_err();
-    assert_eq!(error, "--base64: `ada` is no base64. Leave --base64 out for plain text");
+    assert_eq!(error, "--base64: `ada` is not valid base64. Leave --base64 out for plain text");
     let mut args = resolve_args(&["--value", "/w==", "--base64"]).unwrap();
     args.key = "Zm8=".into();
     let body = json!({"table": "carts", "key_base64": "Zm8=", "value_base64": "/w=="});

@@ -29,7 +29,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn start(plans: Vec<Plan>, interrupt: Interrupt) -> Result<Cluster> {
-        let folder = make_folder().context("no folder for the logs")?;
+        let folder = make_folder().context("cannot create a directory for the logs")?;
         let mut cluster = Cluster { nodes: Vec::new(), folder, interrupt };
         for plan in plans {
             // If a node fails to start, `Drop` stops those that are already running.
@@ -141,7 +141,8 @@ impl Cluster {
             if let Some(how) = node.look() {
                 // Include the end of the log, so that the user need not look for the file.
                 deaths.push(format!(
-                    "{} ended by itself: {how}. Its last log lines:\n{}\nStart it again with\n  {}",
+                    "{} stopped unexpectedly: {how}. Its last log lines:\n{}\nStart it again \
+                     with\n  {}",
                     node.plan.name,
                     node.last_log_lines(SHOWN_LINES),
                     node.command_line()

@@ -51,7 +51,7 @@ pub fn run(args: &DemoArgs) -> Exit {
         cluster.folder().display()
     ));
     let shown = cluster.wait_until_whole("one cluster").and_then(|_| {
-        print_line(format!("one cluster after {}", measured(began.elapsed())));
+        print_line(format!("the nodes formed a cluster after {}", measured(began.elapsed())));
         if args.zones { sites::show(&mut cluster) } else { Ok(()) }
     });
     if let Err(error) = shown {
@@ -131,7 +131,7 @@ fn suggest_commands(cluster: &Cluster) {
 
 /// Waits for Ctrl-C, or until no node is left. Reports nodes that end by themselves.
 fn watch(cluster: &mut Cluster) -> Exit {
-    Page::new(false).gap().line("Ctrl-C ends all nodes").print();
+    Page::new(false).gap().line("Ctrl-C stops all nodes").print();
     while !cluster.is_interrupted() {
         for death in cluster.new_deaths() {
             death.lines().fold(Page::new(false).gap(), Page::line).print();
@@ -140,7 +140,7 @@ fn watch(cluster: &mut Cluster) -> Exit {
         ensure!(cluster.nodes().iter().any(Node::is_running), "no node is left");
         thread::sleep(WATCH_EVERY);
     }
-    Page::new(false).gap().line("ending the nodes").print();
+    Page::new(false).gap().line("stopping the nodes").print();
     cluster.end();
     Ok(ExitCode::SUCCESS)
 }

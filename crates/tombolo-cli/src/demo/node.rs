@@ -175,7 +175,7 @@ impl Node {
     /// Starts a drill on this node.
     pub(super) fn drill(&self, path: &str) -> Result<()> {
         let done = self.api().upload(&format!("fault-injection/{path}"), io::empty(), 0);
-        done.map(drop).with_context(|| format!("the drill {path} on {}", self.plan.name))
+        done.map(drop).with_context(|| format!("fault injection {path} on {}", self.plan.name))
     }
 
     /// The last `count` lines of the log, each prefixed with the node's name.

@@ -100,7 +100,7 @@ fn show_arrivals(cluster: &Cluster) -> Result<()> {
         cluster.wait_for_value(redis, "default", "greeting", Some("hello"))?;
         Ok(measured(began.elapsed()))
     })?;
-    print_line(format!("  a key written in {} is read after: {line}", SITES[0]));
+    print_line(format!("  a key written in {} becomes visible after: {line}", SITES[0]));
     Ok(())
 }
 
@@ -156,7 +156,9 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
         };
         Ok(format!("{outcome} in {}", measured(began.elapsed())))
     })?;
-    print_line(format!("  a lock in a strict table has to ask other sites: {line}"));
+    print_line(format!(
+        "  a lock in a strict table needs a majority, so it waits for other sites: {line}"
+    ));
     Ok(())
 }
 
@@ -175,7 +177,11 @@ pub(super) fn suggest_commands(cluster: &Cluster) {
         page.line(format!("  redis-cli -p {port} incr visits"));
     }
     page.line(format!("  {} status{}", program(), first_of(cluster, 0).api().hint()))
-        .line(format!("cut {} off, try the same again, and heal", SITES[last]))
+        .line(format!(
+            "cutting {} off from the other sites, repeating the commands, and then healing the \
+             partition",
+            SITES[last]
+        ))
         .line(format!("  curl -X POST '{drills}/cut?peer={{{}}}'", peers.join(",")))
         .line(format!("  curl -X POST '{drills}/heal'"))
         .print();

@@ -91,11 +91,11 @@ impl Digest {
             || theirs.fields.len() != own.fields.len()
             || fields().any(|(a, b)| a.0 != b.0)
         {
-            Some("another value")
+            Some("different value")
         } else {
             let [a, b] = [theirs.expires, own.expires].map(|at| at.unwrap_or(u64::MAX));
             (!is_near(a, b) || fields().any(|(a, b)| !is_near(a.1, b.1)))
-                .then_some("another expiry")
+                .then_some("different expiry")
         }
     }
 }
@@ -151,7 +151,7 @@ impl<'a> Comparison<'a> {
                 Entry::Library(source) => libraries.push(source),
                 Entry::Unsupported(it) => self.report(it),
                 Entry::MemberExpiry { .. } => {
-                    anyhow::bail!("a file with KeyDB's expiries of members cannot be compared")
+                    anyhow::bail!("a file with KeyDB's per-member expiries cannot be compared")
                 }
                 Entry::Key(found) => {
                     let key = Key { database: found.database, name: found.name };

@@ -23,26 +23,26 @@ const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(super) enum Danger {
     #[error(
-        "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they take the pause for \
-         a failure and promote a replica, whose writes would be lost"
+        "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they would treat the \
+         pause as a failure and promote a replica, whose writes would be lost"
     )]
     Sentinels,
     #[error(
         "Sentinels may watch the source, and must be stopped before CLIENT PAUSE. The import's \
-         user needs the right +pubsub|numsub to tell them from other subscribers: {0}"
+         user needs the ACL permission +pubsub|numsub to tell them from other subscribers: {0}"
     )]
     UnknownSubscribers(String),
     #[error(
-        "the source is not the primary, but a replica of {0}. A pause of the source does not hold \
-         the writes. Make it the primary, or import {0}"
+        "the source is not the primary, but a replica of {0}. Pausing the source would not stop \
+         the writes. Make the source the primary, or import from {0}"
     )]
     Replica(String),
     #[error(
         "the replica {0} has become a primary, and its writes are not imported. If clients write \
-         to it, import {0}. Otherwise stop it, or make it a replica again"
+         to it, import from {0}. Otherwise stop it, or make it a replica again"
     )]
     Promoted(String),
-    #[error("the source does not answer, so another server may be the primary by now: {0}")]
+    #[error("the source does not reply, so another server may be the primary by now: {0}")]
     Silent(String),
 }
 
@@ -101,7 +101,8 @@ impl Servers {
             let verdict = self.look();
             if verdict != told {
                 match &verdict {
-                    Ok(()) => say("safe to move: the source is the primary, with no Sentinel seen"),
+                    Ok(()) => say("safe to move the clients: the source is the primary, and no \
+                                   Sentinel was detected"),
                     Err(danger) => say(format!("warning: {danger}")),
                 }
                 told = verdict.clone();
@@ -151,8 +152,8 @@ impl Servers {
                 Ok(_) => {}
                 Err(error) => {
                     say(format!(
-                        "warning: the replica {replica} has left the source, and cannot be asked. \
-                         Make sure that it has not become the primary: {error}"
+                        "warning: the replica {replica} has disconnected from the source, and \
+                         cannot be reached. Make sure that it has not become the primary: {error}"
                     ));
                     self.replicas.remove(&replica);
                 }

@@ -86,7 +86,7 @@ impl Parser {
         let reply = Reply::read(input)?;
         let command: Command = reply.elements().iter().filter_map(Reply::bytes).collect();
         let args = command.args();
-        let wrong = || io::Error::other(format!("{:.80} is no command", format!("{reply:?}")));
+        let wrong = || io::Error::other(format!("{:.80} is not a command", format!("{reply:?}")));
         let number = |at| str::from_utf8(args.get(at)?).ok()?.parse().ok();
         match &args.get(0).ok_or_else(wrong)?.to_ascii_lowercase()[..] {
             b"select" => self.database = number(1).ok_or_else(wrong)?,

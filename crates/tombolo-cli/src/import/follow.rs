@@ -73,7 +73,8 @@ pub(super) fn run(
             // A hangup is left to `nohup`.
             None => Interrupt::listen(false).context("cannot listen to signals")?,
         };
-        say("following the source. Ctrl-C ends the import, once Tombolo has all earlier writes");
+        say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
+             has all earlier writes");
         let steps = feed::start(writes, survey.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
         let replay = Replay::new(source, target, args.merge, deadlines, survey.left_out, start);
@@ -90,9 +91,14 @@ pub(super) fn run(
                 say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
                 return Ok(());
             }
-            Ok(End::Finished) => bail!("{losses} things could not be carried, as listed above"),
+            Ok(End::Finished) => {
+                bail!("{losses} unsupported items were not imported, as listed above")
+            }
             Ok(End::Replaced(_)) if args.merge => {
-                bail!("the source has lost writes that the import missed; see repl-backlog-size")
+                bail!(
+                    "the import missed writes that are no longer in the source's replication \
+                     backlog; raise repl-backlog-size on the source"
+                )
             }
             Ok(End::Replaced(next)) => next,
             Err(error) if error.is::<NeedsSnapshot>() && !args.merge => {
@@ -105,7 +111,7 @@ pub(super) fn run(
         if snapshot.is_of_other_history {
             bail!("the source was restarted or replaced, and may have lost its data");
         }
-        say("the writes of the source cannot be followed on, so all data is copied again");
+        say("replication from the source cannot be resumed, so all data is copied again");
         flushes = true;
     }
 }
@@ -155,7 +161,7 @@ impl Follower<'_> {
         // An old connection may lead to a server that has since passed the address on.
         let mark = self.replay.source.another().mark();
         let goal = mark.map_or(self.end(), |mark| mark.offset.max(self.end()));
-        say("ending: waiting for the last writes. Another Ctrl-C gives them up");
+        say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
         let mut moved = Instant::now();
         while self.replay.complete() < goal {
             if let Ok(next) = snapshots.try_recv() {
@@ -166,7 +172,10 @@ impl Follower<'_> {
             if self.replay.offset > before || self.marks.is_answered {
                 moved = Instant::now();
             } else if moved.elapsed() > STALL {
-                bail!("the source is gone, and its last writes are missing: {}", self.state());
+                bail!(
+                    "the source cannot be reached, and its last writes are missing: {}",
+                    self.state()
+                );
             }
         }
         // Two looks, because a Sentinel that hears nothing connects again from time to time.
@@ -205,9 +214,7 @@ impl Follower<'_> {
         if self.marks.is_answered
             && let Err(error) = self.replay.fetch()
         {
-            say(format!(
-                "keys cannot be fetched from the source, and the import tries on: {error}"
-            ));
+            say(format!("cannot fetch keys from the source; retrying: {error}"));
             self.marks.is_answered = false;
         }
         let steps = self.batch().context("the source's stream of writes cannot be read")?;
@@ -245,9 +252,9 @@ impl Follower<'_> {
         };
         let lag = self.marks.lag();
         if !self.marks.is_answered {
-            format!("no answer from the source; {writes} writes{stale}")
+            format!("no reply from the source; {writes} writes{stale}")
         } else if lag <= IN_STEP {
-            format!("in step: lag {} ms; {writes} writes{stale}", lag.as_millis())
+            format!("in sync: lag {} ms; {writes} writes{stale}", lag.as_millis())
         } else {
             let missing = bytes(self.end().saturating_sub(self.replay.offset));
             format!("behind: lag {}, {missing}; {writes} writes{stale}", measured(lag))

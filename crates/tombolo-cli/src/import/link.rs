@@ -58,7 +58,7 @@ pub(super) fn start(address: &Address) -> Receiver<anyhow::Result<Snapshot>> {
                 let _ = link.snapshots.send(Err(error));
                 return;
             }
-            say(format!("the link to the source is down, and the import tries on: {error:#}"));
+            say(format!("the link to the source is down; retrying: {error:#}"));
             thread::sleep(SECOND);
         }
     });
@@ -86,7 +86,8 @@ impl Link {
         let answer = match client.call(&["PSYNC", &id, &offset])? {
             Reply::Simple(answer) => answer,
             refusal => bail!(
-                "the source refuses a replica: {}\nIf it allows none, import its RDB file",
+                "the source refuses replication: {}\nIf the source does not allow replicas, import \
+                 its RDB file instead",
                 refusal.error().unwrap_or_default()
             ),
         };
@@ -100,7 +101,7 @@ impl Link {
                 say("the link to the source is up again, and no write was missed");
                 history
             }
-            _ => bail!("the source answers PSYNC with {answer}"),
+            _ => bail!("the source replied to PSYNC with {answer}"),
         };
         history.receive(&mut client)
     }

@@ -21,10 +21,10 @@ const LISTED: usize = 50;
 
 /// Reads the whole file, and lists its content. Fails unless it may be written.
 pub(super) fn check(file: &File, args: &ImportArgs, target: &mut Target) -> anyhow::Result<Survey> {
-    let survey = Survey::of(file, target.now()?).context("the data of the source is of no use")?;
+    let survey = Survey::of(file, target.now()?).context("cannot read the data of the source")?;
     survey.print(if args.dry_run { usize::MAX } else { LISTED });
     if !survey.findings.is_empty() && !args.skip_unsupported {
-        bail!("not all can be carried. --skip-unsupported imports the rest");
+        bail!("the source has unsupported data. Add --skip-unsupported to import the rest");
     }
     let limit = replies::number(&target.call(0, &["INFO", "memory"])?, "maxmemory")?;
     if limit > 0 && survey.size > limit {

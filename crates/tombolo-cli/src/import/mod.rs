@@ -50,8 +50,8 @@ pub fn run(args: &ImportArgs) -> Exit {
         _ if args.compare || error.is::<Misuse>() && !has_written => error,
         false => anyhow!("{error:#}\nNothing was written"),
         true => anyhow!(
-            "{error:#}\nTombolo keeps what it has got. If no client writes to it yet, import \
-             again with {}",
+            "{error:#}\nThe data imported so far stays in Tombolo. If no client writes to Tombolo \
+             yet, import again with {}",
             if args.merge { "--merge" } else { "--flush" }
         ),
     })
@@ -113,8 +113,8 @@ fn check_is_empty(args: &ImportArgs, target: &mut Target) -> anyhow::Result<()> 
     let has_keys = replies::databases(&target.call(0, &["INFO", "keyspace"])?).next().is_some();
     if has_keys || !target.libraries()?.is_empty() {
         bail!(Misuse(
-            "Tombolo has keys or functions already, and nothing was written. --flush deletes them \
-             first. --merge keeps those that the source does not have"
+            "Tombolo has keys or functions already, and nothing was written. Add --flush to delete \
+             them first, or --merge to keep those that the source does not have"
                 .to_owned()
         ));
     }

@@ -62,7 +62,7 @@ pub(super) struct Replay<'a> {
     is_stale: HashSet<Key>,
     /// The values of the first stale keys, in the same order.
     fetched: VecDeque<Fetched>,
-    /// The keys that cannot be carried.
+    /// The keys that unsupported.
     left_out: HashSet<Key>,
     /// The things that could not be carried since the snapshot.
     pub(super) losses: HashSet<String>,
@@ -236,7 +236,7 @@ impl<'a> Replay<'a> {
         let [key, member, time] = [1, 2, 3].map(|at| args.get(at).unwrap_or_default());
         let batch = Batch::of([own.as_bytes(), key, time, b"FIELDS", b"1", member]);
         if self.target.insist(database, &batch)?[0].error().is_some() {
-            self.lose(format!("{}: the expiries of its members", Key::new(database, key)));
+            self.lose(format!("{}: per-member expiries", Key::new(database, key)));
         }
         Ok(())
     }
@@ -290,7 +290,7 @@ impl<'a> Replay<'a> {
 
     fn spoil(&mut self, key: Key) {
         if !is_numbered(key.database) {
-            self.lose(format!("database {}: Tombolo has 0 to 15", key.database));
+            self.lose(format!("database {}: Tombolo has only databases 0 to 15", key.database));
         } else if self.is_stale.insert(key.clone()) {
             self.stale.push_back((key, self.offset));
         }
@@ -298,7 +298,7 @@ impl<'a> Replay<'a> {
 
     fn lose(&mut self, what: impl Display) {
         if self.losses.insert(what.to_string()) {
-            say(format!("cannot be carried: {what}"));
+            say(format!("unsupported: {what}"));
         }
     }
 

@@ -19,7 +19,7 @@ fn text(reply: &Reply) -> &str {
 
 /// Converts the reply to TIME to milliseconds since the Unix epoch.
 pub(super) fn millis(time: &Reply) -> anyhow::Result<u64> {
-    let [seconds, micros] = time.elements() else { bail!("{time:?} is no time") };
+    let [seconds, micros] = time.elements() else { bail!("{time:?} is not a valid time") };
     Ok(text(seconds).parse::<u64>()? * 1000 + text(micros).parse::<u64>()? / 1000)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn dump(value: &Reply, expiry: &Reply, base: u64) -> Option<Dump> {
 
 /// Splits the reply to SCAN into its keys and the next cursor, if there is one.
 pub(super) fn page(reply: &Reply, database: u64) -> anyhow::Result<(Vec<Key>, Option<String>)> {
-    let [cursor, names] = reply.elements() else { bail!("SCAN answers {reply:?}") };
+    let [cursor, names] = reply.elements() else { bail!("unexpected reply to SCAN: {reply:?}") };
     let keys = names.elements().iter().filter_map(Reply::bytes).map(|it| Key::new(database, it));
     Ok((keys.collect(), Some(text(cursor)).filter(|it| *it != "0").map(str::to_owned)))
 }

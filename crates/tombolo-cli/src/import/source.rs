@@ -37,7 +37,11 @@ impl Address {
                 let trust = Trust::of_replica(args.source_ca.as_deref(), own);
                 Some(trust.map_err(|error| Misuse(error.to_string()))?)
             }
-            _ => return Err(Misuse("begin the source with redis://, for TLS rediss://".into())),
+            _ => {
+                return Err(Misuse(
+                    "the source URL must start with redis://, or with rediss:// for TLS".into(),
+                ));
+            }
         };
         let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (host, path) = place.split_once('/').unwrap_or((place, ""));
@@ -176,8 +180,8 @@ impl Source {
             |it: &&str| !["MOVED", "ASK", "EXECABORT"].iter().any(|w| it.starts_with(w));
         if let Some(error) = replies.iter().filter_map(Reply::error).find(is_refusal) {
             bail!(Misuse(format!(
-                "the source answers: {error}\nThe import needs the rights +@read +info +time \
-                 +multi +exec +select +command +psync +replconf +ping +function|list \
+                "the source replied: {error}\nThe import needs the ACL permissions +@read +info \
+                 +time +multi +exec +select +command +psync +replconf +ping +function|list \
                  +pubsub|numsub ~*"
             )));
         }

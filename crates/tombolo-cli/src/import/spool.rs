@@ -15,8 +15,8 @@ const SEGMENT: u64 = 16 << 20;
 /// A temporary file cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot write a temporary file in {folder}: {0}. Set the variable TMPDIR to a folder with room \
-     for the data of the source",
+    "cannot write a temporary file in {folder}: {0}. Set the variable TMPDIR to a directory with \
+     enough space for the data of the source",
     folder = std::env::temp_dir().display()
 )]
 pub(super) struct NoRoom(pub(super) io::Error);

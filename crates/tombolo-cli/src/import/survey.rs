@@ -72,7 +72,7 @@ impl Survey {
                 Entry::MemberExpiry { database, key, .. } => {
                     let key = Key { database, name: key };
                     if survey.left_out.insert(key.clone()) {
-                        survey.findings.push(format!("{key}: the expiries of its members"));
+                        survey.findings.push(format!("{key}: per-member expiries"));
                     }
                 }
                 Entry::Unsupported(it) => {
@@ -83,11 +83,14 @@ impl Survey {
         }
         for (database, types) in survey.keys.iter().filter(|(it, _)| !is_numbered(**it)) {
             let keys = grouped(types.values().sum());
-            survey.findings.push(format!("database {database}, {keys} keys: Tombolo has 0 to 15"));
+            survey.findings.push(format!(
+                "database {database}, {keys} keys: Tombolo has only databases 0 to 15"
+            ));
         }
         let rest = rest_of(file, reader.position())?;
         if rest > 0 {
-            let what = "bytes behind the end, such as the later writes in an append-only file";
+            let what = "data after the end of the RDB file, such as the later writes in an \
+                        append-only file";
             survey.findings.push(format!("{} {what}", grouped(rest)));
         }
         survey.has_checksum = reader.has_checksum();
@@ -123,12 +126,12 @@ impl Survey {
             say(format!("database {database}: {} keys ({each})", grouped(types.values().sum())));
         }
         let libraries = self.libraries.len();
-        say(format!("{} of keys and values, {libraries} libraries of functions", bytes(self.size)));
-        say(format!("they need about {} of memory on each node", bytes(self.memory)));
+        say(format!("{} of keys and values, {libraries} function libraries", bytes(self.size)));
+        say(format!("the data needs about {} of memory on each node", bytes(self.memory)));
         if !self.has_checksum {
             say("the data has no checksum, so damage may go unnoticed");
         }
-        self.findings.iter().take(most).for_each(|it| say(format!("cannot be carried: {it}")));
+        self.findings.iter().take(most).for_each(|it| say(format!("unsupported: {it}")));
         if self.findings.len() > most {
             say(format!("and {} more, which --dry-run lists", self.findings.len() - most));
         }

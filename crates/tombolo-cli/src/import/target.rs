@@ -61,7 +61,7 @@ impl Target {
             Ok(replies)
         });
         if let Err(error) = &replies {
-            say(format!("the node {} fails, and the import tries on: {error}", self.addresses[0]));
+            say(format!("a request to node {} failed; retrying: {error}", self.addresses[0]));
             self.clients.clear();
             self.addresses.rotate_left(1);
             thread::sleep(Duration::from_millis(500));
@@ -100,7 +100,9 @@ impl Target {
         loop {
             match self.attempt(database, batch) {
                 Err(_) if began.elapsed() < PATIENCE => {}
-                replies => return replies.context("the cluster has failed for five minutes"),
+                replies => {
+                    return replies.context("requests to the cluster have failed for five minutes");
+                }
             }
         }
     }

@@ -7,11 +7,11 @@ mod tests;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use serde_json::json;
 
 use crate::args::{PreviewArgs, TableArgs};
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::Exit;
+use crate::tables::post_to_table;
 use crate::terminal::{print_line, wants_colours};
 
 /// Runs `tombolo preview`.
@@ -23,7 +23,7 @@ pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {
         && view.tables.iter().all(|table| table.name != name)
     {
         let known: Vec<&str> = view.tables.iter().map(|table| table.name.as_str()).collect();
-        bail!("there is no table {name}. There are {}", known.join(", "));
+        bail!("there is no table {name}. The tables are: {}", known.join(", "));
     }
     rehearsal::render(&view, table, &api.hint(), wants_colours()).print();
     Ok(ExitCode::SUCCESS)
@@ -31,21 +31,21 @@ pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {
 
 /// Runs `tombolo approve`.
 pub fn approve(api: &Api, args: &TableArgs) -> Exit {
-    let done =
-        "merges with the islands that it was kept apart from, each key by the table's policy";
+    let done = "is now merging with the other side; the table's conflict policy decides each \
+                conflict";
     held(api, args, "tables/approve", done)
 }
 
 /// Runs `tombolo choose`.
 pub fn choose(api: &Api, args: &TableArgs) -> Exit {
-    let done = "takes the content of this node's side on every node soon; what the other side \
-                changed alone is in the ledger";
+    let done = "will have the data of this node's side on every node; the discarded changes of the \
+                other side go to the conflict log";
     held(api, args, "tables/choose", done)
 }
 
 fn held(api: &Api, args: &TableArgs, path: &str, done: &str) -> Exit {
-    api.post(path, &json!({ "name": args.table }))?;
+    post_to_table(api, path, &args.table)?;
     print_line(format!("table {} {done}", args.table));
-    print_line(format!("watch: tombolo status{}", api.hint()));
+    print_line(format!("to follow the merge: tombolo status{}", api.hint()));
     Ok(ExitCode::SUCCESS)
 }

@@ -20,7 +20,7 @@ pub(super) fn render(view: &Status, only: Option<&str>, hint: &str, colours: boo
         return nothing(view);
     }
     let mut page = Page::new(colours);
-    page.line(format!("what a join would do on {}", view.name));
+    page.line(format!("preview of the blocked merges on {}", view.name));
     for table in held {
         let policy = &table.config.policy;
         let merge = table.config.merge;
@@ -37,17 +37,19 @@ pub(super) fn render(view: &Status, only: Option<&str>, hint: &str, colours: boo
 
 fn nothing(view: &Status) -> Page {
     let mut page = Page::new(false);
-    page.line(format!("no table of {} is kept apart from a node", view.name));
+    page.line(format!("no table on {} has a blocked merge", view.name));
     if view.rehearsing {
-        page.line("this node rehearses: what comes back from now on is kept apart and shown here");
+        page.line(
+            "fault injection blocks all merges: when a node reconnects, its merges appear here",
+        );
     } else {
         page.line(
-            "to see first what a heal does: declare the table merge=manual (`tombolo alter TABLE \
-             --merge manual`),",
+            "to preview a table's merge after a future network partition, set merge=manual: \
+             `tombolo alter TABLE --merge manual`",
         );
         page.line(
-            "or have all tables held for a drill (POST /api/v1/fault-injection/rehearse?on=true \
-             on a node with --fault-injection)",
+            "to preview all tables in a test, start the node with --fault-injection and send POST \
+             /api/v1/fault-injection/rehearse?on=true",
         );
     }
     page
@@ -62,7 +64,7 @@ fn counts(table: &TableStatus, now: SystemTime) -> Grid<&PendingMerge> {
     Grid::of(&table.pending_merges)
         .column("PEER", |held| &held.peer)
         .column(">FOR", |held| age(held.since, now))
-        .column(">LOOKED", |held| held.preview.as_ref().map_or("-".to_owned(), looked))
+        .column(">PREVIEWED", |held| held.preview.as_ref().map_or("-".to_owned(), looked))
         .toned(">ADD", |held| number(held, |it| it.adds, Tone::Plain))
         .toned(">UPDATE", |held| number(held, |it| it.updates, Tone::Plain))
         .toned(">DELETE", |held| number(held, |it| it.deletes, Tone::Plain))
@@ -72,9 +74,9 @@ fn counts(table: &TableStatus, now: SystemTime) -> Grid<&PendingMerge> {
 
 fn note(held: &PendingMerge, policy: &Policy) -> String {
     match &held.preview {
-        _ if held.missing_memory.is_some() => "memory is lacking, see `tombolo status`".to_owned(),
-        _ if !held.blocked => "it may yet turn out that both are one island".to_owned(),
-        None => "being looked at, ask again".to_owned(),
+        _ if held.missing_memory.is_some() => "not enough memory; see `tombolo status`".to_owned(),
+        _ if !held.blocked => "checking whether a merge is needed".to_owned(),
+        None => "computing the preview; try again shortly".to_owned(),
         Some(preview) if preview.conflicts > 0 => format!("conflicts: {}", policy.facts().outcome),
         Some(_) => String::new(),
     }
@@ -107,7 +109,7 @@ fn ways(table: &TableStatus, view: &Status, hint: &str, page: &mut Page) {
     let name = shell_word(&table.name);
     // A table with the policy `ignore` always waits for a choice.
     if table.config.policy != Policy::Ignore {
-        page.line(format!("  join: tombolo approve {name}{hint}"));
+        page.line(format!("  to merge: tombolo approve {name}{hint}"));
     }
-    page.line(format!("  keep the side of {}: tombolo choose {name}{hint}", view.name));
+    page.line(format!("  to keep only the side of {}: tombolo choose {name}{hint}", view.name));
 }

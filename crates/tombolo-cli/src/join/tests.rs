@@ -49,20 +49,19 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
     let carts = TableStatus { pending_merges: vec![apart, early], ..table("carts") };
     let view = view(vec![carts, table("other")]);
     let golden = "\
-what a join would do on n1
+preview of the blocked merges on n1
 
 carts  policy=newest merge=manual
-  PEER   FOR   LOOKED    ADD  UPDATE  DELETE  CONFLICT  NOTE
-  n2    10 s  4 s ago  1,000       2       0         1  conflicts: the newest value stays
-  n3     0 s        -      -       -       -         -  it may yet turn out that both are one \
-island
+  PEER   FOR  PREVIEWED    ADD  UPDATE  DELETE  CONFLICT  NOTE
+  n2    10 s    4 s ago  1,000       2       0         1  conflicts: the newest value stays
+  n3     0 s          -      -       -       -         -  checking whether a merge is needed
   n2, added: k0, k1, k2, k3, k4, k5, k6, k7, …
   n2, in conflict: a?b
-  join: tombolo approve carts --http h:1
-  keep the side of n1: tombolo choose carts --http h:1
+  to merge: tombolo approve carts --http h:1
+  to keep only the side of n1: tombolo choose carts --http h:1
 ";
     assert_eq!(&*render(&view, None, " --http h:1", false), golden);
     let none = render(&view, Some("other"), "", false);
-    assert!(none.starts_with("no table of n1 is kept apart from a node\n"), "{none}");
+    assert!(none.starts_with("no table on n1 has a blocked merge\n"), "{none}");
     assert!(none.contains("merge=manual") && none.contains("rehearse"), "{none}");
 }

@@ -37,12 +37,13 @@ pub(super) fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) 
             address.ip()
         ),
         io::ErrorKind::AddrNotAvailable => anyhow::anyhow!(
-            "--{flag}: {} is no address of this machine. Choose one that is, with --{flag} IP:PORT",
+            "--{flag}: {} is not an address of this machine. Choose a local address with --{flag} \
+             IP:PORT",
             address.ip()
         ),
         io::ErrorKind::PermissionDenied => anyhow::anyhow!(
-            "--{flag}: port {port} needs more rights than this user has. Choose one above 1023 \
-             with --{flag} IP:PORT"
+            "--{flag}: port {port} needs privileges that this user does not have. Choose one above \
+             1023 with --{flag} IP:PORT"
         ),
         _ => anyhow::anyhow!("--{flag}: cannot listen on {address}: {error}"),
     }

@@ -20,19 +20,31 @@ pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
     let limit = match setting {
         MaxMemory::Unlimited => {
             warn!(
-                "there is no limit for the memory: the system ends this node if it uses {system}"
+                "--max-memory is unlimited: the operating system kills this node if it uses \
+                 {system}"
             );
             return None;
         }
         MaxMemory::Bytes(count) => count,
         MaxMemory::Share(percent) => granted / 100 * u64::from(percent),
     };
-    info!("writes that grow are refused from {} of {system} on (--max-memory)", bytes(limit));
+    info!(
+        "memory limit: {} of {system} available (--max-memory); at the limit, writes that need \
+         more memory are refused",
+        bytes(limit)
+    );
     // Both cases are only warnings, because a container may be given more memory later.
     if limit > granted {
-        warn!("--max-memory is more than the {system} that the system grants to this process");
+        warn!(
+            "--max-memory is more than the {system} available to this process, so the operating \
+             system may kill the node. Lower --max-memory"
+        );
     } else if limit < LITTLE {
-        warn!("--max-memory leaves little room for records: a node needs some {}", bytes(LITTLE));
+        warn!(
+            "--max-memory leaves little memory for data: a node needs about {}. Raise \
+             --max-memory",
+            bytes(LITTLE)
+        );
     }
     Some(limit)
 }

@@ -111,12 +111,15 @@ async fn serve<Signal: Future<Output = ()>>(
             Ok(()) => info!("{} left the cluster", node.name()),
             // A hanging disk reports no error, and the last snapshot is missing all the same.
             Err(_) if config.data_dir.is_some() => {
-                let late = "the stop took too long, and the last snapshot may be missing";
+                let late = "the shutdown took too long, and the last snapshot may be missing. \
+                            Check the disk of --data-dir";
                 return ended.and(Err(anyhow::anyhow!(late)));
             }
-            Err(_) => warn!("{} could not leave in order within the time limit", node.name()),
+            Err(_) => warn!("{} could not shut down cleanly in time; the other nodes may report it \
+                             as down", node.name()),
         },
-        () = signal() => warn!("a second signal: {} stops at once", node.name()),
+        () = signal() => warn!("received a second signal: {} stops immediately, without a clean \
+                                shutdown", node.name()),
     }
     ended.and_then(|()| last_snapshot(&node))
 }
@@ -258,8 +261,8 @@ fn spawn_servers(
         resp::run(listeners.resp, sentinel.transpose()?, node.clone(), resp, shutdown.clone());
     let http = http::run(listeners.http, node.clone(), http, shutdown.clone());
     let mut servers = TaskSet::default();
-    servers.spawn(async { resp.await.context("RESP ended") });
-    servers.spawn(async { http.await.context("HTTP ended") });
+    servers.spawn(async { resp.await.context("the Redis server stopped") });
+    servers.spawn(async { http.await.context("the HTTP server stopped") });
     Ok(servers)
 }
 

@@ -28,7 +28,7 @@ impl Signals {
         tokio::select! {
             _ = self.interrupt.recv() => info!("SIGINT: leaving"),
             _ = self.terminate.recv() => info!("SIGTERM: leaving"),
-            () = self.parent_ended.notified() => info!("the parent process ended: leaving"),
+            () = self.parent_ended.notified() => info!("the parent process ended: shutting down"),
         }
     }
 }
@@ -43,6 +43,9 @@ fn watch_parent(ended: Arc<Notify>) {
         ended.notify_one();
     };
     if thread::Builder::new().name("tombolo-parent".to_owned()).spawn(watch).is_err() {
-        warn!("no thread to watch the parent: this node will outlive it");
+        warn!(
+            "cannot start a thread to watch the parent process: this node will keep running after \
+             the parent ends"
+        );
     }
 }

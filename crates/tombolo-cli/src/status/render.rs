@@ -7,10 +7,12 @@ use tombolo::status::{
 };
 
 use crate::terminal::{Page, Tone};
-use crate::text::{Grid, age, bytes, counted, grouped, measured, span};
+use crate::text::{Grid, age, bytes, counted, grouped, measured, shortened, span};
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
+/// Longer lists of node names are cut.
+const MAX_NAMES_WIDTH: usize = 80;
 /// Lag above which a site is marked as behind. No distance on earth explains as much.
 const BEHIND: Duration = Duration::from_secs(5);
 
@@ -19,11 +21,11 @@ pub fn render(view: &Status, colours: bool) -> Page {
     let mut page = verdict_line(view, colours);
     let running = age(view.started, view.now);
     let seen = format!(
-        "cluster {}, as {} at {} sees it, running for {running}, version {}, level {}, \
+        "node {} at {}, cluster {}, running for {running}, version {}, protocol version {}, \
          failover scope {}, {}",
-        view.cluster,
         view.name,
         view.address,
+        view.cluster,
         view.version,
         view.protocol_version,
         view.failover_scope,
@@ -43,8 +45,11 @@ pub fn render(view: &Status, colours: bool) -> Page {
     if let Some(group) = view.strict.as_ref().filter(|group| group.bootstrapped) {
         page.gap().add("", &strict_members(group).render("", colours));
         if let Some(survives) = group.survives {
-            let voters = if survives == 1 { "voter" } else { "voters" };
-            page.line(format!("the strict tables survive the failure of {survives} more {voters}"));
+            page.line(match survives {
+                0 => "the strict tables become unavailable if one more voter fails".to_owned(),
+                1 => "the strict tables tolerate 1 more voter failure".to_owned(),
+                _ => format!("the strict tables tolerate {survives} more voter failures"),
+            });
         }
     }
     if !view.tables.is_empty() {
@@ -76,11 +81,44 @@ fn too_few(view: &Status) -> Option<String> {
     let up = view.nodes.iter().filter(|member| member.state == NodeState::Up).count();
     let expected = view.discovery.expected;
     (view.cluster_state != ClusterState::Joining && up < expected).then(|| {
+        let count = format!("only {up} of {expected} expected nodes are up");
+        // For nodes that are down, `outage` gives the advice.
+        if up + down_nodes(view).count() >= expected {
+            return count;
+        }
         format!(
-            "only {up} of {expected} expected nodes are up: start the others, or correct --expect \
-             or --join"
+            "{count}: check that the other nodes are running and that this node can reach them. If \
+             the cluster is meant to be smaller, correct --expect or --join"
         )
     })
+}
+
+fn down_nodes(view: &Status) -> impl Iterator<Item = &NodeStatus> {
+    view.nodes.iter().filter(|node| node.state == NodeState::Down)
+}
+
+/// Says what a network partition or a crashed node means for the data, and what to do next.
+fn outage(view: &Status) -> Vec<String> {
+    let down: Vec<&str> = down_nodes(view).map(|node| node.name.as_str()).collect();
+    let names = shortened(&down.join(", "), MAX_NAMES_WIDTH);
+    let (effect, step) = match view.cluster_state {
+        ClusterState::Split => (
+            "tables that are not strict stay writable on each side, and are merged when the nodes \
+             reconnect",
+            if down.is_empty() {
+                "check the network between these nodes".to_owned()
+            } else {
+                format!("check the network to {names}, and whether Tombolo is running there")
+            },
+        ),
+        ClusterState::Degraded => (
+            "tables that are not strict stay writable, and a node that restarts gets the writes \
+             that it missed",
+            format!("start {names} again"),
+        ),
+        _ => return Vec::new(),
+    };
+    vec![effect.to_owned(), format!("next step: {step}")]
 }
 
 /// The memory in use, and its limit.
@@ -120,12 +158,15 @@ pub fn verdict_line(view: &Status, colours: bool) -> Page {
 
 /// Returns warnings for the operator about everything that needs attention.
 pub(super) fn remarks(view: &Status) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut lines = outage(view);
     if !view.missing.is_empty() {
         lines.push(format!("not ready: {}", view.missing.join("; ")));
     }
     lines.extend(
-        view.not_serving.iter().filter(|_| view.ready).map(|it| format!("not serving: {it}")),
+        view.not_serving
+            .iter()
+            .filter(|_| view.ready)
+            .map(|it| format!("not eligible as master: {it}")),
     );
     lines.extend(too_few(view));
     if let Some(group) = &view.strict {
@@ -133,11 +174,14 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
         lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
     }
     if !view.cuts.is_empty() {
-        lines.push(format!("a drill cuts this node off from {}", view.cuts.join(", ")));
+        lines.push(format!(
+            "fault injection has cut the links of this node to {}",
+            view.cuts.join(", ")
+        ));
     }
     if view.rehearsing {
-        let line = "a drill rehearses: tables are kept apart from whoever comes back, see \
-                    `tombolo preview`";
+        let line = "fault injection blocks all merges with nodes that reconnect; `tombolo preview` \
+                    shows the blocked merges";
         lines.push(line.to_owned());
     }
     if let Some(error) = &view.discovery.error {
@@ -157,8 +201,12 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
         lines.extend(attention(table));
     }
     if let Some(snapshots) = &view.snapshots {
-        let failed =
-            |error| format!("no snapshot can be written in {}: {error}", snapshots.dir.display());
+        let failed = |error| {
+            format!(
+                "cannot write snapshots in {}, so a restart would load older data: {error}",
+                snapshots.dir.display()
+            )
+        };
         lines.extend(snapshots.error.as_ref().map(failed));
     }
     lines.extend(upgrade(view));
@@ -166,7 +214,10 @@ pub(super) fn remarks(view: &Status) -> Vec<String> {
     refusals.sort_by_key(|refusal| std::cmp::Reverse(refusal.at));
     for refusal in refusals.into_iter().take(SHOWN_REFUSALS) {
         let ago = age(refusal.at, view.now);
-        lines.push(format!("refused {ago} ago, {}: {}", refusal.peer, refusal.reason));
+        lines.push(format!(
+            "a link with {} was refused {ago} ago: {}",
+            refusal.peer, refusal.reason
+        ));
     }
     // The lines can contain names from other machines; escape sequences must not reach the
     // terminal.
@@ -180,11 +231,13 @@ fn upgrade(view: &Status) -> Option<String> {
     let old = view.nodes.iter().filter(|member| member.protocol_max != highest);
     let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
     let next = if old.is_empty() {
-        "every member speaks it; `tombolo upgrade finish` ends the way back".to_owned()
+        "all nodes support it. Run `tombolo upgrade finish`; after that, no node can be \
+         downgraded"
+            .to_owned()
     } else {
-        format!("it waits for {}", old.join(", "))
+        format!("upgrade {} next", old.join(", "))
     };
-    Some(format!("an upgrade to protocol {goal} is under way: {next}"))
+    Some(format!("an upgrade to protocol version {goal} is in progress: {next}"))
 }
 
 /// Progress of a change of the secret or the cluster name.
@@ -193,9 +246,9 @@ fn changes(view: &Status) -> Vec<String> {
         let old = view.links.iter().filter(|link| is_old(link));
         let old: Vec<&str> = old.map(|link| link.peer.as_str()).collect();
         let next = if old.is_empty() {
-            "every linked node knows the new one, the old one can go".to_owned()
+            "every linked node has the new one, so you can remove the old one".to_owned()
         } else {
-            format!("{} does not know the new one yet", old.join(", "))
+            format!("add the new one to {}", old.join(", "))
         };
         (accepted > 1).then(|| format!("{accepted} {what} are accepted: {next}"))
     };
@@ -212,16 +265,21 @@ fn life(view: &Status) -> Vec<String> {
         let resolved = found.resolved.as_ref().map(|address| format!(" ({address})"));
         let address = format!("{}{}", found.address, resolved.unwrap_or_default());
         match &found.reach {
-            Reach::Nobody(why) => lines.push(format!("nobody answers at {address}: {why}")),
+            // The summary already reports a node that is down.
+            Reach::Nobody(_) if down_nodes(view).any(|node| node.address == found.address) => {}
+            Reach::Nobody(why) => lines.push(format!("cannot reach {address}: {why}")),
             Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
             // All other states already appear in the list of members or in the refusals.
             _ => {}
         }
     }
     for peer in &view.peer_tables {
-        let lists = [("lacks", &peer.missing), ("has, unknown here,", &peer.unknown)];
+        let lists = [
+            ("does not have these tables", &peer.missing),
+            ("has tables that this node's version cannot create", &peer.unknown),
+        ];
         for (word, tables) in lists.into_iter().filter(|(_, tables)| !tables.is_empty()) {
-            lines.push(format!("{} {word} the tables {}", peer.node, tables.join(", ")));
+            lines.push(format!("{} {word}: {}", peer.node, tables.join(", ")));
         }
     }
     if !view.unavailable.is_empty() {
@@ -238,8 +296,10 @@ fn life(view: &Status) -> Vec<String> {
             let since = age(pause.since, view.now);
             let name = &table.name;
             let guards = pause.guards;
-            lines
-                .push(format!("table {name} is paused on this node for {since}, guards: {guards}"));
+            lines.push(format!(
+                "table {name} has been paused on this node for {since}: writes wait until every \
+                 pause ends (active pauses: {guards})"
+            ));
         }
     }
     let of = |table: &Option<String>| {
@@ -254,7 +314,7 @@ fn life(view: &Status) -> Vec<String> {
         let table = of(&fault.table);
         let count = grouped(fault.count);
         let cause = &fault.cause;
-        lines.push(format!("the {what}{table} failed, {count} times so far: {cause}"));
+        lines.push(format!("the {what}{table} failed (failures so far: {count}): {cause}"));
     }
     lines
 }
@@ -263,8 +323,8 @@ fn life(view: &Status) -> Vec<String> {
 fn attention(table: &TableStatus) -> Vec<String> {
     let mut lines = Vec::new();
     let keys = |count: u64| match count {
-        1 => "1 key waits".to_owned(),
-        _ => format!("{} keys wait", grouped(count)),
+        1 => "1 key has an unresolved conflict".to_owned(),
+        _ => format!("{} keys have unresolved conflicts", grouped(count)),
     };
     if let Some(alarm) = &table.missing_function {
         lines.push(format!("table {}: {alarm}", table.name));
@@ -272,7 +332,8 @@ fn attention(table: &TableStatus) -> Vec<String> {
     if table.conflict_log.unresolved > 0 {
         let waiting = keys(table.conflict_log.unresolved as u64);
         let line = format!(
-            "table {}: {waiting} for somebody to decide, see `tombolo conflicts`",
+            "table {}: {waiting}; readers see the newest value. Run `tombolo conflicts` to \
+             resolve",
             table.name
         );
         lines.push(line);
@@ -285,21 +346,24 @@ fn attention(table: &TableStatus) -> Vec<String> {
         .collect();
     if !apart.is_empty() {
         lines.push(format!(
-            "table {} is kept apart from {}'s, see `tombolo preview`",
+            "table {}: the merge with {} is blocked, and each side serves its own data. Run \
+             `tombolo preview` to decide",
             table.name,
             apart.join(", ")
         ));
     }
     for (budget, items) in &table.budget_exceeded {
         lines.push(format!(
-            "table {}: {} {budget} did not fit their budget while a node was away",
+            "table {}: the budget for {budget} was exceeded while a node was down (entries \
+             discarded: {})",
             table.name,
             grouped(*items)
         ));
     }
     if table.conflict_log.dropped > 0 {
         lines.push(format!(
-            "table {}: the ledger dropped its {} oldest conflicts, raise --conflict-log-bytes",
+            "table {}: the conflict log is full, and its {} oldest entries can no longer be \
+             undone. Raise --conflict-log-bytes to keep more",
             table.name,
             grouped(table.conflict_log.dropped)
         ));
@@ -315,13 +379,13 @@ fn members(view: &Status) -> Grid<&NodeStatus> {
         let mut hears = member.linked_to.clone();
         hears.sort();
         match member.state {
-            NodeState::Up if hears.is_empty() => "nobody".to_owned(),
+            NodeState::Up if hears.is_empty() => "none".to_owned(),
             NodeState::Up => hears.join(" "),
             _ => "-".to_owned(),
         }
     };
     Grid::of(members)
-        .column("MEMBER", |member| member.name.clone() + if member.is_self { " *" } else { "" })
+        .column("NODE", |member| member.name.clone() + if member.is_self { " *" } else { "" })
         .column("ADDRESS", |member| &member.address)
         .toned("STATE", |member| match member.state {
             NodeState::Up => (member.state, Tone::Good),
@@ -335,7 +399,7 @@ fn members(view: &Status) -> Grid<&NodeStatus> {
             (Some(lowest), Some(highest)) => format!("{lowest} to {highest}"),
             _ => "-".to_owned(),
         })
-        .column("HEARS", hears)
+        .column("REACHES", hears)
 }
 
 fn sites(view: &Status) -> Grid<&SiteStatus> {
@@ -362,7 +426,7 @@ fn links(view: &Status) -> Grid<&LinkStatus> {
         .toned(">LAG OPS", |link| counted(link.lag_ops, Tone::Busy))
         .toned(">LAG BYTES", |link| (bytes(link.lag_bytes), Tone::Busy.unless_zero(link.lag_ops)))
         .column(">ROUND TRIP", |link| measured(link.round_trip))
-        .column(">LAST HEARD", |link| age(link.last_seen, view.now) + " ago")
+        .column(">LAST SEEN", |link| age(link.last_seen, view.now) + " ago")
         .column(">OPS SENT", |link| grouped(link.ops_out))
         .column(">OPS RECEIVED", |link| grouped(link.ops_in))
         .column(">OVERFLOWS", |link| grouped(link.overflows))
@@ -379,19 +443,20 @@ fn strict_members(group: &StrictStatus) -> Grid<&StrictNode> {
         .column("STRICT", |member| &member.name)
         .column("ROLE", role)
         .column("ZONE", |member| member.zone.as_deref().unwrap_or("-"))
-        .toned("STATE", |member| if member.up { ("up", Tone::Good) } else { ("away", Tone::Bad) })
+        .toned("STATE", |member| if member.up { ("up", Tone::Good) } else { ("down", Tone::Bad) })
         .column(">LAG ENTRIES", |member| member.lag.map_or("-".to_owned(), grouped))
 }
 
 fn tables(view: &Status) -> Grid<&TableStatus> {
     Grid::of(in_order(view))
         .column("TABLE", |table| &table.name)
+        .column(">DB", |table| table.database.map_or("-".to_owned(), |number| number.to_string()))
         .column(">RECORDS", |table| grouped(table.records as u64))
         .column(">SIZE", |table| bytes(table.bytes as u64))
         .column(">TOMBSTONES", |table| grouped(table.tombstones as u64))
         .column(">HIDDEN", |table| grouped(table.hidden))
         .column(">SIBLINGS", |table| grouped(table.siblings as u64))
-        .toned(">UNDECIDED", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad))
+        .toned(">UNRESOLVED", |table| counted(table.conflict_log.unresolved as u64, Tone::Bad))
         .column("FINGERPRINT", |table| format!("{:016x}", table.fingerprint))
         .toned("STATE", state)
 }
@@ -412,7 +477,7 @@ fn declarations(view: &Status) -> Grid<&TableStatus> {
             Some(millis @ ..1_000) => format!("{millis} ms"),
             Some(millis) => span(Duration::from_millis(millis)),
         })
-        .column(">EPOCH", |table| table.config_version)
+        .column(">CONFIG VERSION", |table| table.config_version)
 }
 
 /// Changes made by the last syncs. Syncs without changes are left out.
@@ -427,7 +492,7 @@ fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
         .column("TABLE", |(table, _)| &table.name)
         .column("LAST SYNC WITH", |(_, sync)| &sync.peer)
         .column(">WHEN", |(_, sync)| age(sync.at, view.now) + " ago")
-        .column(">BROUGHT", |(_, sync)| grouped(sync.brought))
+        .column(">RECEIVED", |(_, sync)| grouped(sync.brought))
         .column(">REMOVED", |(_, sync)| grouped(sync.removed))
         .column(">IN CONFLICT", |(_, sync)| grouped(sync.conflicts));
     Some(grid)
@@ -460,17 +525,20 @@ pub(super) fn sync_percent(table: &TableStatus) -> u64 {
 pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     // Check the states in order of cause: the first that applies explains the later ones.
     if table.config_mismatch.is_some() {
-        return ("declared differently elsewhere".to_owned(), Tone::Bad);
+        return ("config mismatch".to_owned(), Tone::Bad);
     }
     if let Some(progress) = &table.progress
         && !is_synced(table)
     {
-        return (format!("{} %, {}", sync_percent(table), how_far(progress)), Tone::Busy);
+        return (format!("syncing: {} %, {}", sync_percent(table), how_far(progress)), Tone::Busy);
+    }
+    if table.paused.is_some() {
+        return ("paused".to_owned(), Tone::Busy);
     }
     if !table.writable {
         let peers = table.missing.join(", ");
         let cause = if peers.is_empty() { peers } else { format!(", waiting for {peers}") };
-        return (format!("not writable yet{cause}"), Tone::Busy);
+        return (format!("syncing: not writable yet{cause}"), Tone::Busy);
     }
     if !table.complete {
         return (format!("syncing with {}", table.missing.join(", ")), Tone::Busy);
@@ -479,7 +547,7 @@ pub(super) fn state(table: &TableStatus) -> (String, Tone) {
         return ("catching up".to_owned(), Tone::Busy);
     }
     if !table.pending_merges.is_empty() {
-        return (format!("kept apart from {}", held(table)), Tone::Busy);
+        return (format!("merge blocked with {}", held(table)), Tone::Busy);
     }
     ("complete".to_owned(), Tone::Good)
 }
@@ -490,10 +558,10 @@ fn how_far(progress: &ProgressStatus) -> String {
     let expected = grouped(progress.expected);
     let rest = match progress.remaining {
         // `span` would show less than a second as 0 s, as if nothing were left.
-        Some(rest) => format!(", about {} to go", span(rest.max(Duration::from_secs(1)))),
+        Some(rest) => format!("about {} left, ", span(rest.max(Duration::from_secs(1)))),
         None => String::new(),
     };
-    format!("{received} of {expected} records from {}{rest}", progress.from.join(", "))
+    format!("{rest}{received} of {expected} records from {}", progress.from.join(", "))
 }
 
 /// The peers that a table is kept apart from.

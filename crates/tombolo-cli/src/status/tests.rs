@@ -19,7 +19,7 @@ fn view() -> Status {
         started: at(1_000_000),
         now: at(1_125_000),
         cluster_state: ClusterState::Split,
-        summary: "split: n1 does not hear n3".into(),
+        summary: "split: n1 cannot reach n3".into(),
         ready: true,
         missing: vec![],
         nodes: vec![
@@ -51,6 +51,7 @@ fn view() -> Status {
                 policy: tombolo::Policy::LastWriterWins,
                 ..Default::default()
             },
+            database: Some(0),
             records: 1_002_003,
             bytes: 90 << 20,
             tombstones: 4,
@@ -94,25 +95,27 @@ fn member(name: &str, state: NodeState, linked_to: &[&str]) -> NodeStatus {
 #[test]
 fn a_status_is_readable_at_a_glance() {
     let golden = "\
-split: n1 does not hear n3
-cluster tombolo, as n1 at 127.0.0.1:7381 sees it, running for 2 min, version 0.1.0, level 1, \
+split: n1 cannot reach n3
+node n1 at 127.0.0.1:7381, cluster tombolo, running for 2 min, version 0.1.0, protocol version 1, \
 failover scope cluster, memory 120 MiB of 360 MiB (33 %)
-an upgrade to protocol 2 is under way: it waits for n3
-refused 5 s ago, 10.0.0.9:7381: another cluster name?[2J
+tables that are not strict stay writable on each side, and are merged when the nodes reconnect
+next step: check the network to n3, and whether Tombolo is running there
+an upgrade to protocol version 2 is in progress: upgrade n3 next
+a link with 10.0.0.9:7381 was refused 5 s ago: another cluster name?[2J
 
-MEMBER  ADDRESS       STATE  SINCE    STARTED  RELEASE  PROTOCOL  HEARS
-n1 *    127.0.0.1:n1  up      12 s  2 min ago  0.1.0    1 to 2    n2
-n2      127.0.0.1:n2  up      12 s  2 min ago  0.1.0    1 to 2    n1 n3
-n3      127.0.0.1:n3  down    12 s  2 min ago  -        -         -
+NODE  ADDRESS       STATE  SINCE    STARTED  RELEASE  PROTOCOL  REACHES
+n1 *  127.0.0.1:n1  up      12 s  2 min ago  0.1.0    1 to 2    n2
+n2    127.0.0.1:n2  up      12 s  2 min ago  0.1.0    1 to 2    n1 n3
+n3    127.0.0.1:n3  down    12 s  2 min ago  -        -         -
 
-LINK  LAG OPS  LAG BYTES  ROUND TRIP  LAST HEARD  OPS SENT  OPS RECEIVED  OVERFLOWS
-n2     12,345    1.5 MiB     0.18 ms     1 s ago     1,000             3          0
+LINK  LAG OPS  LAG BYTES  ROUND TRIP  LAST SEEN  OPS SENT  OPS RECEIVED  OVERFLOWS
+n2     12,345    1.5 MiB     0.18 ms    1 s ago     1,000             3          0
 
-TABLE      RECORDS    SIZE  TOMBSTONES  HIDDEN  SIBLINGS  UNDECIDED  FINGERPRINT       STATE
-default  1,002,003  90 MiB           4       0         0          0  00000000000000ff  complete
+TABLE    DB    RECORDS    SIZE  TOMBSTONES  HIDDEN  SIBLINGS  UNRESOLVED  FINGERPRINT       STATE
+default   0  1,002,003  90 MiB           4       0         0           0  00000000000000ff  complete
 
-TABLE    KIND  CONSISTENCY  POLICY            OWNER DOWN  MERGE  EVICT       TTL  EPOCH
-default  set   eventual     last_writer_wins  keep        auto   noeviction    -      0
+TABLE    KIND  CONSISTENCY  POLICY            OWNER DOWN  MERGE  EVICT       TTL  CONFIG VERSION
+default  set   eventual     last_writer_wins  keep        auto   noeviction    -               0
 ";
     assert_eq!(&*render(&view(), false), golden);
 }
@@ -142,9 +145,9 @@ fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
     let golden = "\
 STRICT  ROLE     ZONE  STATE  LAG ENTRIES
 n1      leader   eu    up               0
-n2      voter    -     away         1,200
+n2      voter    -     down         1,200
 n3      learner  eu    up               -
-the strict tables survive the failure of 0 more voters
+the strict tables become unavailable if one more voter fails
 ";
     assert!(text.contains(golden) && text.contains("strict tables: the disk is full"), "{text}");
 }
@@ -177,10 +180,11 @@ us    n4      0.3 s  current
 fn a_change_of_the_secret_is_reported_with_its_progress() {
     let mut view = view();
     view.secrets = 2;
-    let ready = "2 secrets are accepted: every linked node knows the new one, the old one can go";
+    let ready = "2 secrets are accepted: every linked node has the new one, so you can remove the \
+                 old one";
     assert!(render(&view, false).contains(ready));
     view.links[0].old_secret = true;
-    let waits = "2 secrets are accepted: n2 does not know the new one yet";
+    let waits = "2 secrets are accepted: add the new one to n2";
     assert!(render(&view, false).contains(waits));
     view.secrets = 1;
     assert!(!render(&view, false).contains("secrets"));
@@ -202,7 +206,7 @@ fn the_greatest_time_in_json_is_shown_without_a_panic() {
 #[test]
 fn colours_change_nothing_but_colours() {
     let painted = render(&view(), true);
-    assert!(painted.starts_with("\x1b[31msplit\x1b[0m: n1 does not hear n3\n"), "{painted:?}");
+    assert!(painted.starts_with("\x1b[31msplit\x1b[0m: n1 cannot reach n3\n"), "{painted:?}");
     let mut plain = painted.to_string();
     for code in ["0", "1", "2", "31", "32", "33"] {
         plain = plain.replace(&format!("\x1b[{code}m"), "");
@@ -227,17 +231,17 @@ fn warnings_are_on_top() {
     }];
     view.tables[0].config_mismatch = Some("here a, on n2 b".into());
     let text = render(&view, false);
-    let head: Vec<&str> = text.lines().skip(2).take(4).collect();
+    let head: Vec<&str> = text.lines().skip(4).take(4).collect();
     assert_eq!(
         head,
         [
             "not ready: no table is there yet",
-            "a drill cuts this node off from n2, n3",
+            "fault injection has cut the links of this node to n2, n3",
             "discovery: no database (for 9 s)",
             "table default: here a, on n2 b",
         ]
     );
-    assert!(text.contains("declared differently elsewhere"));
+    assert!(text.contains("config mismatch"));
 }
 
 #[test]
@@ -262,14 +266,17 @@ fn the_effects_of_a_split_are_shown() {
     table.pending_merges = vec![held];
     let text = render(&view, false);
     for line in [
-        "a drill rehearses: tables are kept apart from whoever comes back, see `tombolo \
-         preview`",
-        "table default: 2 keys wait for somebody to decide, see `tombolo conflicts`",
-        "table default is kept apart from n2's, see `tombolo preview`",
-        "table default: the ledger dropped its 5 oldest conflicts, raise --conflict-log-bytes",
-        "default  1,002,003  90 MiB           4      12         3          2  00000000000000ff  \
-         kept apart from n2",
-        "default  n3              5 s ago    1,000        2            1",
+        "fault injection blocks all merges with nodes that reconnect; `tombolo preview` shows the \
+         blocked merges",
+        "table default: 2 keys have unresolved conflicts; readers see the newest value. Run \
+         `tombolo conflicts` to resolve",
+        "table default: the merge with n2 is blocked, and each side serves its own data. Run \
+         `tombolo preview` to decide",
+        "table default: the conflict log is full, and its 5 oldest entries can no longer be \
+         undone. Raise --conflict-log-bytes to keep more",
+        "default   0  1,002,003  90 MiB           4      12         3           2  \
+         00000000000000ff  merge blocked with n2",
+        "default  n3              5 s ago     1,000        2            1",
     ] {
         assert!(text.lines().any(|found| found == line), "no `{line}` in\n{text}");
     }
@@ -288,7 +295,7 @@ fn the_first_sync_of_a_table_is_shown_with_its_progress() {
         ..Default::default()
     });
     let text = render(&view, false);
-    assert!(text.contains("40 %, 400 of 1,000 records from n2, about 2 s to go"), "{text}");
+    assert!(text.contains("syncing: 40 %, about 2 s left, 400 of 1,000 records from n2"), "{text}");
 }
 
 #[test]
@@ -306,11 +313,11 @@ fn a_wait_shows_the_cluster_state_and_the_progress_of_each_table() {
     let view = Status { tables: vec![waiting, syncing, table("a")], ..view() };
     let expected = [
         (100, "a        complete"),
-        (41, "big      41 %, 41,200 of 100,000 records from n2, about 3 s to go"),
-        (0, "waiting  not writable yet, waiting for n3"),
+        (41, "big      syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2"),
+        (0, "waiting  syncing: not writable yet, waiting for n3"),
     ];
     assert_eq!(wait::table_rows(&view), expected.map(|(percent, text)| (percent, text.to_owned())));
-    assert_eq!(wait::notes(&view), ["split: n1 does not hear n3"]);
+    assert_eq!(wait::notes(&view), ["split: n1 cannot reach n3"]);
 }
 
 #[test]
@@ -331,6 +338,19 @@ fn an_unreachable_node_is_reported_with_advice() {
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
     let error = Api::new(&address).status(STATUS_WITHIN).unwrap_err().to_string();
-    assert!(error.starts_with(&format!("no node answers at {address}: ")), "{error}");
-    assert!(error.ends_with("Name another one with --http HOST:PORT"), "{error}");
+    assert!(error.starts_with(&format!("cannot reach a node at {address}: ")), "{error}");
+    assert!(error.ends_with("give its address with --http HOST:PORT"), "{error}");
+}
+
+#[test]
+fn a_partition_gets_no_advice_to_start_nodes_or_to_change_settings() {
+    let mut view = view();
+    view.discovery.expected = 3;
+    let text = render(&view, false);
+    assert!(text.contains("\nonly 2 of 3 expected nodes are up\n"), "{text}");
+    assert!(!text.contains("--expect") && !text.contains("start n3"), "{text}");
+    view.discovery.expected = 4;
+    assert!(render(&view, false).contains("correct --expect or --join"));
+    view.cluster_state = ClusterState::Degraded;
+    assert!(render(&view, false).contains("\nnext step: start n3 again\n"));
 }

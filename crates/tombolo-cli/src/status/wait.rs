@@ -3,8 +3,8 @@
 //! The progress consists of notes that say why the wait goes on, and of one line for each table:
 //!
 //! ```text
-//! joining: n3 is in no cluster yet
-//! [######..........] carts    41 %, 41,200 of 100,000 records from n2, about 3 s to go
+//! joining: n3 has not joined a cluster yet
+//! [######..........] carts    syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2
 //! [################] default  complete
 //! ```
 //!
@@ -88,7 +88,7 @@ impl WaitDisplay {
 }
 
 /// Returns the cluster state. If there is a fault, the warnings follow, because the cluster state
-/// alone can be `whole` while, for example, an expected node is missing.
+/// alone can be `healthy` while, for example, an expected node is missing.
 pub(super) fn notes(view: &Status) -> Vec<String> {
     let mut notes = vec![verdict_line(view, false).trim_end().to_owned()];
     if render::has_fault(view) {

@@ -147,7 +147,8 @@ impl<'a> Round<'a> {
         // A second round of digests shows if the tables were written during the search. The
         // difference may then be a write in transit.
         if Round::take_lasting(self.nodes, self.table, self.lasting, |_| {}).sums() != self.sums() {
-            let why = vec!["it was written while the first difference was looked for".to_owned()];
+            let why =
+                vec!["the table changed during the search for the first difference".to_owned()];
             return Finding::NotComparable { why };
         }
         Finding::Different { first: first.map(|(_, key)| FirstKey { certain, ..key }) }
@@ -168,7 +169,7 @@ impl<'a> Round<'a> {
             let table = view.tables.iter().find(|table| table.name == self.table);
             if let Some(peers) = table.filter(|table| !table.pending_merges.is_empty()).map(held) {
                 lines.push(format!(
-                    "{} keeps it apart from {peers}: see `tombolo preview --http {}`",
+                    "the merge between {} and {peers} is blocked: see `tombolo preview --http {}`",
                     node.name,
                     node.api.address()
                 ));
@@ -199,7 +200,7 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
         return Finding::NotComparable { why: behind };
     }
     let Some((_, first)) = digests.first() else {
-        return Finding::NotComparable { why: vec!["no node was asked".to_owned()] };
+        return Finding::NotComparable { why: vec!["no node was compared".to_owned()] };
     };
     // The fingerprint is consistent with `seen` even during writes, but includes expired records
     // until they are swept. The parts exclude those records, so a match of either is enough.
@@ -212,7 +213,7 @@ pub(super) fn judge(digests: &[(&str, &DigestView)]) -> Finding {
     }
     // Part checksums that were computed during writes are not a consistent snapshot.
     if digests.iter().any(|(_, digest)| !digest.at_rest) {
-        return Finding::NotComparable { why: vec!["it is being written".to_owned()] };
+        return Finding::NotComparable { why: vec!["clients are writing to the table".to_owned()] };
     }
     Finding::Different { first: None }
 }

@@ -122,5 +122,5 @@ fn wanted(tables: BTreeSet<String>, only: Option<&str>) -> Result<BTreeSet<Strin
     }
     let known: Vec<String> = tables.into_iter().collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    Err(ApiError::Refused(format!("no node has a table {only}. There are: {known}")))
+    Err(ApiError::Refused(format!("no node has a table {only}. The tables are: {known}")))
 }

@@ -48,7 +48,8 @@ pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
             && !is_of_one_cluster(first, &view)
         {
             return Err(ApiError::Refused(format!(
-                "{} is of cluster {} and {} of cluster {}: name nodes of one cluster",
+                "{} belongs to cluster {}, but {} belongs to cluster {}: give only nodes of one \
+                 cluster",
                 first.name, first.cluster, view.name, view.cluster
             )));
         }
@@ -102,10 +103,12 @@ fn members(asked: &[(String, Status)]) -> Vec<NodeStatus> {
 
 fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
     if member.state != NodeState::Up {
-        return Err("it is down or cut off".to_owned());
+        return Err("it is down".to_owned());
     }
-    let Some((first, view)) = asked.first() else { return Err("nobody knows it".to_owned()) };
-    let name_it = "name its HTTP address too, with --http";
+    let Some((first, view)) = asked.first() else {
+        return Err("no node knows its address".to_owned());
+    };
+    let name_it = "add its HTTP address to --http";
     // Any known node can serve as the reference, because the port offset is assumed to be the same
     // on all.
     let Some(address) = guess(first, &view.address, &member.address) else {
@@ -116,10 +119,10 @@ fn look_for(member: &NodeStatus, asked: &[(String, Status)]) -> Result<(String, 
         Ok(found) if found.name == member.name && is_of_one_cluster(&found, view) => {
             Ok((address, found))
         }
-        Ok(found) => Err(format!("at {address} answers {}; {name_it}", found.name)),
+        Ok(found) => Err(format!("the node at {address} is {}; {name_it}", found.name)),
         Err(_) => Err(format!(
-            "no node answers at {address}, or it wants --ca FILE or TOMBOLO_PASSWORD. If the \
-             address is wrong, {name_it}"
+            "cannot reach a node at {address}, or the node requires --ca FILE or TOMBOLO_PASSWORD. \
+             If the address is wrong, {name_it}"
         )),
     }
 }

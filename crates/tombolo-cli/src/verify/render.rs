@@ -42,11 +42,20 @@ fn verdict(report: &Report) -> (Tone, String) {
     let nodes = report.nodes.join(", ");
     // A proven difference takes precedence over tables that could not be compared.
     if different > 0 {
-        (Tone::Bad, format!("DIFFERENT: {different} of {} tables, on {nodes}", report.tables.len()))
+        (
+            Tone::Bad,
+            format!("DIFFERENT: {different} of {} tables differ on {nodes}", report.tables.len()),
+        )
     } else if open > 0 {
-        (Tone::Busy, format!("not known: {open} of {} tables, on {nodes}", report.tables.len()))
+        (
+            Tone::Busy,
+            format!(
+                "unknown: {open} of {} tables could not be compared on {nodes}",
+                report.tables.len()
+            ),
+        )
     } else if !report.left_out.is_empty() {
-        let line = format!("equal on {nodes}, but not all members could be asked");
+        let line = format!("equal on {nodes}, but some nodes could not be compared");
         (Tone::Busy, line)
     } else {
         let tables = grouped(report.tables.len() as u64);
@@ -60,14 +69,18 @@ fn place(first: Option<&FirstKey>) -> String {
     let Some(first) = first else {
         // The part checksums add up to the fingerprint, so finding no key means that a write came
         // in between.
-        return "no key could be named; try again".to_owned();
+        return "a concurrent write hid the first differing key; try again".to_owned();
     };
     let has = first.nodes.iter().map(|(node, sum)| match sum {
-        Some(sum) => format!("{node} has {sum}"),
-        None => format!("{node} has nothing"),
+        Some(sum) => format!("{node} has checksum {sum}"),
+        None => format!("{node} does not have the key"),
     });
     let has: Vec<String> = has.collect();
-    let which = if first.certain { "first at key" } else { "at key (there may be earlier ones)" };
+    let which = if first.certain {
+        "first difference at key"
+    } else {
+        "at key (there may be earlier ones)"
+    };
     format!("{which} {}: {}", shortened(&first.key, SHOWN), has.join(", "))
 }
 

@@ -41,7 +41,7 @@ fn only_digests_of_the_same_writes_are_compared() {
     let other = digest(&[("a", 5), ("b", 2)], "e");
     assert_eq!(judge(&[("n1", &one), ("n2", &other)]), Finding::Different { first: None });
     let moving = DigestView { at_rest: false, ..other };
-    assert_eq!(judge(&[("n1", &one), ("n2", &moving)]), why(&["it is being written"]));
+    assert_eq!(judge(&[("n1", &one), ("n2", &moving)]), why(&["clients are writing to the table"]));
     assert_eq!(differing_parts(&[&one, &moving]), [1]);
 }
 
@@ -96,11 +96,11 @@ fn report() -> Report {
 #[test]
 fn the_report_names_tables_and_keys_that_differ() {
     let golden = "\
-DIFFERENT: 1 of 3 tables, on n1, n2
+DIFFERENT: 1 of 3 tables differ on n1, n2
 n3 was not compared: it is down
 
 TABLE    RESULT
-carts    DIFFERENT       first at key a?: n1 has 2, n2 has nothing
+carts    DIFFERENT       first difference at key a?: n1 has checksum 2, n2 does not have the key
 default  equal           fingerprint ff
 jobs     not comparable  n2 is behind by 4 writes
 ";
@@ -171,7 +171,7 @@ fn the_verdict_is_equal_only_if_every_member_was_compared() {
     let mut report = report();
     report.tables.retain(|_, finding| matches!(finding, Finding::Equal { .. }));
     assert!(!report.is_equal());
-    assert!(render(&report, false).starts_with("equal on n1, n2, but not all members"));
+    assert!(render(&report, false).starts_with("equal on n1, n2, but some nodes could not"));
     report.left_out.clear();
     assert!(report.is_equal());
     assert!(render(&report, false).starts_with("equal: 1 table on n1, n2\n"));
@@ -182,5 +182,5 @@ fn an_unknown_table_is_refused_with_the_list_of_known_ones() {
     let tables: BTreeSet<String> = ["a".to_owned(), "b".to_owned()].into();
     assert_eq!(wanted(tables.clone(), Some("a")).unwrap().len(), 1);
     let error = wanted(tables, Some("c")).unwrap_err().to_string();
-    assert_eq!(error, "no node has a table c. There are: a, b");
+    assert_eq!(error, "no node has a table c. The tables are: a, b");
 }

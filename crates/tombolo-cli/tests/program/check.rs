@@ -23,7 +23,7 @@ fn weaknesses(folder: &Path, flags: &[&str]) -> Vec<String> {
     let (code, text) = run(tombolo().current_dir(folder).args(check).args(flags));
     assert!(text.contains("only the settings were checked"), "{text}");
     assert!(!text.contains(WORD), "{text}");
-    let weak = text.lines().filter_map(|line| line.strip_prefix("weak: "));
+    let weak = text.lines().filter_map(|line| line.strip_prefix("warning: "));
     let weak: Vec<_> = weak.map(str::to_owned).collect();
     assert_eq!(code, i32::from(!weak.is_empty()), "{text}");
     weak
@@ -100,7 +100,7 @@ fn the_risks_of_a_running_node_are_printed_with_their_remedies() {
     let (code, text) = run(tombolo().args(["check", "--http", &node.http()]));
     let [risk] = <[_; 1]>::try_from(node.status().unwrap().risks).unwrap();
     assert!(risk.danger.contains("All data is lost") && risk.remedy.contains("--data-dir"));
-    let lines = format!("1 risk\nrisk: {}\n      {}\n", risk.danger, risk.remedy);
+    let lines = format!("1 risk\nrisk: {}\n fix: {}\nresult: 1 risk\n", risk.danger, risk.remedy);
     assert!(code == 1 && text.ends_with(&lines), "{text}");
     let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
     assert!(code == 1 && text.contains("Redis clients on") && text.ends_with(&lines), "{text}");
@@ -134,7 +134,7 @@ fn a_node_that_refuses_the_check_does_not_pass_it() {
     let node = Node::start("n1", &["--acl-file", users.to_str().unwrap()]);
     wait_until("the check fails for the login", || {
         let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
-        code == 1 && text.contains("does not tell its risks")
+        code == 1 && text.contains("refused to report its risks")
     });
 }
 
@@ -156,15 +156,17 @@ fn a_risk_does_not_pass_because_its_member_is_down() {
     wait_until("the limits are named", || check().1.contains("--max-memory"));
     small.process.signal(rustix::process::Signal::KILL);
     small.process.wait();
-    wait_until("the death", || check().1.contains("n1 does not reach every member"));
+    wait_until("the death", || check().1.contains("n1 cannot reach every node"));
     let (code, text) = check();
     assert_eq!(code, 1, "{text}");
+    assert!(text.lines().last().unwrap().contains("the check is incomplete"), "{text}");
+    assert!(!text.contains("no known risk"), "{text}");
 }
 
 #[track_caller]
 fn passes(check: &mut Command) {
     let (code, text) = run(check);
-    assert!(code == 0 && text.ends_with("no known risk\n"), "{text}");
+    assert!(code == 0 && text.ends_with("no known risk\nresult: no problems found\n"), "{text}");
 }
 
 #[test]

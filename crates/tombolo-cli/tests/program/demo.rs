@@ -34,12 +34,12 @@ fn all_steps_of_the_tour_succeed() {
     let warns = output.starts_with("This build is not optimised.");
     assert_eq!(warns, env!("OPT_LEVEL") == "0", "{output}");
     for text in [
-        "all 10 steps held",
+        "all 10 steps passed",
         "the write stays",
         "the later wins",
         "SIGKILL n3",
-        "the greatest version stays, though it is older",
-        "1 key waits for somebody to decide",
+        "the highest version wins, even though it was written earlier",
+        "1 key has an unresolved conflict",
         "tombolo resolve by-hand colour --take n1:",
         "--table by-time: red again, on every node",
         "its record is hidden after",
@@ -62,15 +62,15 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
     // The limit of a wait is meant for one step, not for all.
     for text in [
         "6 nodes started",
-        "one cluster after",
+        "formed a cluster after",
         "a SET waits only for its own site",
-        "a key written in eu is read after: eu ",
+        "a key written in eu becomes visible after: eu ",
         "every node reads 30 after",
         "lag of the sites while eu writes: ap ",
-        "a lock in a strict table has to ask other sites: eu ",
+        "a lock in a strict table needs a majority, so it waits for other sites: eu ",
         "ap2  zone ap/b",
         "fault-injection/cut?peer={eu1,eu2,us1,us2}",
-        "Ctrl-C ends all nodes",
+        "Ctrl-C stops all nodes",
     ] {
         demo.wait_for_output(text);
     }
@@ -89,7 +89,7 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
 fn ctrl_c_ends_all_nodes() {
     let base_port = free_ports(PORTS);
     let mut demo = demo(base_port, &[]);
-    demo.wait_for_output("Ctrl-C ends all nodes");
+    demo.wait_for_output("Ctrl-C stops all nodes");
     let output = demo.output();
     assert!(output.contains(&format!("redis-cli -p {base_port} set greeting hello")), "{output}");
     assert!(!nobody_listens(base_port));
@@ -102,7 +102,7 @@ fn ctrl_c_ends_all_nodes() {
 fn the_death_of_the_parent_ends_all_nodes() {
     let base_port = free_ports(PORTS);
     let mut demo = demo(base_port, &[]);
-    demo.wait_for_output("Ctrl-C ends all nodes");
+    demo.wait_for_output("Ctrl-C stops all nodes");
     demo.signal(Signal::KILL);
     demo.wait();
     wait_until("the nodes to end", || nobody_listens(base_port));
@@ -112,13 +112,13 @@ fn the_death_of_the_parent_ends_all_nodes() {
 fn a_dead_node_is_reported_and_the_others_keep_running() {
     let base_port = free_ports(PORTS);
     let demo = demo(base_port, &[]);
-    demo.wait_for_output("Ctrl-C ends all nodes");
+    demo.wait_for_output("Ctrl-C stops all nodes");
     let output = demo.output();
     let line = output.lines().find(|line| line.trim_start().starts_with("n2 ")).unwrap();
     let pid: i32 = line.rsplit(' ').next().unwrap().parse().unwrap();
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, Signal::KILL).unwrap();
-    demo.wait_for_output("n2 ended by itself: killed by SIGKILL");
+    demo.wait_for_output("n2 stopped unexpectedly: killed by SIGKILL");
     demo.wait_for_output("tombolo serve --name n2");
     let first = format!("127.0.0.1:{base_port}");
     assert!(Client::connect(&first, crate::common::PATIENCE).unwrap().call(&["PING"]).is_ok());
@@ -140,7 +140,7 @@ fn a_port_in_use_is_reported_before_anything_starts() {
 fn one_node_is_enough_for_the_demo_but_not_for_the_tour() {
     let base_port = free_ports(PORTS);
     let mut single = demo(base_port, &["--nodes", "1"]);
-    single.wait_for_output("Ctrl-C ends all nodes");
+    single.wait_for_output("Ctrl-C stops all nodes");
     single.signal(Signal::TERM);
     assert_eq!(single.wait().code(), Some(0));
 
@@ -171,7 +171,7 @@ fn the_session_of_getting_started_prints_what_the_page_shows() {
     }
     let base_port = free_ports(PORTS);
     let demo = demo(base_port, &[]);
-    demo.wait_for_output("Ctrl-C ends all nodes");
+    demo.wait_for_output("Ctrl-C stops all nodes");
     let mut page = include_str!("../../../../docs/tutorials/getting-started.md").to_owned();
     for (before, offset) in [("-p ", 0), (":", 1), ("-p ", 10), ("-p ", 20)] {
         let port = |base: u16| format!("{before}{}", base + offset);

@@ -248,7 +248,7 @@ fn a_backup_and_a_restore_say_what_they_lack() {
     ask(&source, ["TOMBOLO CREATE online OWNER_DOWN hide", "SELECT online", "MSET ada 1 bob 1"]);
     assert_eq!(run(&source, "backup").0, Some(0));
     let (code, said) = run(&target, "restore");
-    assert!(code == Some(0) && said.contains("2 records left out, because"), "{said}");
+    assert!(code == Some(0) && said.contains("2 records skipped, because"), "{said}");
 
     ask(&source, ["TOMBOLO CREATE carts POLICY lua(seven)", "SELECT tombolo:policies", "FLUSHDB"]);
     let has_alarm =

@@ -146,7 +146,7 @@ fn an_unknown_key_in_the_file_is_named() {
     std::fs::write(&path, "cluster_name = 'x'\nrespp = '127.0.0.1:1'\n").unwrap();
     let (code, error) = refused(&["--config".to_owned(), path.display().to_string()]);
     assert_eq!(code, 2);
-    assert!(error.contains("there is no key `respp`. The keys are name,"), "{error}");
+    assert!(error.contains("there is no key `respp`. Did you mean resp?"), "{error}");
 }
 
 #[test]

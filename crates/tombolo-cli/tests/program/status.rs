@@ -41,12 +41,15 @@ fn a_missing_node_fails_only_the_cluster_check_and_a_wait_ends_when_the_node_ret
     let mut healthy = start_waiting(&first.http(), &[]);
     let mut alive = start_waiting(&third.http(), &["--check", "alive"]);
     healthy.wait_for_output("only 2 of 3 expected nodes are up");
-    alive.wait_for_output("waiting: no node answers at");
+    alive.wait_for_output("waiting: cannot reach a node at");
     let _third = Node::start_on(third.ports, "n3", &["--join", &second.cluster()]);
     assert_eq!([healthy.wait().code(), alive.wait().code()], [Some(0); 2]);
-    assert!(healthy.output().contains("healthy: 3 nodes"), "{}", healthy.output());
+    assert!(healthy.output().contains("healthy: all 3 nodes"), "{}", healthy.output());
     let output = alive.output();
-    assert!(output.contains("as n3 at") && output.contains(env!("CARGO_PKG_VERSION")), "{output}");
+    assert!(
+        output.contains("node n3 at") && output.contains(env!("CARGO_PKG_VERSION")),
+        "{output}"
+    );
 }
 
 #[test]
@@ -56,7 +59,7 @@ fn a_wait_follows_an_initial_sync_and_then_prints_the_status() {
     let mut json = start_waiting(&second.http(), &["--check", "synced", "--json"]);
     assert_eq!([text.wait().code(), json.wait().code()], [Some(0); 2]);
     let output = text.output();
-    let (progress, status) = output.split_once("\nMEMBER ").unwrap();
+    let (progress, status) = output.split_once("\nNODE ").unwrap();
     assert!(progress.contains(" of 1,500 records from n1"), "{output}");
     let is_complete = |line: &str| line.contains(" 1,500 ") && line.ends_with(" complete");
     assert!(status.lines().any(is_complete), "{output}");

@@ -116,7 +116,7 @@ fn a_database_that_exists_does_not_become_strict_and_the_log_says_so() {
 
 #[test]
 fn a_lock_and_its_fencing_token_survive_the_kill_of_all_nodes() {
-    let page = include_str!("../../../../docs/reference/consistency.md");
+    let page = include_str!("../../../../docs/how-to/recipes/lock.md");
     let script = page.split("```lua").nth(1).unwrap().split("```").next().unwrap();
     let lock = |node: &Node, holder| {
         assert_value(node, "first", "kept from the beginning");
@@ -187,7 +187,7 @@ fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
     wait_until("no link", || one.status().is_some_and(|status| status.links.is_empty()));
     wait_until("no majority", || group(&one).unavailable.is_some());
     assert_eq!(one.request("GET", "/ready").code, 200);
-    assert!(operate(&one, &["status"]).1.contains("strict tables have no majority here"));
+    assert!(operate(&one, &["status"]).1.contains("strict tables are unavailable on this node"));
     assert!(operate(&one, &["check"]).1.contains("the strict tables have a fault on n1"));
     assert!(format!("{:?}", one.call(&["INFO", "tombolo"])).contains("strict_available:0"));
     assert!(format!("{:?}", one.call(&["TOMBOLO", "STATUS"])).contains("unavailable"));
@@ -264,6 +264,10 @@ fn two_voters_that_restart_serve_while_the_third_is_frozen() {
 fn a_removed_node_ends_and_never_starts_with_its_files_again() {
     let machines = Machines::new();
     let [one, two, three] = machines.trio();
+    let (code, text) = operate(&one, &["remove", "n3x"]);
+    assert!(code == 1 && text.contains("nothing was done. Did you mean n3?"), "{text}");
+    assert_eq!(operate(&one, &["remove", "n3x", "--if-exists"]).0, 0);
+    assert_eq!(operate(&one, &["remove", "n1", "--if-exists"]).0, 1, "a node cannot remove itself");
     for (name, mut node) in [("n3", three), ("n2", two)] {
         let (code, text) = operate(&one, &["remove", name]);
         assert_eq!(code, 0, "{text}");

@@ -24,7 +24,7 @@ pub(crate) fn of(
     let ended = ended.map(|member| {
         let name = &member.name;
         let ago = seconds(member, now);
-        format!("{name} is down for {ago} s: {}", reason(member.evidence))
+        format!("{name} has been down for {ago} s: {}", reason(member.evidence))
     });
     // A table that lacks the memory to be filled does not converge.
     let is_short =
@@ -34,7 +34,7 @@ pub(crate) fn of(
             if table.paused.is_some() {
                 return format!("table {} is paused on this node", table.name);
             }
-            format!("table {} is not yet synced with {}", table.name, table.missing.join(" and "))
+            format!("table {} is still syncing with {}", table.name, table.missing.join(" and "))
         });
     let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
     let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
@@ -42,7 +42,7 @@ pub(crate) fn of(
         let held = table.pending_merges.iter().filter(|held| held.blocked);
         held.map(|held| match &held.missing_memory {
             Some(short) => cannot_merge(&table.name, &held.peer, &short.node, short.bytes),
-            None => format!("table {} is kept apart from {}'s", table.name, held.peer),
+            None => format!("the merge of table {} with {} is blocked", table.name, held.peer),
         })
     });
     let apart = held.chain(tables.iter().filter_map(|table| {
@@ -57,7 +57,7 @@ pub(crate) fn of(
         // Last, because a table that is kept apart may be the reason.
         (
             ClusterState::Converging,
-            unfilled.iter().map(|it| format!("{it} is being filled")).collect(),
+            unfilled.iter().map(|it| format!("{it} is in its initial sync")).collect(),
         ),
     ];
     if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
@@ -65,9 +65,9 @@ pub(crate) fn of(
     }
     let nodes = here.len();
     let count = tables.len();
-    let tables = if count == 1 { "table" } else { "tables" };
+    let tables = if count == 1 { "table is" } else { "tables are" };
     let line =
-        format!("healthy: {nodes} nodes, each linked with every other, {count} {tables} complete");
+        format!("healthy: all {nodes} nodes reach each other, and {count} {tables} complete");
     (ClusterState::Healthy, line)
 }
 
@@ -85,9 +85,9 @@ pub(crate) fn of_functions(tables: &[TableStatus]) -> String {
 pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
     match group.map(|group| (group.unavailable.is_some(), !group.alarms.is_empty())) {
         None | Some((false, false)) => "",
-        Some((true, false)) => "; strict tables have no majority here",
+        Some((true, false)) => "; strict tables are unavailable on this node",
         Some((false, true)) => "; strict tables have an alarm",
-        Some((true, true)) => "; strict tables have no majority here, and an alarm",
+        Some((true, true)) => "; strict tables are unavailable on this node, and have an alarm",
     }
 }
 
@@ -99,7 +99,7 @@ fn deaf(here: &[&NodeStatus]) -> Vec<String> {
     for other in islands.iter().skip(1) {
         found.push(match (&islands[0][..], &other[..]) {
             ([one], [other]) => unlinked(one, other),
-            (ours, theirs) => format!("{} cannot hear {}", names(ours), names(theirs)),
+            (ours, theirs) => format!("{} cannot reach {}", names(ours), names(theirs)),
         });
     }
     // Within an island, two members may reach each other only through a third one.
@@ -143,7 +143,7 @@ fn names(members: &[&NodeStatus]) -> String {
 /// Describes two members without a link, with the addresses under which they are dialled: a wrong
 /// `advertise` is a common cause.
 fn unlinked(one: &NodeStatus, other: &NodeStatus) -> String {
-    let names = format!("{} and {} cannot hear each other", one.name, other.name);
+    let names = format!("{} and {} cannot reach each other", one.name, other.name);
     if one.address == other.address {
         return format!(
             "{names}: both advertise {}, so give each an address of its own",
@@ -163,7 +163,12 @@ fn silent(here: &[&NodeStatus], now: SystemTime) -> Vec<String> {
         if let Some(first) = silent.iter().min_by_key(|member| member.since) {
             let ago = seconds(first, now);
             let names = names(&silent);
-            found.push(format!("nobody here has heard {names} for {ago} s: {}", reason(evidence)));
+            let (verb, pronoun) = if silent.len() == 1 { ("is", "it") } else { ("are", "they") };
+            let reason = reason(evidence);
+            found.push(format!(
+                "{names} {verb} down: {reason} for {ago} s; {pronoun} may still be running in a \
+                 network partition"
+            ));
         }
     }
     found
@@ -177,10 +182,10 @@ fn seconds(member: &NodeStatus, now: SystemTime) -> u64 {
 fn reason(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::None => "it was never linked with this node",
-        Evidence::Timeout => "silent, and perhaps alive out of reach",
+        Evidence::Timeout => "no reply",
         Evidence::Closed => "its connections were closed",
-        Evidence::Refused => "it listens at its address no more",
-        Evidence::Answered => "a process answers there, but does not link",
+        Evidence::Refused => "connection refused",
+        Evidence::Answered => "connections accepted but no handshake",
         _ => unreachable!("clippy refuses evidence without an arm"),
     }
 }
@@ -221,11 +226,22 @@ mod tests {
         for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
             let (verdict, line) = told(evidence);
             assert_eq!(verdict, ClusterState::Degraded);
-            assert!(line.starts_with("degraded: n3 is down for 12 s: "), "{line}");
+            assert!(line.starts_with("degraded: n3 has been down for 12 s: "), "{line}");
         }
         for evidence in [Evidence::Timeout, Evidence::Answered] {
             assert_eq!(told(evidence).0, ClusterState::Split);
         }
+    }
+
+    #[test]
+    fn a_node_that_timed_out_is_down_and_may_be_in_a_partition() {
+        let members = [
+            member("n1", NodeState::Up, Evidence::None),
+            member("n3", NodeState::Down, Evidence::Timeout),
+        ];
+        let expected = "split: n3 is down: no reply for 18 s; it may still be running in a network \
+                        partition";
+        assert_eq!(of(&members, &[], &[], at(19_000)).1, expected);
     }
 
     #[test]
@@ -238,7 +254,7 @@ mod tests {
             of(&members.collect::<Vec<_>>(), &[], &[], at(13_000)).1
         };
         let line = told(["10.0.0.1:7381", "10.0.0.2:7381"]);
-        assert!(line.ends_with("hear each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
+        assert!(line.ends_with("reach each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
         let line = told(["10.0.0.1:7381", "10.0.0.1:7381"]);
         assert!(line.contains("both advertise 10.0.0.1:7381"), "{line}");
     }
@@ -250,7 +266,7 @@ mod tests {
             let linked_to = island.iter().map(|&name| name.to_owned()).collect();
             NodeStatus { linked_to, ..member(name, NodeState::Up, Evidence::None) }
         });
-        assert_eq!(of(&members, &[], &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
+        assert_eq!(of(&members, &[], &[], at(13_000)).1, "split: n1, n2 cannot reach n3, n4");
     }
 
     #[test]

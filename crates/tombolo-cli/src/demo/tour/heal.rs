@@ -18,10 +18,10 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     // The tables can be equal before the last link is up, so both are timed.
     tour.wait_until("equal tables", are_equal)?;
     let equal = began.elapsed();
-    tour.cluster.wait_until_whole("whole cluster")?;
+    tour.cluster.wait_until_whole("healthy cluster")?;
     let whole = began.elapsed();
     tell(format!(
-        "all nodes equal {} after the heal, whole after {}",
+        "all nodes have the same data {} after the heal; the cluster is healthy after {}",
         measured(equal),
         measured(whole)
     ));
@@ -65,11 +65,14 @@ fn tell_tombstones(tour: &mut Tour<'_>) -> Result<()> {
     ensure!(!tour.cluster.is_interrupted(), "interrupted");
     let count = left(&tour.cluster.statuses()?);
     match gone {
-        Ok(_) => tell(format!("no tombstone is left, {} later", measured(began.elapsed()))),
+        Ok(_) => tell(format!(
+            "all tombstones (markers of deleted keys) are freed {} later",
+            measured(began.elapsed())
+        )),
         // Reports may come late on a slow machine. This breaks no promise, so the step does not
         // fail.
         Err(_) => tell(format!(
-            "{count} tombstones wait for reports, {} s later",
+            "{count} tombstones (markers of deleted keys) are not freed yet, {} s later",
             STABLE_WITHIN.as_secs()
         )),
     }

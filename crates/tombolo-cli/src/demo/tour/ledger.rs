@@ -23,7 +23,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
     let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
-    tell(format!("tombolo conflicts, asked on {}:", tour.name(0)));
+    tell(format!("tombolo conflicts, on {}:", tour.name(0)));
     Page::new(false).gap().add("     ", &text).print();
     resolve(tour, &view)?;
     undo(tour)
@@ -51,7 +51,8 @@ fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
     tour.wait_until("end of the alarm", |views| unresolved(views).all(|count| count == 0))?;
     print_line("");
     tell(format!(
-        "tombolo resolve {} {KEY} --take {dot}: {wanted} on every node, no alarm any more",
+        "tombolo resolve {} {KEY} --take {dot}: {wanted} on every node, and the conflict is \
+         resolved",
         BY_HAND.table
     ));
     Ok(())
@@ -71,7 +72,7 @@ fn undo(tour: &mut Tour<'_>) -> Result<()> {
         found = found.or(entry.map(|entry| (node, entry.id)));
     }
     let (node, id) = found.with_context(|| {
-        format!("no ledger has an entry of table {} that lost {lost}", BY_TIME.table)
+        format!("no conflict log has an entry of table {} that lost {lost}", BY_TIME.table)
     })?;
     tour.api(node)
         .post("conflicts/undo", &json!({ "id": id, "table": BY_TIME.table }))

@@ -27,14 +27,14 @@ type Step = fn(&mut Tour<'_>) -> Result<()>;
 
 const STEPS: [(&str, Step); 10] = [
     ("write on one node, read on all", write::run),
-    ("cut the cluster in two", split::cut),
+    ("split the cluster with a network partition", split::cut),
     ("write, overwrite and delete on both sides", split::edit),
     ("heal", heal::run),
     ("kill a node and start it again", crash::run),
-    ("the same split under four policies", policies::run),
-    ("what the merges left to people", ledger::run),
-    ("records that go with the node that wrote them", presence::run),
-    ("a session that survives a split, beside a lock that is refused", strict::run),
+    ("the same partition under four conflict policies", policies::run),
+    ("resolve a conflict by hand, and undo a merge", ledger::run),
+    ("records that disappear with the node that wrote them", presence::run),
+    ("in a partition, a session stays writable while a strict lock is refused", strict::run),
     ("compare all nodes", presence::compare),
 ];
 
@@ -48,7 +48,7 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
         Page::new(colours).gap().toned(Tone::Strong, format!("{number}. {title}")).print();
         let step_began = Instant::now();
         if let Err(error) = step(&mut tour) {
-            let failed = format!("step {number} ({title}) did not hold: {error:#}");
+            let failed = format!("step {number} ({title}) failed: {error:#}");
             let mut page = Page::new(colours);
             failed
                 .lines()
@@ -65,7 +65,7 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
         let took = format!(", {} for the step", measured(step_began.elapsed()));
         Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "held").line(took).print();
     }
-    let held = format!("all {} steps held, {}", STEPS.len(), measured(began.elapsed()));
+    let held = format!("all {} steps passed, {}", STEPS.len(), measured(began.elapsed()));
     Page::new(colours).gap().toned(Tone::Good, held).print();
     tour.cluster.end();
     ExitCode::SUCCESS

@@ -34,28 +34,28 @@ pub(super) const CASES: [Case; 4] = [
         policy: "newest",
         sides: ["red", "blue"],
         now: "blue",
-        why: "the newest value stays, the other is in the ledger",
+        why: "the newest value wins; the other value goes to the conflict log",
     },
     Case {
         table: "by-hand",
         policy: "merge_only",
         sides: ["red", "blue"],
         now: "blue",
-        why: "both stay, the newest is read, somebody has to decide",
+        why: "both values are kept; readers see the newest until someone resolves the conflict",
     },
     Case {
         table: "by-version",
         policy: "last_version(/version)",
         sides: ["{\"version\":2}", "{\"version\":1}"],
         now: "{\"version\":2}",
-        why: "the greatest version stays, though it is older",
+        why: "the highest version wins, even though it was written earlier",
     },
     Case {
         table: "by-island",
         policy: "larger_side_wins",
         sides: ["red", "blue"],
         now: "blue",
-        why: "the smaller island takes over the other's; of two as large the later in name counts",
+        why: "the larger side wins; node names break a tie",
     },
 ];
 
@@ -69,7 +69,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     }
     tour.put(owner, PRESENCE, "last", "online")?;
     let noticed = split::sever(tour, tour.sides()[1].start)?;
-    tell(format!("cut in two again, every node says so after {}", measured(noticed)));
+    tell(format!("partitioned again; every node reports it after {}", measured(noticed)));
     // The owner cannot be reached from the first node any more, so its record is hidden.
     tour.wait_for_value_on(0, PRESENCE, "last", None)?;
     tell(format!(
@@ -107,7 +107,7 @@ fn declare(tour: &mut Tour<'_>) -> Result<()> {
     let took = tour.wait_until("new tables on every node", |views| {
         views.iter().all(|view| tables.iter().all(|(name, ..)| has(view, name)))
     })?;
-    tell(format!("{} tables declared, on every node after {}", tables.len(), measured(took)));
+    tell(format!("{} tables created, on every node after {}", tables.len(), measured(took)));
     Ok(())
 }
 
@@ -119,7 +119,7 @@ fn heal(tour: &mut Tour<'_>) -> Result<()> {
     }
     // These values can be correct before all other tables are synced, so wait for the whole
     // cluster.
-    tour.cluster.wait_until_whole("whole cluster")?;
+    tour.cluster.wait_until_whole("healthy cluster")?;
     tell(format!("healed: every node reads the same after {}", measured(began.elapsed())));
     let headings = tour.sides().map(|side| tour.names(side));
     let grid = Grid::of(&CASES)

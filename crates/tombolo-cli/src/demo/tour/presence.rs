@@ -27,17 +27,20 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
         tour.wait_for_value_on(node, PRESENCE, "last", None)?;
         tour.wait_for_value_on(node, PRESENCE, "first", Some("online"))?;
     }
-    tell(format!("SIGKILL {name}: its record is hidden after {}, others stay", measured(took)));
+    tell(format!(
+        "SIGKILL {name}: its record is hidden after {}, and the other records stay",
+        measured(took)
+    ));
 
     tour.cluster.node_mut(victim).restart()?;
     let count = tour.count();
-    tour.wait_until("whole cluster without the old record", |views| {
+    tour.wait_until("healthy cluster without the old record", |views| {
         // A new incarnation supersedes the killed one, so the old record is removed (rule 10).
         let settled = |view: &Status| is_whole(view, count) && presence(view) == (1, 0);
         views.len() == count && views.iter().all(settled)
     })?;
     tour.wait_for_value(PRESENCE, "last", None)?;
-    tell(format!("{name} started anew: what its old process owned is gone on every node"));
+    tell(format!("{name} restarted: the records of its old process are gone on every node"));
     // Only the old process's entries are refused, so the new process can write the key again.
     tour.put(victim, PRESENCE, "last", "back")?;
     tour.wait_for_value(PRESENCE, "last", Some("back"))?;

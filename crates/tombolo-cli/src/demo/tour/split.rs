@@ -39,8 +39,8 @@ pub(super) fn cut(tour: &mut Tour<'_>) -> Result<()> {
     let sides = [left, right].map(|side| tour.names(side));
     // Subtract the time until all nodes noticed the cut, which is reported separately.
     let cut = began.elapsed().saturating_sub(noticed);
-    tell(format!("{} | {}: cut in {}", sides[0], sides[1], measured(cut)));
-    tell(format!("every node says so after {}:", measured(noticed)));
+    tell(format!("{} | {}: links cut in {}", sides[0], sides[1], measured(cut)));
+    tell(format!("every node reports the partition after {}:", measured(noticed)));
     for view in tour.cluster.statuses()? {
         Page::new(false)
             .add(&format!("     {} | ", view.name), &verdict_line(&view, wants_colours()))

@@ -132,7 +132,7 @@ impl Tour<'_> {
         let table = views.first().and_then(default_table).context("there is no table")?;
         let compared = self.check_all_values()?;
         tell(format!(
-            "equal on all nodes: {} records, fingerprint {:016x}; {} values are those of the story",
+            "equal on all nodes: {} records, fingerprint {:016x}; {} values are as expected",
             grouped(table.records as u64),
             table.fingerprint,
             grouped(compared)

@@ -167,7 +167,7 @@ fn why(
     // Only one side has changed the key.
     let Some(rival) = rival else {
         return match (&winner.op, existed) {
-            (Op::Set(_), false) => format!("only {by} wrote it, all took it over"),
+            (Op::Set(_), false) => format!("only {by} wrote it, so all nodes have that value"),
             (Op::Set(_), true) => format!("only {by} changed it, the old value does not return"),
             (Op::Delete, _) => format!("only {by} deleted it, the old copies do not revive it"),
         };

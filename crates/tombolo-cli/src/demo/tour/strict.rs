@@ -34,7 +34,7 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     }
 
     tour.heal()?;
-    tour.cluster.wait_until_whole("whole cluster")?;
+    tour.cluster.wait_until_whole("healthy cluster")?;
     tour.wait_for_value("default", SESSION, Some("signed in"))?;
     tour.wait_for_value(LOCKS, LOCK, holder.as_deref())?;
     let holder = holder.as_deref().unwrap_or("nobody");
