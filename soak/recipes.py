@@ -143,9 +143,9 @@ def commands(plain, operator):
     operator.run("redis-cli del before\n" + quoted("how-to/backups.md", "tombolo restore"))
     assert operator.run("redis-cli get before") == "1\n"
     operator.run(quoted("how-to/backups.md", "redis-cli --rdb dump.rdb"))
-    assert "equal" in operator.run(quoted("how-to/backups.md", "tombolo verify"))
+    assert "equal" in operator.run(quoted("how-to/recover.md", "tombolo verify"))
     operator.run(quoted("how-to/upgrade.md", "upgrade finish"))
-    strict = quoted("reference/consistency.md", "TOMBOLO CREATE jobs").splitlines()[-1]
+    strict = quoted("how-to/choose-a-mode.md", "TOMBOLO CREATE jobs").splitlines()[-1]
     assert operator.run(strict) == "OK\n"
     assert operator.run(quoted("how-to/security.md", "SETUSER shop")).startswith("OK\nOK\n")
     operator.run("redis-cli acl setuser report +tombolo")

@@ -248,9 +248,9 @@ impl Director {
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
-    /// Returns true if `node` cannot have a majority (`docs/how-to/failover.md`, "The majority").
-    /// This follows from the simulated network and processes alone, and not from what the node
-    /// says.
+    /// Returns true if `node` cannot have a majority (`docs/reference/failover.md`,
+    /// "The majority"). This follows from the simulated network and processes alone, and not from
+    /// what the node says.
     ///
     /// A member whose process has ended is left out, because the node may know that it has ended.
     /// So is a member that the node may never have heard of.

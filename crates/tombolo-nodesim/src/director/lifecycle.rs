@@ -1,5 +1,5 @@
 //! Nodes and disks that come and go, by the steps of `docs/how-to/add-remove-nodes.md` and
-//! `docs/how-to/backups.md`.
+//! `docs/how-to/recover.md`.
 //!
 //! Each function returns false if the cluster has no place for it now.
 

@@ -1,4 +1,4 @@
-//! A lock with a lease and a fencing token, by the recipe of `docs/reference/consistency.md`.
+//! A lock with a lease and a fencing token, by the recipe of `docs/how-to/recipes/lock.md`.
 
 use super::{Database, next};
 use crate::client::{Client, Outcome, number};

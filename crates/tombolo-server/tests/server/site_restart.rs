@@ -1,4 +1,4 @@
-//! Sites that restart from their snapshots during a network partition (`docs/how-to/sites.md`).
+//! Sites that restart from their snapshots during a network partition (`docs/reference/sites.md`).
 
 use std::time::Duration;
 
