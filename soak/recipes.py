@@ -60,7 +60,7 @@ def three_machines(folder):
     plain = Shell(folder)
     plain.run(quoted("how-to/cluster.md", "certs init").replace("--host", "--host tombolo.example --host"))
     shutil.copy(folder / "certs/ca.pem", folder)
-    configuration = quoted("how-to/troubleshoot.md", "scrape_configs")
+    configuration = quoted("how-to/monitor.md", "scrape_configs")
     wait_for_prometheus = start_prometheus(plain, configuration, 9090)
     machines = {name: Shell(folder, address) for name, address in NODES.items()}
     nodes = []
@@ -310,18 +310,18 @@ def probe(address, container, request):
 
 
 def chart(folder):
-    """The chart with the TLS of docs/how-to/install.md: pods, probes, Prometheus and the Job."""
+    """The chart with the TLS of docs/how-to/kubernetes.md: pods, probes, Prometheus and the Job."""
     assert shutil.which("helm"), "helm is missing. Install it: https://helm.sh/docs/intro/install/"
     shell = Shell(folder)
     cluster = Kubernetes(shell)
-    cluster.follow(quoted("how-to/install.md", "--from-literal=password"))
-    install = cluster.follow(quoted("how-to/install.md", "--set tlsSecretName"))
+    cluster.follow(quoted("how-to/kubernetes.md", "--from-literal=password"))
+    install = cluster.follow(quoted("how-to/kubernetes.md", "--set tlsSecretName"))
     pod = cluster.apply(cluster.render(install, "--no-hooks"), "StatefulSet")
     [container] = pod["spec"]["containers"]
     notes = pod["metadata"]["annotations"]
     job = {"job_name": "tombolo", "scheme": notes["prometheus.io/scheme"], "static_configs": [
         {"targets": [f"{address}:{notes['prometheus.io/port']}" for address in PODS.values()]}]}
-    job |= yaml.safe_load(quoted("how-to/install.md", "tls_config"))
+    job |= yaml.safe_load(quoted("how-to/kubernetes.md", "tls_config"))
     wait_for_prometheus = start_prometheus(shell, yaml.dump({"scrape_configs": [job]}), 9091)
     machines = {name: Shell(folder, address) for name, address in PODS.items()}
     for name, machine in machines.items():
@@ -331,7 +331,7 @@ def chart(folder):
             until(lambda: probe(address, container, container[kind]["httpGet"]), "passes")
     write = "redis-cli --tls --cacert certs/ca.pem -h tombolo -p 7379 set key value"
     assert shell.run(write, REDISCLI_AUTH=cluster.secrets["tombolo"]["password"]) == "OK\n"
-    _, _, name, _, _, *verify = quoted("how-to/install.md", "/tombolo verify").split()
+    _, _, name, _, _, *verify = quoted("how-to/kubernetes.md", "/tombolo verify").split()
     assert "equal" in cluster.start(machines[name], name, pod, container, verify).finish()
     wait_for_prometheus()
 

@@ -7,7 +7,7 @@
 #
 # Redis clients connect to tombolo:7379, browsers to tombolo:7380.
 #
-# Before you lower `replicas`, see "Scaling" in docs/how-to/install.md.
+# Before you lower `replicas`, see "Scaling" in docs/how-to/kubernetes.md.
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

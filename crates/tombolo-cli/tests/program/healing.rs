@@ -60,7 +60,7 @@ fn peak(node: &Node) -> u64 {
     bytes("VmHWM:").saturating_sub(bytes("RssFile:"))
 }
 
-/// Checks the bound of docs/how-to/sizing.md.
+/// Checks the bound of docs/reference/memory.md.
 fn assert_within_bound(nodes: &[Node]) {
     for node in nodes {
         assert!(peak(node) < LIMIT * 11 / 10 + (25 << 20), "{} bytes", peak(node));

@@ -241,7 +241,7 @@ impl Director {
     }
 
     /// Returns true if a node may refuse because it could lack a change of the users
-    /// (`docs/how-to/security.md`).
+    /// (`docs/reference/security.md`).
     fn awaits_users(&self, node: &Node, served: &Outcome<()>, asked: Duration) -> bool {
         self.cluster.has_users.get()
             && (self.cluster.plan.expects || asked < node.started.get() + BEGUN_WITHIN)

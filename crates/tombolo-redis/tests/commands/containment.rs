@@ -1,5 +1,5 @@
 //! Lua is contained. A test that is named after an advisory of Redis or Valkey tries the fault that
-//! the advisory describes. `docs/how-to/security.md` lists them.
+//! the advisory describes. `docs/reference/security.md` lists them.
 
 use std::cell::Cell;
 use std::time::Duration;

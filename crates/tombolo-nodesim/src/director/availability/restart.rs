@@ -1,6 +1,6 @@
 //! A site restarts while it is cut off from the other sites.
 //!
-//! All nodes have `--expect` with the size of the cluster, as `docs/how-to/install.md` prescribes.
+//! All nodes have `--expect` with the size of the cluster, as `docs/how-to/cluster.md` prescribes.
 //! If the nodes of the site still have their data directories, they must serve their zonal tables
 //! after the bootstrap timeout. If they are empty, they must not start a second cluster.
 
