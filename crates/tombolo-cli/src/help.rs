@@ -91,6 +91,8 @@ pub(crate) fn command() -> Command {
         .action(ArgAction::HelpShort)
         .help("Prints a summary; `tombolo help COMMAND` prints the details");
     let command = Cli::command().disable_help_flag(true).arg(help).after_help(FOOTER);
+    // With a width limit, clap would move long descriptions to a second line.
+    let command = command.term_width(0);
     let groups = groups(&command);
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}Options:\n{{options}}{{after-help}}"
