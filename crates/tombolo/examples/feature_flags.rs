@@ -7,7 +7,7 @@
 
 mod common;
 
-use tombolo::{Definition, Policy, Table};
+use tombolo::{Definition, Node, Policy, Table};
 
 /// The percentage of the users who see a feature, by its name.
 type Flags = Table<String, u8>;
@@ -19,14 +19,17 @@ fn is_on(flags: &Flags, name: &str, user: u64) -> bool {
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
     // After a partition, the later change of a flag stays, even if that is its removal.
     let definition = Definition::new("flags").policy(Policy::LastWriterWins);
     let flags: Flags = node.open::<Table<_, _>>(definition).await?;
 
     println!("type `NAME PERCENT` to set a flag, or `NAME` to try it");
-    for line in std::io::stdin().lines() {
-        let line = line?;
+    let mut input = common::input_lines();
+    while let Some(line) = input.recv().await {
         if let Some((name, percent)) = line.split_once(' ') {
             // Every node has the flag before the next line runs.
             flags.insert(name, &percent.parse::<u8>()?).await?;

@@ -1,7 +1,7 @@
-//! A job queue that loses no job when a worker's node dies.
+//! A job queue that loses no job when a worker's node crashes or shuts down.
 //!
 //! A worker moves a job to a list of its own in one step, and removes it there when it is done.
-//! The other workers put the jobs of a node that is down back into the queue. So a job may run
+//! The other workers put the jobs of a node that is not up back into the queue. So a job may run
 //! twice, and must tolerate that.
 //!
 //! ```text
@@ -12,19 +12,22 @@
 mod common;
 
 use std::time::Duration;
-use tombolo::{Database, Node, WriteError};
+use tombolo::{Database, Node};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Does one job after the other.
-async fn work(node: &Node, database: &Database) -> Result<(), WriteError> {
+async fn work(node: &Node, database: &Database) -> common::Result<()> {
     let queue = database.list::<String>("queue");
     let taken_by = |name: &str| database.list::<String>(format!("taken by {name}"));
     let mine = taken_by(node.name());
+    // `Node::nodes` would leave out a worker that has shut down cleanly in the middle of a job.
+    let workers = database.set::<String>("workers");
+    workers.insert(node.name()).await?;
     loop {
         // This node's own list has a job only after a restart or an error.
         let up = node.other_nodes();
-        for name in node.nodes().iter().filter(|name| !up.contains(name)) {
+        for name in workers.to_vec()?.iter().filter(|name| !up.contains(name)) {
             while taken_by(name).move_front_to(&queue).await?.is_some() {}
         }
         if let Some(job) = queue.wait_move_front_to(&mine, SECOND).await? {
@@ -44,19 +47,28 @@ async fn run(job: &str) {
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
     let database = node.open::<Database>("jobs").await?;
-    let queue = database.list::<String>("queue");
-    tokio::spawn(async move {
-        while let Err(error) = work(&node, &database).await {
-            println!("the worker begins again: {error}");
+    let worker = async {
+        while let Err(error) = work(node, &database).await {
+            println!("the worker starts again: {error}");
             tokio::time::sleep(SECOND).await;
         }
-    });
+    };
+    tokio::select! {
+        () = worker => Ok(()),
+        result = queue_input(&database) => result,
+    }
+}
 
+async fn queue_input(database: &Database) -> common::Result<()> {
+    let queue = database.list::<String>("queue");
     println!("type the name of each job");
-    for job in std::io::stdin().lines() {
-        let job = job?;
+    let mut input = common::input_lines();
+    while let Some(job) = input.recv().await {
         queue.push_back(&job).await?;
         println!("queued {job}");
     }

@@ -1,4 +1,5 @@
-//! A lock with a lease: one node of an island at a time does a piece of work.
+//! A lock with a lease: one node at a time does a piece of work. During a network partition, each
+//! side has its own holder. A strict table prevents that.
 //!
 //! The guard renews the lease. If the holder dies, the lease ends, and another node gets the lock.
 //!
@@ -10,16 +11,20 @@
 mod common;
 
 use std::time::Duration;
-use tombolo::Database;
+use tombolo::{Database, Node};
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
     let lock = node.open::<Database>("locks").await?.lock("report");
 
     println!("type the seconds for which to hold the lock");
-    for seconds in std::io::stdin().lines() {
-        let duration = Duration::from_secs(seconds?.parse()?);
+    let mut input = common::input_lines();
+    while let Some(seconds) = input.recv().await {
+        let duration = Duration::from_secs(seconds.parse()?);
         println!("waiting");
         let guard = lock.acquire(Duration::from_secs(5)).await?;
         println!("holding");

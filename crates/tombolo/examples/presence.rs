@@ -8,15 +8,18 @@
 
 mod common;
 
-use tombolo::{Definition, Kind, OwnerDown, Policy, Table, TableConfig};
+use tombolo::{Definition, Kind, Node, OwnerDown, Policy, Table, TableConfig};
 
 /// Room, user and node. With the node in the key, a user may be connected to several.
 type Presence = Table<(String, String, String), ()>;
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
-    let declaration = TableConfig {
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
+    let config = TableConfig {
         // The records of a room lie side by side.
         kind: Kind::OrderedSet,
         policy: Policy::Newest,
@@ -24,12 +27,13 @@ async fn main() -> common::Result<()> {
         ..TableConfig::default()
     };
     let presence: Presence =
-        node.open::<Table<_, _>>(Definition::from_config("presence", declaration)).await?;
+        node.open::<Table<_, _>>(Definition::from_config("presence", config)).await?;
     let key = |room: &str, user: &str| (room.to_owned(), user.to_owned(), node.name().to_owned());
 
     println!("type `enter ROOM USER`, `leave ROOM USER` or `list ROOM`");
-    for line in std::io::stdin().lines() {
-        match line?.split_whitespace().collect::<Vec<_>>()[..] {
+    let mut input = common::input_lines();
+    while let Some(line) = input.recv().await {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["enter", room, user] => drop(presence.insert(&key(room, user), &()).await?),
             ["leave", room, user] => drop(presence.remove(&key(room, user)).await?),
             ["list", room] => println!("in {room}: {}", users(&presence, room)?.join(" ")),

@@ -1,7 +1,7 @@
 //! A rate limiter: ten requests a minute for each user, on all nodes together.
 //!
 //! A database is `ordered`, so the leader counts, and no two requests get the same number.
-//! During a network split, each island counts on by itself.
+//! During a network partition, each side counts separately.
 //!
 //! ```text
 //! cargo run -p tombolo --example rate_limiter -- a
@@ -11,7 +11,7 @@
 mod common;
 
 use std::time::Duration;
-use tombolo::{Database, WriteError};
+use tombolo::{Database, Node, WriteError};
 
 async fn may_pass(limits: &Database, user: &str) -> Result<bool, WriteError> {
     // The first request begins the minute, and the counter ends with it.
@@ -21,12 +21,15 @@ async fn may_pass(limits: &Database, user: &str) -> Result<bool, WriteError> {
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
     let limits = node.open::<Database>("limits").await?;
 
     println!("type the name of a user for each request");
-    for user in std::io::stdin().lines() {
-        let user = user?;
+    let mut input = common::input_lines();
+    while let Some(user) = input.recv().await {
         let limits = limits.clone();
         tokio::spawn(async move {
             match may_pass(&limits, &user).await {

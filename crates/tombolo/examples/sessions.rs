@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tombolo::{Definition, Policy, Table};
+use tombolo::{Definition, Node, Policy, Table};
 
 #[derive(Serialize, Deserialize)]
 struct Session {
@@ -52,7 +52,10 @@ fn failed(error: impl ToString) -> (StatusCode, String) {
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
-    let node = common::start().await?;
+    common::run(serve).await
+}
+
+async fn serve(node: &Node) -> common::Result<()> {
     let service = Router::new()
         .route("/sessions", post(log_in))
         .route("/sessions/{token}", get(look_up).delete(log_out))

@@ -96,6 +96,11 @@ fn ten_of_thirty_requests_pass_and_a_new_leader_counts_on() {
 
 #[test]
 fn the_job_of_a_killed_worker_is_done_by_another() {
+    check_job_of_ended_worker(Program::kill);
+}
+
+/// Ends a worker in the middle of a job, and checks that the other workers finish all jobs.
+pub fn check_job_of_ended_worker(end: impl FnOnce(Program)) {
     let [mut a, mut b, mut c] = three_with("job_queue", |name, command| {
         // The worker on `a` never finishes its first job.
         command.env("WORK", if name == "a" { "3600000" } else { "50" });
@@ -108,7 +113,7 @@ fn the_job_of_a_killed_worker_is_done_by_another() {
         has_begun |= a.take("began ").is_some();
         has_begun && open.len() >= 20
     });
-    a.kill();
+    end(a);
 
     until("every job is finished", || {
         while let Some(job) = b.take("finished ").or_else(|| c.take("finished ")) {

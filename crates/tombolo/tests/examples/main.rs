@@ -2,6 +2,7 @@
 
 mod killed;
 mod program;
+mod stopped;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -53,12 +54,13 @@ fn discovery_backend() {
 #[test]
 fn every_example_is_run() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("examples");
-    let tests = [include_str!("main.rs"), include_str!("killed.rs")].concat();
+    let tests =
+        [include_str!("main.rs"), include_str!("killed.rs"), include_str!("stopped.rs")].concat();
     let paths = folder.read_dir().unwrap().map(|entry| entry.unwrap().path());
     for path in paths.filter(|path| path.is_file()) {
         let name = path.file_stem().unwrap().to_str().unwrap();
         let call = |run: &str| tests.contains(&format!("{run}(\"{name}\""));
-        let is_run = ["run", "run_with", "three", "three_with"].into_iter().any(call);
+        let is_run = ["run", "run_with", "three", "three_with", "command"].into_iter().any(call);
         assert!(is_run, "no test runs the example {name}");
     }
 }

@@ -47,7 +47,7 @@ pub struct Program {
 }
 
 impl Program {
-    fn start(mut command: Command) -> Program {
+    pub fn start(mut command: Command) -> Program {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let (sender, output) = channel();
@@ -84,6 +84,15 @@ impl Program {
     pub fn ask(&mut self, line: &str, prefix: &str) -> String {
         self.tell(line);
         self.after(prefix)
+    }
+
+    /// Sends a signal, such as `TERM`, and checks that the process then ends with status 0.
+    pub fn stop(&mut self, signal: &str) {
+        let kill = format!("kill -{signal} {}", self.child.id());
+        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+        until("the process has ended", || self.child.try_wait().unwrap().is_some());
+        let status = self.child.wait().unwrap();
+        assert!(status.success(), "{status}");
     }
 
     /// Ends the process as `kill -9` does.
