@@ -1,8 +1,7 @@
-"""Presence for a chat, with redis-py: users are in a room for as long as their server lives.
+"""Presence for a chat: users are in a room for as long as their chat server runs.
 
-    presence.py HOST:PORT setup
-    presence.py HOST:PORT[,HOST:PORT...] serve ROOM USER...
-    presence.py HOST:PORT who ROOM
+    python presence.py HOST:PORT[,HOST:PORT...] serve ROOM USER...
+    python presence.py HOST:PORT who ROOM
 """
 
 import itertools
@@ -11,40 +10,41 @@ import time
 
 import redis
 
-TERM = 3000  # Milliseconds for which the users outlast their server.
+TERM_MS = 10_000  # The users disappear this long after the last renewal.
+RENEW_SECONDS = 2
 
 
-def connect(node, database=4):
-    return redis.Redis.from_url(f"redis://{node}/{database}", socket_timeout=1, decode_responses=True)
+def connect(node):
+    return redis.Redis.from_url(f"redis://{node}/4", socket_timeout=5, decode_responses=True)
 
 
-def enter(rooms, room, users):
-    lease = rooms.execute_command("TOMBOLO", "LEASE", "GRANT", TERM)
-    rooms.execute_command("TOMBOLO", "WITH", lease, "SADD", room, *users)
-    print("entered", flush=True)
+def enter(db, room, users):
+    lease = db.execute_command("TOMBOLO", "LEASE", "GRANT", TERM_MS)
+    db.execute_command("TOMBOLO", "WITH", lease, "SADD", room, *users)
+    print(f"entered with lease {lease}", flush=True)
     return lease
 
 
 def serve(nodes, room, users):
     lease = None
-    # Any node renews the lease, so the server just goes on to the next one.
-    for rooms in itertools.cycle([connect(node) for node in nodes]):
+    # Any node can renew the lease, so try the next node after an error.
+    for db in itertools.cycle([connect(node) for node in nodes]):
         try:
             while True:
-                lease = lease or enter(rooms, room, users)
-                rooms.execute_command("TOMBOLO", "LEASE", "RENEW", lease)
-                time.sleep(TERM / 1000 / 6)
+                lease = lease or enter(db, room, users)
+                db.execute_command("TOMBOLO", "LEASE", "RENEW", lease)
+                time.sleep(RENEW_SECONDS)
         except redis.RedisError as error:
+            print(f"will retry: {error}", flush=True)
             if str(error).startswith("NOLEASE"):
-                lease = None
-            time.sleep(0.1)
+                lease = None  # The lease has ended: add the users again.
+            time.sleep(0.2)
 
 
-nodes, command, *words = sys.argv[1:]
-if command == "setup":
-    create = "TOMBOLO CREATE rooms KIND bag OWNER_DOWN hide INDEX 4"
-    connect(nodes, 0).execute_command(*create.split())
-elif command == "serve":
-    serve(nodes.split(","), words[0], words[1:])
+nodes, command, room, *users = sys.argv[1:]
+if command == "serve":
+    serve(nodes.split(","), room, users)
+elif command == "who":
+    print(f"in {room}:", *sorted(connect(nodes).smembers(room)))
 else:
-    print(*sorted(connect(nodes).smembers(words[0])))
+    sys.exit(f"unknown command: {command}")

@@ -1,4 +1,5 @@
-//! The programs in `examples/`, on three nodes through a split and a kill.
+//! The shopping cart in `examples/`, on three nodes through a partition and a kill. The other
+//! programs of that directory are tested in `recipes.rs` and `mirror.rs`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,22 +7,23 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::clients::{interpreter, run, wanted};
-use crate::common::{Node, Process, tombolo, trio, wait_until, wait_until_equal};
+use crate::common::{Node, tombolo, trio, wait_until, wait_until_equal};
 use crate::healing::{heal, split};
 
-fn file(name: &str) -> PathBuf {
+pub fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples").join(name)
 }
 
 /// The languages whose clients are installed, by the endings of their files.
-fn languages() -> impl Iterator<Item = &'static str> {
+pub fn languages() -> impl Iterator<Item = &'static str> {
     let all = [("py", "TOMBOLO_TEST_PYTHON"), ("js", "TOMBOLO_TEST_NODE_PATH")];
     all.into_iter().filter(|(_, variable)| wanted(variable)).map(|(ending, _)| ending)
 }
 
-fn example(name: &str, nodes: &[Node], words: &str) -> Command {
+pub fn example(name: &str, nodes: &[Node], words: &str) -> Command {
+    let words = words.split_whitespace();
     let mut command = interpreter(&file(name));
-    command.arg(nodes.iter().map(Node::resp).collect::<Vec<_>>().join(",")).args(words.split(' '));
+    command.arg(nodes.iter().map(Node::resp).collect::<Vec<_>>().join(",")).args(words);
     command
 }
 
@@ -29,28 +31,6 @@ fn example(name: &str, nodes: &[Node], words: &str) -> Command {
 fn all_show(name: &str, nodes: &[Node], words: &str, expected: &str) {
     for node in nodes.chunks(1) {
         wait_until(expected, || run(example(name, node, words)).trim() == expected);
-    }
-}
-
-#[test]
-fn users_are_present_for_as_long_as_their_server_lives() {
-    for name in languages().map(|ending| format!("presence.{ending}")) {
-        let nodes = trio(&["--fault-injection"]);
-        run(example(&name, &nodes[..1], "setup"));
-        wait_until_equal(&nodes);
-        let near = Process::start(example(&name, &nodes[..2], "serve lobby ada bob"));
-        let far = Process::start(example(&name, &nodes[2..], "serve lobby bob eve"));
-        all_show(&name, &nodes, "who lobby", "ada bob eve");
-        split(&nodes);
-        all_show(&name, &nodes[..2], "who lobby", "ada bob");
-        all_show(&name, &nodes[2..], "who lobby", "bob eve");
-        heal(&nodes);
-        all_show(&name, &nodes, "who lobby", "ada bob eve");
-        nodes[0].process.signal(Signal::KILL);
-        far.signal(Signal::KILL);
-        all_show(&name, &nodes[1..], "who lobby", "ada bob");
-        near.signal(Signal::KILL);
-        all_show(&name, &nodes[1..], "who lobby", "");
     }
 }
 
@@ -90,7 +70,7 @@ fn a_function_is_tried_for_order_grouping_and_repeats() {
         ("v[#v]", "order: f(1, 2) is 2, but f(2, 1) is 1"),
         ("tostring(v[1] + v[2] + (v[3] or 0))", "repeats: f(1, 2) is 3, but f(f(1, 2), 1) is 4"),
         ("tostring((v[1] + v[2] + (v[3] or 0)) / #v)", "grouping: f(1, 2, 1) is 1.33"),
-        ("nil", "f(1, 2) has returned nil"),
+        ("nil", "f(1, 2) returned nil"),
     ];
     for (result, found) in cases {
         let function = format!("redis.register_function('f', function(_, v) return {result} end)");
