@@ -191,7 +191,8 @@ class Upgrade:
         wait_for(cluster.whole, f"a whole cluster after {after}")
         for status in cluster.ask_all():
             refusals = [it["reason"] for it in status["refusals"]]
-            require(not any("blocked for a minute" in it for it in refusals), f"all frames are read: {refusals}")
+            require(not any("blocked for a minute" in it for it in refusals),
+                    f"all frames are read: {refusals}")
             require(not status["strict"]["alarms"], f"no alarm: {status['strict']['alarms']}")
 
     def step(self, name, node, act):

@@ -1,5 +1,5 @@
 //! A run in three sites that are far apart, with zonal databases and a strict one
-//! (`docs/how-to/sites.md`). It has one fault at a time.
+//! (`docs/reference/sites.md`). It has one fault at a time.
 
 use super::faults::{end, split};
 use super::health::serves;

@@ -1,4 +1,4 @@
-//! Zonal databases, with two nodes in each of two sites (`docs/how-to/sites.md`).
+//! Zonal databases, with two nodes in each of two sites (`docs/reference/sites.md`).
 
 use std::time::Duration;
 
