@@ -40,39 +40,104 @@ async function open(browser, problems, options = {}) {
 }
 
 async function shoot(page, name) {
-  if (screenshots) await page.screenshot({ path: path.join(screenshots, `${name}.png`) });
+  const clip = { x: 0, y: 0, width: 1200, height: 446 };
+  if (screenshots) await page.screenshot({ path: path.join(screenshots, `${name}.png`), clip });
 }
 
 const verdict = (page, word) => page.locator(".verdict strong", { hasText: word }).waitFor();
 const visit = (page, name) =>
   page.getByRole("navigation").getByRole("link", { name }).click();
 
-async function splitAndHeal(page, redis) {
+const services = (page) => page.getByRole("list", { name: /^What works on/ });
+const service = (page, text) => services(page).getByRole("listitem").filter({ hasText: text });
+const rowOf = (page, table, name) =>
+  page.getByRole("table", { name: table, exact: true }).getByRole("row", { name });
+
+async function request(port, path) {
+  const response = await fetch(`http://127.0.0.1:${port + 1}/api/v1/${path}`, { method: "POST" });
+  assert.ok(response.ok, await response.text());
+}
+
+// Opens the dashboard of another node than n1.
+async function openOther(page, port) {
+  const other = await page.context().browser().newPage({ viewport: page.viewportSize() });
+  other.setDefaultTimeout(20_000);
+  await other.goto(`http://127.0.0.1:${port + 1}/`);
+  return other;
+}
+
+async function seeHealthy(page) {
   await verdict(page, "healthy");
-  const picture = page.getByRole("img", { name: "In this node's island: n1, n2, n3." });
-  await picture.waitFor();
-  await visit(page, "Drills");
-  await page.getByRole("button", { name: "Cut off all" }).click();
-  await verdict(page, "split");
-  await verdict(page, "not serving");
   await visit(page, "Cluster");
-  await page.getByRole("img", { name: "Not heard from here: n2, n3." }).waitFor();
-  assert.equal(await page.getByRole("button", { name: "Forget" }).count(), 0);
-  for (const client of redis) await client.call("SELECT", "carts");
-  await redis[0].set("cart:17", '{"items": ["tent", "lamp"]}');
-  await redis[1].set("cart:17", '{"items": ["tent", "map"]}');
-  if (screenshots) {
-    // From the larger side.
-    const other = await page.context().browser().newPage({ viewport: page.viewportSize() });
-    await other.goto(`http://127.0.0.1:${ports[1] + 1}/`);
-    await verdict(other, "split");
-    await shoot(other, "split");
-    await other.close();
-  }
-  await visit(page, "Drills");
+  await page.getByRole("img", { name: "Up: n1, n2, n3." }).waitFor();
+  await rowOf(page, "Nodes", /^n2 \S+ up .* 2 of 2 up to date up to date/).waitFor();
+  await page.getByText("tolerates 1 more voter failure").waitFor();
+  await services(page).waitFor({ state: "detached" });
+}
+
+// n1 is alone. What its page says about each table must be what a Redis client finds.
+async function seeMinority(page, redis) {
+  await service(page, /reads and writes refused Strict table: locks \(DB 3\)\./).waitFor();
+  await redis.select(3);
+  await assert.rejects(redis.get("lock"), /TRYAGAIN/);
+  const accepted = service(page, "reads and writes accepted");
+  await accepted.getByText("default (DB 0), carts (DB 1)").waitFor();
+  await accepted.getByText("Writes are not replicated to or from n2, n3").waitFor();
+  await redis.select(1);
+  assert.equal(await redis.set("cart:17", '{"items": ["tent", "lamp"]}'), "OK");
+  await service(page, "not eligible as master").waitFor();
+  assert.equal((await fetch(`${home}ready?majority`)).status, 503);
+  await visit(page, "Tables");
+  await rowOf(page, "Tables", /^locks 3 strict refused interrupted/).waitFor();
+  // Nobody has written to this table during the partition, but n1 cannot know that.
+  await rowOf(page, "Tables", /^default 0 ordered accepted interrupted/).waitFor();
+  await visit(page, "Cluster");
+  await page.getByRole("img", { name: "Down, may still be running: n2, n3." }).waitFor();
+  await rowOf(page, "Nodes", /^n1 .* 0 of 2 not n2, n3/).waitFor();
+  await rowOf(page, "Nodes", /^n2 \S+ down /).waitFor();
+  await rowOf(page, "Voters and learners", /^n2 voter down/).waitFor();
+  await page.getByText("this node does not reach a majority of the voters").waitFor();
+  assert.doesNotMatch(await page.locator("body").innerText(), /not serving|silent|away|hears/i);
+}
+
+async function seeMajority(page, redis) {
+  await service(page, /reads and writes accepted Strict table: locks \(DB 3\)\./).waitFor();
+  await redis.select(3);
+  await until("n2 serves the strict table", () => redis.set("lock", "n2").catch(() => false));
+  await page.getByText("unavailable if one more voter fails").waitFor();
+  await rowOf(page, "Nodes", /^n3 .* 1 of 2 not n1/).waitFor();
+  await service(page, /refused|master/).waitFor({ state: "detached" });
+  await redis.select(1);
+  await redis.set("cart:17", '{"items": ["tent", "map"]}');
+}
+
+async function splitAndHeal(page, redis) {
+  await seeHealthy(page);
+  await visit(page, "Fault injection");
+  await page.getByRole("button", { name: "Cut all links" }).click();
+  await verdict(page, "split");
+  await seeMinority(page, redis[0]);
+  const other = await openOther(page, ports[1]);
+  await seeMajority(other, redis[1]);
+  await other.close();
+  await visit(page, "Fault injection");
   await page.getByRole("button", { name: "Heal", exact: true }).click();
-  await verdict(page, "healthy");
-  await page.getByText("not serving").waitFor({ state: "detached" });
+  await seeHealthy(page);
+  await redis[2].select(1);
+}
+
+// n3 runs with --require-majority, so its page must not claim that any table accepts writes.
+async function seeRefusedClients(page) {
+  const other = await openOther(page, ports[2]);
+  for (const peer of ["n1", "n2"]) await request(ports[2], `fault-injection/cut?peer=${peer}`);
+  await service(other, /Redis clients refused .*default \(DB 0\)/).waitFor();
+  assert.equal(await service(other, "accepted").count(), 0);
+  const client = new Redis({ port: ports[2], retryStrategy: null });
+  client.on("error", () => {});
+  await assert.rejects(client.ping());
+  await request(ports[2], "fault-injection/heal");
+  await seeHealthy(other);
+  await other.close();
 }
 
 async function resolve(page, problems, redis) {
@@ -82,7 +147,7 @@ async function resolve(page, problems, redis) {
   await shoot(page, "conflict");
   await lookWithoutWriting(page.context().browser(), problems, redis[0]);
   await side.getByRole("button").click();
-  await page.getByText("No key waits for a decision.").waitFor();
+  await page.getByText("There are no unresolved conflicts.").waitFor();
   const hold = async (word) => {
     const values = await Promise.all(redis.map((one) => one.get("cart:17")));
     return values.every((value) => value?.includes(word));
@@ -91,7 +156,7 @@ async function resolve(page, problems, redis) {
   // A decision can be changed.
   page.once("dialog", (question) => question.accept());
   const other = page.locator(".side", { hasText: '"lamp"' });
-  await other.getByRole("button", { name: "Write this after all" }).click();
+  await other.getByRole("button", { name: "Use this value instead" }).click();
   await until("all nodes hold the other value", () => hold("lamp"));
 }
 
@@ -146,7 +211,7 @@ async function pageEditAndDelete(page, redis) {
   assert.ok(board.records[0].bytes > 5000 * "p999".length, "the size is that of all members");
   await page.getByLabel("Key", { exact: true }).fill("work:*");
   await page.getByRole("button", { name: "Search" }).click();
-  await page.getByRole("cell", { name: "5,000 members" }).waitFor();
+  await page.getByRole("cell", { name: "5,000 elements" }).waitFor();
   const keys = await page.getByRole("table").getByRole("button").allInnerTexts();
   assert.deepEqual(keys, ["work:board", "work:log", "work:note"]);
   const dialog = page.getByRole("dialog");
@@ -178,10 +243,11 @@ async function seeFigures(page, redis) {
   await redis.get("a slow one");
   await redis.config("SET", "slowlog-log-slower-than", "10000");
   await visit(page, "Tables");
-  await page.getByRole("row", { name: `default ${await redis.dbsize()} ` }).waitFor();
+  const counted = new RegExp(`^default 0 .* equal on all nodes ${await redis.dbsize()} `);
+  await rowOf(page, "Tables", counted).waitFor();
   await visit(page, "Cluster");
   await page.getByRole("cell", { name: "get a slow one" }).waitFor();
-  await page.getByRole("row", { name: /^n3 .*up \d+\.\d+\.\d+\S* [\d.]+ [KM]iB/ }).waitFor();
+  await rowOf(page, "Nodes", /^n3 .*up .* [\d.]+ [KM]iB.* \d+\.\d+\.\d+\S*$/).waitFor();
   await page.getByRole("img", { name: "Clients: 1" }).waitFor();
   const timed = page.getByRole("img", { name: /p99: \d/ });
   await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());
@@ -193,7 +259,7 @@ async function seeRisks(page, redis) {
   const list = page.getByRole("region", { name: "Risks" });
   await list.getByText("used locks in the table default").waitFor();
   const { risks } = await (await fetch(`${home}api/v1/status`)).json();
-  const texts = risks.map(({ danger, remedy }) => `${danger} ${remedy}`);
+  const texts = risks.map(({ danger, remedy }) => `${danger} ${remedy}`.replaceAll("`", ""));
   assert.deepEqual(await list.getByRole("listitem").allInnerTexts(), texts);
 }
 
@@ -213,61 +279,82 @@ async function repeatEvent(page) {
   return event;
 }
 
-// The nodes have no zones, so the page gets a real event with invented sites.
+// The nodes have no zones, so the page gets a real event with nine invented nodes in three sites.
 async function seeSites(browser, problems) {
   const page = await open(browser, problems);
-  const event = await repeatEvent(page);
+  const { status } = await repeatEvent(page);
   const nodes = page.getByRole("table", { name: "Nodes", exact: true });
   await nodes.waitFor();
   assert.equal(await nodes.getByRole("rowheader").count(), 0);
-  event.status.sites = [
-    { name: "ap", nodes: ["n2"], lag_ms: 420 },
-    { name: "eu", nodes: ["n1", "n3"], lag_ms: 0 },
+  status.sites = [
+    { name: "ap", nodes: ["ap1", "ap2", "ap3"], lag_ms: 0 },
+    { name: "eu", nodes: ["n1", "n2", "n3"], lag_ms: 0 },
+    { name: "us", nodes: ["us1", "us2", "us3"], lag_ms: 420 },
   ];
-  await page.getByRole("img", { name: "ap, 0.4 s behind: n2. eu, this site: n1, n3." }).waitFor();
+  const names = status.sites.flatMap((site) => site.nodes);
+  const [self, peer] = status.nodes;
+  status.nodes = names.map((name) => ({ ...(name === "n1" ? self : peer), name }));
+  const linkOnly = (up) => {
+    for (const node of status.nodes) node.linked_to = up.filter((name) => name !== node.name);
+  };
+  const picture = (name) => page.getByRole("img", { name }).waitFor();
+  const lines = (kind) => page.locator(`.between${kind} line`).count();
+  linkOnly(names);
+  await picture(/eu, this site: n1, n2, n3\. us, 0\.4 s behind: us1, us2, us3\.$/);
   const rows = await nodes.locator("tbody tr").allInnerTexts();
   const firstWords = rows.map((row) => row.trim().split(/\s/)[0]);
-  assert.deepEqual(firstWords, ["ap", "n2", "eu", "n1", "n3"]);
-  event.status.sites = [
+  assert.deepEqual(firstWords, status.sites.flatMap((site) => [site.name, ...site.nodes]));
+  assert.deepEqual([await lines(""), await lines(".gap")], [3, 0]);
+  assert.equal(await page.locator(".picture line").count(), 3 + 3 * 3, "3 more in each site");
+
+  status.nodes.at(-1).linked_to.shift();
+  await picture(/\. ap to us: 8 of 9 links\.$/);
+
+  // The site ap has been down for ten minutes, and nobody has written since.
+  linkOnly(names.slice(3));
+  const down = { state: "down", evidence: "timeout", since: status.now - 600_000 };
+  for (const node of status.nodes.slice(0, 3)) Object.assign(node, down);
+  await picture(/ap, down: ap1, ap2, ap3\. .* ap to eu: no link\. ap to us: no link\.$/);
+  assert.deepEqual([await lines(""), await lines(".gap")], [3, 2]);
+  await rowOf(page, "Nodes", /^us1 .* 5 of 8 not ap1, ap2, ap3/).waitFor();
+
+  // Only a node whose process has ended may be forgotten here.
+  status.nodes[0].evidence = "refused";
+  await page.getByRole("button", { name: "Forget ap1" }).waitFor();
+  assert.equal(await page.getByRole("button", { name: "Forget" }).count(), 1);
+
+  status.sites = [
     { name: "", nodes: ["n2"], lag_ms: 75_000 },
     { name: "eu", nodes: ["n1"], lag_ms: 0 },
   ];
-  for (const name of ["no zone 75 s behind", "eu this site", "site not known"]) {
+  for (const name of ["no zone 75 s behind", "eu this site", "site unknown"]) {
     await nodes.getByRole("rowheader", { name }).waitFor();
   }
-  event.tables.find((table) => table.name === "default").consistency = "zonal";
-  await visit(page, "Tables");
-  await page.getByRole("row", { name: /^default .*zonal/ }).waitFor();
   await page.close();
 }
 
-// The nodes have no strict table, so the page gets a real event with an invented group.
-async function seeStrictTables(browser, problems) {
+// The page gets a real event with faults that would be slow to provoke.
+async function seeInventedFaults(browser, problems) {
   const page = await open(browser, problems);
-  const event = await repeatEvent(page);
-  event.status.strict = {
-    bootstrapped: true,
-    leader: "n1",
-    unavailable: null,
-    nodes: [
-      { name: "n1", zone: "eu/a", votes: true, up: true, lag: 0 },
-      { name: "n2", zone: "eu/a", votes: true, up: true, lag: 0 },
-      { name: "n3", zone: null, votes: true, up: true, lag: 0 },
-    ],
-    survives: 1,
-    warnings: ["The loss of eu/a takes the majority."],
-    clock_offset_ms: -90_000,
-    alarms: [],
-  };
-  await page.getByRole("row", { name: "n1 eu/a leader up" }).waitFor();
-  await page.getByRole("row", { name: "n3 – voter up" }).waitFor();
-  for (const text of ["1 further failure", "−90 s", ...event.status.strict.warnings]) {
-    await page.getByText(text, { exact: true }).waitFor();
-  }
-  event.status.strict.survives = null;
-  event.status.strict.clock_offset_ms = 0;
-  await page.getByText("no majority", { exact: true }).waitFor();
-  assert.equal(await page.getByText("Clock offset").count(), 0);
+  const { status, tables } = await repeatEvent(page);
+  const warning = "The loss of eu/a takes the majority.";
+  Object.assign(status.strict, { leader: "n1", warnings: [warning], clock_offset_ms: -90_000 });
+  status.strict.nodes[0].zone = "eu/a";
+  await rowOf(page, "Voters and learners", "n1 eu/a voter, Raft leader up").waitFor();
+  await rowOf(page, "Voters and learners", "n3 – voter up").waitFor();
+  await page.getByText(warning, { exact: true }).waitFor();
+  await page.getByText("is 90 s behind the clocks").waitFor();
+  status.strict.clock_offset_ms = 0;
+  await page.getByText("Clock offset").waitFor({ state: "detached" });
+
+  const carts = tables.find((table) => table.name === "carts");
+  carts.paused = { since: status.now };
+  await service(page, /writes wait \w+ table: carts \(DB 1\)\./).waitFor();
+  carts.writable = false;
+  await service(page, /refused \w+ table: carts \(DB 1\)\. .* LOADING/).waitFor();
+  status.memory.limit = status.memory.used;
+  await service(page, /deletes accepted .*default \(DB 0\).* OOM/).waitFor();
+  await verdict(page, "needs attention");
   await page.close();
 }
 
@@ -294,10 +381,10 @@ async function lookWithoutWriting(browser, problems, redis) {
   const page = await open(browser, problems, {
     extraHTTPHeaders: { Authorization: `Basic ${credentials}` },
   });
-  await page.getByText("You are the user guest.").waitFor();
-  assert.equal(await page.getByRole("link", { name: "Drills" }).count(), 0);
+  await page.getByText("You are logged in as guest.").waitFor();
+  assert.equal(await page.getByRole("link", { name: "Fault injection" }).count(), 0);
   await visit(page, "Conflicts");
-  await page.getByText("The user guest may look at these, and not decide them.").waitFor();
+  await page.getByText("The user guest has no permission to resolve conflicts.").waitFor();
   assert.equal(await page.getByRole("button").count(), 0, "a button that the user may not press");
   await page.goto(`${home}#/data?table=default`);
   await page.getByRole("button", { name: hostile }).click();
@@ -309,10 +396,8 @@ async function lookWithoutWriting(browser, problems, redis) {
 async function main() {
   const redis = ports.map((port) => new Redis({ port, maxRetriesPerRequest: 1 }));
   await redis[0].set(hostile, `value ${hostile}`, "EX", 1000);
-  const created = await fetch(`${home}api/v1/tables/create?name=carts&policy=merge_only`, {
-    method: "POST",
-  });
-  assert.ok(created.ok, await created.text());
+  await request(ports[0], "tables/create?name=carts&policy=merge_only&index=1");
+  await request(ports[0], "tables/create?name=locks&consistency=strict&index=3");
   const browser = await chromium.launch({
     executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
     args: ["--disable-gpu", "--disable-background-networking", "--disable-component-update"],
@@ -327,7 +412,7 @@ async function main() {
   await browseTyped(page);
   await seeFigures(page, redis[0]);
   await seeRisks(page, redis[1]);
-  await seeStrictTables(browser, problems);
+  await seeInventedFaults(browser, problems);
   await seeSites(browser, problems);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
@@ -335,8 +420,9 @@ async function main() {
   const wide = await small.evaluate(() => document.documentElement.scrollWidth > innerWidth);
   assert.ok(!wide, "the page is wider than a phone");
   assert.deepEqual(problems, []);
-  await browser.close();
   await Promise.all(redis.map((one) => one.quit()));
+  await seeRefusedClients(page);
+  await browser.close();
 }
 
 main().catch((error) => {

@@ -4,10 +4,14 @@ async function ask<T>(path: string, options?: RequestInit): Promise<T> {
   try {
     response = await fetch(path, options);
   } catch {
-    throw new Error("The node does not answer.");
+    const next = options
+      ? "The change may or may not have been applied; check before you retry."
+      : "Check that it is running, and try again.";
+    throw new Error(`No response from the node. ${next}`);
   }
   const answer = await response.json().catch(() => null);
-  if (!response.ok) throw new Error(answer?.error ?? `The node answered ${response.status}.`);
+  if (!response.ok)
+    throw new Error(answer?.error ?? `The request failed with HTTP status ${response.status}.`);
   return answer as T;
 }
 

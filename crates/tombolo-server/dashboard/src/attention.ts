@@ -1,95 +1,145 @@
+// The list "Needs attention": the faults in the status, each with its effect and the next step.
+
 import type { Live } from "./feed";
 import { plural, size, some, span } from "./format";
 import type { Table } from "./model";
+import { isBlocked } from "./service";
 
-/** Something that an operator should know, and the place where it can be dealt with. */
+/** Something that an operator should know, and the page on which to deal with it. */
 export interface Remark {
   text: string;
-  href?: string;
+  page?: "Tables" | "Conflicts" | "Fault injection";
 }
 
 /** Time for which a refused connection is shown, in milliseconds. A peer that retries renews it. */
 const REFUSAL_SHOWN = 60_000;
+/** Number of tables that are named for one kind of fault. */
+const TABLES_SHOWN = 3;
 
-/** Number of conflicts that wait for somebody's decision. */
+/** Number of keys with an unresolved conflict. */
 export const unresolved = ({ tables }: Live) =>
   [...tables.values()].reduce((sum, table) => sum + table.conflict_log.unresolved, 0);
 
-/** Everything that is not in order, beside the verdict on the cluster. */
+/** Returns everything that is wrong, apart from the cluster state. */
 export function remarks(live: Live): Remark[] {
-  const { status, tables } = live;
+  return [...ofService(live), ...ofMemory(live), ...ofTables(live), ...ofMachine(live)];
+}
+
+/** Ends a text of the node with a full stop. */
+const sentence = (text: string) => (text.endsWith(".") ? text : `${text}.`);
+
+/** Starts a text of the node with a capital letter, unless its first word may be a name. */
+const capital = (text: string) =>
+  text.replace(/^(?=(this|the|no) )./, (first) => first.toUpperCase());
+
+function ofService({ status }: Live): Remark[] {
   const found: Remark[] = [];
-  const say = (text: string, href?: string) => found.push(href ? { text, href } : { text });
-  if (status.missing.length) say(`This node is not ready: ${status.missing.join("; ")}.`);
-  if (status.strict?.unavailable) say(`Strict tables: ${status.strict.unavailable}`);
-  for (const alarm of status.strict?.alarms ?? []) say(`Strict tables: ${alarm}`);
   if (status.cuts.length) {
-    say(`A drill cuts this node off from ${some(status.cuts)}.`, "#/drills");
+    const text = `Fault injection has cut the links from this node to ${some(status.cuts)}. To restore them, press Heal.`;
+    found.push({ text, page: "Fault injection" });
   }
+  if (status.rehearsing) {
+    const text = "Fault injection blocks all merges on this node. To end that, press Allow merges.";
+    found.push({ text, page: "Fault injection" });
+  }
+  const { strict, missing, not_serving } = status;
+  const texts = [
+    missing.length > 0 && `This node is not ready: ${missing.join("; ")}`,
+    strict?.unavailable && `Strict tables are unavailable. ${capital(strict.unavailable)}`,
+    ...(strict?.alarms ?? []).map((alarm) => `Alarm of the strict tables: ${alarm}`),
+    missing.length === 0 &&
+      not_serving &&
+      `This node is not eligible as master. ${capital(not_serving)}`,
+  ];
+  return [...found, ...texts.flatMap((text) => (text ? [{ text: sentence(text) }] : []))];
+}
+
+function ofMemory({ status, tables }: Live): Remark[] {
   const { used, limit } = status.memory;
-  if (limit !== null && used > 0.8 * limit) {
-    say(
-      `${Math.round((100 * used) / limit)} % of the memory is in use. At 100 % writes are refused.`,
+  if (limit === null || used <= 0.8 * limit) return [];
+  const evicts = [...tables.values()].some((table) => table.evict !== "noeviction");
+  const effect = evicts
+    ? "Tables with an eviction policy evict keys to stay below the limit. Raise max-memory only if you want to keep more keys, or if clients get OOM."
+    : "At 100 %, writes that need more memory are refused. Raise max-memory, or delete keys.";
+  return [
+    { text: `This node uses ${Math.round((100 * used) / limit)} % of its memory limit. ${effect}` },
+  ];
+}
+
+function ofTables(live: Live): Remark[] {
+  const found: Remark[] = [];
+  const all = [...live.tables.values()];
+  const first = (has: (table: Table) => unknown) => all.filter(has).slice(0, TABLES_SHOWN);
+  const names = (tables: Table[]) => {
+    const list = some(
+      tables.map((table) => table.name),
+      TABLES_SHOWN,
     );
-  }
-  if (status.rehearsing) say("A drill keeps tables apart from nodes that come back.", "#/drills");
-  const all = [...tables.values()];
+    return `${tables.length === 1 ? "table" : "tables"} ${list}`;
+  };
   const waiting = all.filter((table) => table.conflict_log.unresolved > 0);
   if (waiting.length) {
-    const names = some(
-      waiting.map((table) => table.name),
-      3,
-    );
-    say(`Somebody has to decide ${plural(unresolved(live), "conflict")}: ${names}.`, "#/conflicts");
+    const text = `${plural(unresolved(live), "unresolved conflict")} in ${names(waiting)}. Readers see the newest value until you choose one.`;
+    found.push({ text, page: "Conflicts" });
   }
-  for (const table of all.filter(shortage).slice(0, 3)) {
-    say(`Table ${table.name} cannot merge: ${shortage(table)}`, "#/tables");
+  for (const table of first(shortage)) {
+    found.push({ text: `The merge of table ${table.name} is blocked. ${shortage(table)}` });
   }
-  for (const table of all
-    .filter((table) => Object.keys(table.budget_exceeded).length)
-    .slice(0, 3)) {
+  const blocked = all.filter((table) => isBlocked(table) && !shortage(table));
+  if (blocked.length) {
+    const text = `The merge of ${names(blocked)} is blocked. Each side keeps its own data until you merge them or choose a side.`;
+    found.push({ text, page: "Tables" });
+  }
+  for (const table of first((table) => Object.keys(table.budget_exceeded).length)) {
     const budgets = some(Object.keys(table.budget_exceeded));
-    say(`Table ${table.name} has given up ${budgets} that it kept for an absent node.`);
+    const text =
+      `Table ${table.name} has discarded merge information that it kept for a node that was down (budget exceeded: ${budgets}). ` +
+      "If that node accepted writes meanwhile, deleted data may return or expiries may differ after the merge. Otherwise nothing needs to be done.";
+    found.push({ text });
   }
-  const apart = all.filter(
-    (table) => !shortage(table) && table.pending_merges.some((held) => held.blocked),
-  );
-  if (apart.length) {
-    say(
-      `Tables wait to be joined: ${some(
-        apart.map((table) => table.name),
-        3,
-      )}.`,
-      "#/tables",
-    );
+  for (const table of first((table) => table.config_mismatch)) {
+    const text = `Table ${table.name} has a configuration mismatch, and is not replicated between these nodes: ${table.config_mismatch}`;
+    found.push({ text: sentence(text) });
   }
-  for (const table of all.filter((table) => table.config_mismatch).slice(0, 3)) {
-    say(`Table ${table.name}: ${table.config_mismatch}.`);
-  }
-  for (const table of all.filter((table) => table.missing_function).slice(0, 3)) {
-    say(`Table ${table.name}: ${table.missing_function}.`);
-  }
-  for (const clock of status.clocks.filter((clock) => clock.wrong)) {
-    const side = clock.ahead_ms > 0 ? "ahead of" : "behind";
-    say(`The clock of ${clock.node} is ${span(Math.abs(clock.ahead_ms))} ${side} the others.`);
-  }
-  for (const path of status.paths) say(`${path.peer}: ${path.problem}`);
-  if (status.discovery.error) say(`Discovery: ${status.discovery.error}`);
-  if (status.snapshots?.error) {
-    say(`No snapshot can be written in ${status.snapshots.dir}: ${status.snapshots.error}`);
-  }
-  for (const fault of status.faults) say(`The ${fault.what} failed: ${fault.cause}`);
-  const recent = status.refusals.filter((refusal) => status.now - refusal.at < REFUSAL_SHOWN);
-  for (const refusal of recent.slice(-2).reverse()) {
-    const ago = span(status.now - refusal.at);
-    say(`A link with ${refusal.peer} was refused ${ago} ago: ${refusal.reason}`);
+  for (const table of first((table) => table.missing_function)) {
+    found.push({ text: sentence(`Table ${table.name}: ${table.missing_function}`) });
   }
   return found;
 }
 
-/** Describes the lack of memory that keeps a table apart from a peer's, if there is one. */
+function ofMachine({ status }: Live): Remark[] {
+  const texts: string[] = [];
+  for (const clock of status.clocks.filter((clock) => clock.wrong)) {
+    const side = clock.ahead_ms > 0 ? "ahead of" : "behind";
+    const offset = span(Math.abs(clock.ahead_ms));
+    texts.push(
+      `The clock of ${clock.node} is ${offset} ${side} the other nodes. Check NTP on that machine`,
+    );
+  }
+  for (const path of status.paths) texts.push(`Link to ${path.peer}: ${path.problem}`);
+  if (status.discovery.error) {
+    texts.push(
+      `Discovery of other nodes fails, but existing links stay up: ${status.discovery.error}`,
+    );
+  }
+  if (status.snapshots?.error) {
+    const { dir, error } = status.snapshots;
+    texts.push(
+      `This node cannot write snapshots to ${dir}, so its data on disk is getting old: ${error}`,
+    );
+  }
+  for (const fault of status.faults) texts.push(`The ${fault.what} failed: ${fault.cause}`);
+  const recent = status.refusals.filter((refusal) => status.now - refusal.at < REFUSAL_SHOWN);
+  for (const refusal of recent.slice(-2).reverse()) {
+    const ago = span(status.now - refusal.at);
+    texts.push(`A link with ${refusal.peer} was refused ${ago} ago: ${refusal.reason}`);
+  }
+  return texts.map((text) => ({ text: sentence(text) }));
+}
+
+/** Describes the lack of memory that blocks the merge of a table, if there is one. */
 export function shortage(table: Table): string | undefined {
-  const short = table.pending_merges.find((held) => held.missing_memory)?.missing_memory;
+  const short = table.pending_merges.find((merge) => merge.missing_memory)?.missing_memory;
   if (!short) return undefined;
-  return `${short.node} lacks at least ${size(short.bytes)}. Raise its max-memory, or delete records.`;
+  return `${short.node} needs at least ${size(short.bytes)} more memory. Raise its max-memory or delete keys; the merge then starts automatically.`;
 }

@@ -1,14 +1,15 @@
 import { post } from "./api";
 import { remarks } from "./attention";
 import type { Live } from "./feed";
-import { count, plural, size, some, span, trip } from "./format";
-import type { Member, Status, Strict } from "./model";
-import { Action, Grid, Tag } from "./parts";
+import { byName, count, pageLink, plural, size, some, span, trip } from "./format";
+import { current, unreached } from "./islands";
+import type { Link, Member, Status, Strict } from "./model";
+import { Action, Grid, Tag, Text } from "./parts";
 import { Picture } from "./picture";
 import { bySite, type Group } from "./sites";
 import { Charts, SlowCommands } from "./traffic";
 
-/** Time without a link after which a node can be forgotten here, in milliseconds. */
+/** Time after which a node whose process has ended can be forgotten here, in milliseconds. */
 const GONE_FOR_LONG = 300_000;
 
 /** Age up to which the data from a linked node counts as current. Idle links are probed seldom. */
@@ -28,8 +29,10 @@ export function Cluster({ live }: { live: Live }) {
             <section class="remarks">
               <h2>Needs attention</h2>
               <ul>
-                {found.map(({ text, href }) => (
-                  <li>{href ? <a href={href}>{text}</a> : text}</li>
+                {found.map(({ text, page }) => (
+                  <li>
+                    <Text>{text}</Text> {page && <a href={pageLink(page)}>Open {page}</a>}
+                  </li>
                 ))}
               </ul>
             </section>
@@ -43,7 +46,10 @@ export function Cluster({ live }: { live: Live }) {
           <ul>
             {live.status.risks.map(({ danger, remedy }) => (
               <li>
-                {danger} <strong>{remedy}</strong>
+                <Text>{danger}</Text>{" "}
+                <strong>
+                  <Text>{remedy}</Text>
+                </strong>
               </li>
             ))}
           </ul>
@@ -57,11 +63,11 @@ export function Cluster({ live }: { live: Live }) {
         <section>
           <h2>Strict tables</h2>
           <StrictFacts {...live.status.strict} />
-          <StrictMembers {...live.status.strict} />
+          <StrictMembers strict={live.status.strict} status={live.status} />
         </section>
       )}
       <Charts live={live} />
-      {live.user.rights.includes("slowlog") && <SlowCommands status={live.status} />}
+      {live.user.permissions.includes("slowlog") && <SlowCommands status={live.status} />}
     </>
   );
 }
@@ -78,10 +84,10 @@ function Facts({ live: { status, tables, samples } }: { live: Live }) {
           {plural(keys, "key")} in {plural(tables.size, "table")}
         </dd>
         <dt>Clients</dt>
-        <dd>{clients ? `${count(clients.connected)} connected` : "no Redis port"}</dd>
+        <dd>{clients ? `${count(clients.connected)} connected` : "the Redis port is not open"}</dd>
         <dt>Snapshots</dt>
         <dd>{snapshotState(status)}</dd>
-        <dt>Running for</dt>
+        <dt>Uptime</dt>
         <dd>{span(status.now - status.started)}</dd>
       </dl>
     </section>
@@ -92,7 +98,7 @@ function snapshotState({ snapshots, now }: Status) {
   if (!snapshots) return "off";
   if (snapshots.error) return <Tag tone="bad">failed</Tag>;
   if (snapshots.saved_until === null) return "none yet";
-  return `complete as of ${span(now - snapshots.saved_until)} ago`;
+  return `contain all writes until ${span(now - snapshots.saved_until)} ago`;
 }
 
 function memory(used: number | null, limit: number | null) {
@@ -106,40 +112,70 @@ function memory(used: number | null, limit: number | null) {
   );
 }
 
-/** The age of this node's copy of a member's writes. */
-function age(member: Member, status: Status) {
-  const known = status.freshness.nodes.find((one) => one.node === member.name);
-  if (!known) return "–";
-  if (known.age_ms === null) return "not known";
-  return known.reachable && known.age_ms < CURRENT ? "current" : `up to ${span(known.age_ms)} old`;
+/** How far the writes of this node have reached another node. */
+function outgoing(link: Link | undefined, isSynced: boolean) {
+  if (!link) return "no link";
+  if (link.lag_ops > 0) return `${plural(link.lag_ops, "write")} behind`;
+  return isSynced ? "up to date" : "not synced";
 }
 
-function state(member: Member, isLinked: boolean, now: number) {
-  if (member.is_self) return <Tag tone="good">this{"\u00a0"}node</Tag>;
-  if (member.state === "up") {
-    // Other nodes may still hear it, or its silence has not lasted long enough.
-    return isLinked ? <Tag tone="good">up</Tag> : <Tag tone="bad">no{"\u00a0"}link</Tag>;
-  }
-  if (member.state === "left") return <Tag tone="calm">left</Tag>;
-  const words = {
-    none: "never linked",
-    timeout: "silent",
-    closed: "down",
-    refused: "down",
-    answered: "answers, but no link",
-  };
-  const { name } = member;
-  // A node that is silent for a moment, or that answers, is probably alive.
-  const isGone = member.evidence !== "answered" && now - member.since > GONE_FOR_LONG;
+/** How far the writes of another node have reached this node. */
+function incoming(member: Member, status: Status) {
+  const known = status.freshness.nodes.find((one) => one.node === member.name);
+  if (!known) return "–";
+  if (known.age_ms === null) return known.reachable ? "not synced" : "no link";
+  const age = span(known.age_ms);
+  if (known.reachable) return known.age_ms < CURRENT ? "up to date" : `up to ${age} behind`;
   return (
     <>
-      <Tag tone="bad">{words[member.evidence]}</Tag>{" "}
-      {isGone && (
+      no link <small class="note">last {age} may be missing</small>
+    </>
+  );
+}
+
+/** Why a node counts as down. */
+const EVIDENCE = {
+  none: "never linked with this node",
+  timeout: "no reply; may still be running",
+  closed: "connection closed",
+  refused: "connection refused",
+  answered: "no handshake; may still be running",
+};
+
+function State(props: { member: Member; isReached: boolean; now: number }) {
+  const { name, state, evidence, since } = props.member;
+  const time = <small>for {span(props.now - since)}</small>;
+  if (state === "left")
+    return (
+      <>
+        <Tag tone="calm">left</Tag> <small class="note">shut down cleanly</small>
+      </>
+    );
+  if (state === "up") {
+    // A node stays up for some seconds after its last link has closed.
+    return props.isReached ? (
+      <>
+        <Tag tone="good">up</Tag> {time}
+      </>
+    ) : (
+      <Tag tone="busy">unresponsive</Tag>
+    );
+  }
+  // A node that times out or replies may be accepting writes in a network partition.
+  const hasEnded = evidence === "closed" || evidence === "refused";
+  return (
+    <>
+      <Tag tone="bad">down</Tag> {time} <small class="note">{EVIDENCE[evidence]}</small>
+      {hasEnded && props.now - since > GONE_FOR_LONG && (
         <Action
           needs="operate"
           run={() => post("nodes/forget", { name })}
           label={`Forget ${name}`}
-          confirm={`Forget ${name} on all nodes? Do so only if it does not come back.`}
+          confirm={
+            `Forget ${name} on all nodes? Do this only if ${name} has stopped permanently. ` +
+            `It loses its vote for the strict tables, and the cluster stops remembering deletes for it. ` +
+            `If ${name} is still running in a network partition, deleted keys may return after the heal.`
+          }
         >
           Forget
         </Action>
@@ -148,105 +184,146 @@ function state(member: Member, isLinked: boolean, now: number) {
   );
 }
 
-/** The nodes that a member hears. Of many, those that it does not hear say more. */
-function heard(member: Member, up: Member[]): string {
-  const others = up.filter((other) => other.name !== member.name).map((other) => other.name);
+/** Says which of the other nodes a node has links with. Nodes that are down count as missing. */
+function reaches(member: Member, all: Member[]) {
+  const others = all.map((other) => other.name).filter((name) => name !== member.name);
   const missing = others.filter((other) => !member.linked_to.includes(other));
-  if (others.length < 5 || missing.length > others.length / 2) {
-    return some(member.linked_to, 4) || "nobody";
-  }
-  return missing.length ? `all but ${some(missing, 4)}` : "all others";
-}
-
-function siteHeading({ name, lag, isLate }: Group) {
+  if (others.length === 0) return "–";
+  if (missing.length === 0) return `${others.length} of ${others.length}`;
   return (
     <>
-      {name} {lag && <Tag tone={isLate ? "busy" : "calm"}>{lag}</Tag>}
+      <Tag tone="busy">
+        {others.length - missing.length} of {others.length}
+      </Tag>{" "}
+      <small class="note">not {some(missing, 3)}</small>
     </>
   );
 }
 
-function Members({ live: { status } }: { live: Live }) {
-  const up = status.nodes.filter((member) => member.state === "up");
-  const groups = bySite(status.nodes, status);
-  const members = groups.length ? groups.flatMap((group) => group.members) : status.nodes;
+function siteHeading({ name, state, tone }: Group) {
+  return (
+    <>
+      {name} {state && <Tag tone={tone}>{state}</Tag>}
+    </>
+  );
+}
+
+const NODE_COLUMNS = [
+  { name: "Node", hint: "The leader executes the writes of ordered tables on this side" },
+  { name: "State" },
+  { name: "Reaches", hint: "The other nodes with which this row's node has a link" },
+  {
+    name: "Replication to it",
+    hint: "Writes of this node that the row's node has not acknowledged",
+  },
+  {
+    name: "Replication from it",
+    hint: "How long this node may have missed writes of the row's node",
+  },
+  { name: "Round trip", number: true },
+  { name: "Memory", number: true },
+  { name: "Version", number: true },
+];
+
+function Members({ live: { status, tables } }: { live: Live }) {
+  const all = current(status);
+  const down = new Set(unreached(status));
+  const unsynced = new Set(
+    [...tables.values()].flatMap((table) => [
+      ...table.missing,
+      ...table.pending_merges.map((merge) => merge.peer),
+    ]),
+  );
+  const sorted = [...status.nodes].sort(byName);
+  const groups = bySite(sorted, status);
+  const members = groups.length ? groups.flatMap((group) => group.members) : sorted;
   const rows = members.map((member) => {
     const begun = groups.find((group) => group.members[0] === member);
     const link = status.links.find((link) => link.peer === member.name);
+    const isReached = member.state === "up" && !down.has(member.name);
+    const isPeer = !member.is_self && member.state !== "left";
+    const roles = [member.is_self && "this\u00a0node", member.name === status.leader && "leader"];
     return {
       key: `${member.name} ${member.started}`,
       heading: begun && siteHeading(begun),
       cells: [
         <>
-          {member.name}
-          {member.name === status.leader && <small> leader</small>}
+          {member.name} <small>{roles.filter(Boolean).join(", ")}</small>{" "}
+          <small class="note">{member.address}</small>
         </>,
-        state(member, link !== undefined, status.now),
-        member.release ?? "–",
+        <State member={member} isReached={isReached} now={status.now} />,
+        isReached ? reaches(member, all) : "–",
+        isPeer ? outgoing(link, !unsynced.has(member.name)) : "–",
+        incoming(member, status),
+        link ? trip(link.round_trip_micros) : "–",
         member.is_self
           ? memory(status.memory.used, status.memory.limit)
           : memory(link?.memory_used ?? null, link?.memory_limit ?? null),
-        span(status.now - member.since),
-        member.address,
-        link ? count(link.lag_ops) : "–",
-        link ? trip(link.round_trip_micros) : "–",
-        age(member, status),
-        member.state === "up" ? heard(member, up) : "–",
+        member.release ?? "–",
       ],
     };
   });
-  const heads = [
-    { name: "Node" },
-    { name: "State" },
-    { name: "Release" },
-    { name: "Memory", number: true },
-    { name: "Since", number: true },
-    { name: "Address" },
-    { name: "Behind", number: true },
-    { name: "Round trip", number: true },
-    { name: "Its data here" },
-    { name: "Hears" },
-  ];
-  return <Grid label="Nodes" heads={heads} rows={rows} />;
+  return <Grid label="Nodes" heads={NODE_COLUMNS} rows={rows} />;
 }
 
-function survival(survives: number | null) {
-  if (survives === null) return <Tag tone="bad">no majority</Tag>;
-  if (survives === 0) return <Tag tone="busy">no further failure</Tag>;
-  return <Tag tone="good">{plural(survives, "further failure")}</Tag>;
+function tolerance(survives: number | null) {
+  if (survives === null)
+    return <Tag tone="bad">this node does not reach a majority of the voters</Tag>;
+  if (survives === 0) return <Tag tone="busy">unavailable if one more voter fails</Tag>;
+  return <Tag tone="good">tolerates {plural(survives, "more voter failure")}</Tag>;
 }
 
-function StrictFacts({ survives, warnings, clock_offset_ms: offset }: Strict) {
+function StrictFacts({ nodes, survives, warnings, clock_offset_ms: offset }: Strict) {
+  const voters = nodes.filter((node) => node.votes);
+  const majority = Math.floor(voters.length / 2) + 1;
   return (
     <dl>
-      <dt>Voters survive</dt>
-      <dd>{survival(survives)}</dd>
+      <dt>Voters</dt>
+      <dd>
+        {voters.filter((voter) => voter.up).length} of {voters.length} up. Reads and writes of
+        strict tables need {majority}.
+      </dd>
+      <dt>Fault tolerance</dt>
+      <dd>{tolerance(survives)}</dd>
       {offset !== 0 && (
         <>
           <dt>Clock offset</dt>
-          <dd>{(offset > 0 ? "+" : "−") + span(Math.abs(offset))}</dd>
+          <dd>
+            The time of the strict tables is {span(Math.abs(offset))}{" "}
+            {offset > 0 ? "ahead of" : "behind"} the clocks, because the clocks have jumped. Keys
+            keep their remaining TTL.
+          </dd>
         </>
       )}
       {warnings.map((warning) => (
         <>
           <dt>Warning</dt>
-          <dd>{warning}</dd>
+          <dd>
+            <Text>{warning}</Text>
+          </dd>
         </>
       ))}
     </dl>
   );
 }
 
-function StrictMembers({ nodes: members, leader }: Strict) {
-  const hasZones = members.some((member) => member.zone);
+/** The state of a node that does not take part in the Raft group, in the words of the list Nodes. */
+function absence(name: string, status: Status) {
+  const states = status.nodes.filter((node) => node.name === name).map((node) => node.state);
+  if (states.includes("up")) return <Tag tone="busy">not connected to the Raft group</Tag>;
+  return states.includes("left") ? <Tag tone="calm">left</Tag> : <Tag tone="bad">down</Tag>;
+}
+
+function StrictMembers({ strict: { nodes, leader }, status }: { strict: Strict; status: Status }) {
+  const hasZones = nodes.some((node) => node.zone);
   // A node that lost its disk is listed twice for a while, so its name is no key.
-  const rows = members.map(({ name, zone, votes, up, lag }, at) => ({
+  const rows = [...nodes].sort(byName).map(({ name, zone, votes, up, lag }, at) => ({
     key: `${at}`,
     cells: [
       name,
       ...(hasZones ? [zone ?? "–"] : []),
-      !votes ? "learner" : up && name === leader ? "leader" : "voter",
-      up ? <Tag tone="good">up</Tag> : <Tag tone="bad">away</Tag>,
+      !votes ? "learner (no vote)" : up && name === leader ? "voter, Raft leader" : "voter",
+      up ? <Tag tone="good">up</Tag> : absence(name, status),
       lag === null ? "–" : count(lag),
     ],
   }));
@@ -255,7 +332,7 @@ function StrictMembers({ nodes: members, leader }: Strict) {
     ...(hasZones ? [{ name: "Zone" }] : []),
     { name: "Role" },
     { name: "State" },
-    { name: "Entries behind", number: true },
+    { name: "Log entries behind", number: true },
   ];
-  return <Grid label="Members for strict tables" heads={heads} rows={rows} />;
+  return <Grid label="Voters and learners" heads={heads} rows={rows} />;
 }

@@ -3,7 +3,7 @@ import { get, post } from "./api";
 import type { Live } from "./feed";
 import { hex, plural, span } from "./format";
 import type { Conflict, Conflicts as Listing, KeyEvent, Unresolved } from "./model";
-import { Action, Rights, Tag } from "./parts";
+import { Action, Permissions, Tag } from "./parts";
 
 const LISTED = "100";
 
@@ -39,10 +39,17 @@ export function Conflicts({ live }: { live: Live }) {
   return (
     <>
       <section>
-        <h2>To decide</h2>
-        {unresolved.length === 0 && <p class="empty">No key waits for a decision.</p>}
-        {unresolved.length > 0 && !live.user.rights.includes("write") && (
-          <p class="empty">The user {live.user.name} may look at these, and not decide them.</p>
+        <h2>Unresolved conflicts</h2>
+        {unresolved.length === 0 && <p class="empty">There are no unresolved conflicts.</p>}
+        {unresolved.length > 0 && (
+          <p class="empty">
+            These keys got different values on different nodes at the same time, for example during
+            a network partition. Each key keeps all its values until you choose one. Your choice is
+            replicated to all nodes.
+          </p>
+        )}
+        {unresolved.length > 0 && !live.user.permissions.includes("write") && (
+          <p class="empty">The user {live.user.name} has no permission to resolve conflicts.</p>
         )}
         {unresolved.map((open) => (
           <Open key={`${open.table} ${open.key_base64}`} open={open} now={now} done={load} />
@@ -51,15 +58,17 @@ export function Conflicts({ live }: { live: Live }) {
       </section>
       {settled.length > 0 && (
         <section>
-          <h2>Decided by people</h2>
+          <h2>Resolved manually</h2>
           {settled.map((one) => (
             <Settled key={`${one.table} ${one.id}`} conflict={one} now={now} done={load} />
           ))}
         </section>
       )}
       <section>
-        <h2>Decided by merges</h2>
-        {decided.length === 0 && <p class="empty">No merge has discarded anything.</p>}
+        <h2>Resolved automatically</h2>
+        {decided.length === 0 && (
+          <p class="empty">This node's conflict log has no discarded values.</p>
+        )}
         {decided.map((one) => (
           <Decided key={`${one.table} ${one.id}`} conflict={one} now={now} done={load} />
         ))}
@@ -81,7 +90,7 @@ interface Done {
 
 function Open({ open, now, done }: Done & { open: Unresolved }) {
   const [value, setValue] = useState<string | null>(null);
-  const mayWrite = useContext(Rights).includes("write");
+  const mayWrite = useContext(Permissions).includes("write");
   const resolve = async (choice: object) => {
     await post("conflicts/resolve", { table: open.table, key_base64: open.key_base64, ...choice });
     await done();
@@ -91,7 +100,7 @@ function Open({ open, now, done }: Done & { open: Unresolved }) {
       <h3>
         {open.key_text}{" "}
         <small>
-          in {open.table}, for {span(now - open.since)}
+          in table {open.table}, unresolved for {span(now - open.since)}
         </small>
       </h3>
       <div class="sides">
@@ -100,11 +109,13 @@ function Open({ open, now, done }: Done & { open: Unresolved }) {
             <Action
               needs="write"
               run={() => resolve({ take: sibling.dot })}
-              label={`Keep this value of ${sibling.dot}`}
+              label={`Keep this value, write ${sibling.dot}`}
             >
-              Keep this
+              Keep this value
             </Action>{" "}
-            {at === open.siblings.length - 1 && <Tag tone="calm">the newest: it is read</Tag>}
+            {at === open.siblings.length - 1 && (
+              <Tag tone="calm">newest: readers see this value</Tag>
+            )}
           </Side>
         ))}
       </div>
@@ -122,7 +133,7 @@ function Open({ open, now, done }: Done & { open: Unresolved }) {
               onInput={(event) => setValue(event.currentTarget.value)}
             />
             <Action needs="write" run={() => resolve({ value })}>
-              Write it
+              Save
             </Action>
           </>
         )}
@@ -130,7 +141,7 @@ function Open({ open, now, done }: Done & { open: Unresolved }) {
           needs="write"
           danger
           run={() => resolve({ delete: true })}
-          confirm={`Delete ${open.key_text} on all nodes?`}
+          confirm={`Delete the key ${open.key_text} with all its values on all nodes?`}
         >
           Delete the key
         </Action>
@@ -152,7 +163,7 @@ function Settled({ conflict, now, done }: Done & { conflict: Conflict }) {
       <h3>
         {conflict.key_text}{" "}
         <small>
-          in {table}, {span(now - conflict.settled!)} ago
+          in table {table}, resolved {span(now - conflict.settled!)} ago
         </small>
       </h3>
       <div class="sides">
@@ -161,9 +172,13 @@ function Settled({ conflict, now, done }: Done & { conflict: Conflict }) {
             <Action
               needs="write"
               run={() => write(event)}
-              confirm={`Replace what ${conflict.key_text} holds now by this?`}
+              confirm={
+                event.value_base64 === null
+                  ? `Delete the key ${conflict.key_text} on all nodes?`
+                  : `Overwrite the current value of ${conflict.key_text} with this value on all nodes?`
+              }
             >
-              {event.value_base64 === null ? "Delete after all" : "Write this after all"}
+              {event.value_base64 === null ? "Delete the key instead" : "Use this value instead"}
             </Action>
           </Side>
         ))}
@@ -183,7 +198,7 @@ function Decided({ conflict, now, done }: Done & { conflict: Conflict }) {
       <h3>
         {conflict.key_text}{" "}
         <small>
-          in {table}, {span(now - conflict.at)} ago by {conflict.policy}
+          in table {table}, resolved {span(now - conflict.at)} ago by the policy {conflict.policy}
         </small>
       </h3>
       <div class="sides">
@@ -200,6 +215,9 @@ function Decided({ conflict, now, done }: Done & { conflict: Conflict }) {
         <Action needs="write" run={undo}>
           Undo
         </Action>
+        <small>
+          Undo restores what the merge discarded, unless the key has been written since.
+        </small>
       </div>
     </article>
   );
@@ -217,7 +235,8 @@ function Side(props: { event: KeyEvent | null; now: number; children: preact.Com
       )}
       {event && (
         <small>
-          written by {event.dot}, {span(now - event.written)} ago
+          written on {event.dot.replace(/:[^:]*$/, "")}, {span(now - event.written)} ago (write{" "}
+          {event.dot})
         </small>
       )}
       <div>{props.children}</div>

@@ -15,6 +15,8 @@ const { compare } = new Intl.Collator("en", { numeric: true });
 /** A Redis pattern for what somebody typed: text without special characters is found anywhere. */
 const pattern = (text: string) => (/[*?[\\]/.test(text) ? text : `*${text}*`);
 
+const numbered = (database?: number | null) => (database == null ? undefined : `DB ${database}`);
+
 /** The page that searches the records of a table. */
 export function Data({ live, query }: { live: Live; query: URLSearchParams }) {
   const tables = [...live.tables.keys()].sort();
@@ -38,7 +40,7 @@ export function Data({ live, query }: { live: Live; query: URLSearchParams }) {
         </label>
         <datalist id="tables">
           {tables.map((name) => (
-            <option value={name} />
+            <option value={name} label={numbered(live.tables.get(name)?.database)} />
           ))}
         </datalist>
         <label>
@@ -117,7 +119,7 @@ function Found({ table, match, live }: { table: string; match: string; live: Liv
       type(record),
       <code>{(hex(record.value, record.value_base64) ?? record.value).slice(0, 120)}</code>,
       expiry(record, now),
-      record.members === null ? size(record.bytes) : plural(record.members, "member"),
+      record.members === null ? size(record.bytes) : plural(record.members, "element"),
     ],
   }));
   return (
@@ -153,11 +155,11 @@ function Found({ table, match, live }: { table: string; match: string; live: Liv
         <span class="empty" aria-live="polite">
           {busy
             ? "Searching…"
-            : `${plural(records.length, "key")} found${next ? ` among the first ${count(searched)} searched` : ""}.`}
+            : `${plural(records.length, "key")} found${next ? ` in the first ${count(searched)} records` : ""}.`}
         </span>
         {next && !busy && (
           <button type="button" onClick={() => load(next)}>
-            Search on
+            Search further
           </button>
         )}
       </div>

@@ -3,6 +3,8 @@ import type { LiveEvent, Sample, Status, Table, User } from "./model";
 /** The node's view of the cluster, as far as its events have told. */
 export interface Live {
   fault_injection: boolean;
+  /** True while the node closes the connections of Redis clients, because it has no majority. */
+  refuses_clients: boolean;
   /** The user that the node takes the browser for. */
   user: User;
   status: Status;
@@ -60,6 +62,7 @@ function advance(before: Live | null, event: LiveEvent): Live {
   const since = event.status.now - KEPT;
   return {
     fault_injection: event.fault_injection,
+    refuses_clients: event.refuses_clients,
     user: event.user,
     status: event.status,
     tables,

@@ -10,6 +10,14 @@ export const compact = (number: number) => short.format(number);
 export const plural = (number: number, thing: string) =>
   `${count(number)} ${thing}${number === 1 ? "" : "s"}`;
 
+/** Sorts by name, with n2 before n10. */
+export const byName = (one: { name: string }, other: { name: string }) =>
+  one.name.localeCompare(other.name, "en", { numeric: true });
+
+/** The address of a page of the dashboard, by its title. */
+export const pageLink = (title: string) =>
+  title === "Cluster" ? "#/" : `#/${title.toLowerCase().replace(" ", "-")}`;
+
 /** A number of milliseconds as a person would say it. */
 export function span(millis: number): string {
   const seconds = Math.max(0, millis) / 1000;

@@ -1,8 +1,9 @@
+import { byName } from "./format";
 import type { Member, Status } from "./model";
 
 /** Nodes that belong together in the picture. */
 export interface Island {
-  /** `here`: this node's island. `beyond`: not heard from here, perhaps alive. `ended`: down. */
+  /** `here`: this node's side. `beyond`: not reached, but maybe running. `ended`: not running. */
   kind: "here" | "beyond" | "ended";
   members: Member[];
   /** Pairs that are linked, and pairs of which one does not hear the other. */
@@ -10,8 +11,8 @@ export interface Island {
   gaps: [Member, Member][];
 }
 
-/** Divides the members by what this node hears of them. */
-export function islands(status: Status): Island[] {
+/** The nodes of the cluster by name, without those that have left. */
+export function current(status: Status): Member[] {
   const newest = new Map<string, Member>();
   for (const member of status.nodes) {
     // A restarted node is listed twice until its former process is forgotten.
@@ -19,8 +20,20 @@ export function islands(status: Status): Island[] {
     if (!known || known.started < member.started) newest.set(member.name, member);
   }
   const members = [...newest.values()].filter((member) => member.state !== "left");
-  members.sort((one, other) => one.name.localeCompare(other.name, "en", { numeric: true }));
-  const near = heard(members);
+  return members.sort(byName);
+}
+
+/** The names of the nodes that this node cannot reach, neither directly nor through others. */
+export function unreached(status: Status): string[] {
+  const members = current(status);
+  const near = reached(members, status);
+  return members.filter((member) => !near.has(member)).map((member) => member.name);
+}
+
+/** Divides the nodes into those that this node reaches, and the two kinds of others. */
+export function islands(status: Status): Island[] {
+  const members = current(status);
+  const near = reached(members, status);
   const kind = (member: Member): Island["kind"] => {
     if (near.has(member)) return "here";
     // The protocol of the members needs seconds to call a node down whose links are gone.
@@ -36,13 +49,18 @@ export function islands(status: Status): Island[] {
   return all.filter((one) => one.members.length > 0);
 }
 
-/** The members that this node hears, by itself or through others. */
-function heard(members: Member[]): Set<Member> {
-  const found = new Set(members.filter((member) => member.is_self));
+/** The nodes that this node reaches, directly or through others. */
+function reached(members: Member[], status: Status): Set<Member> {
+  const peers = new Set(status.links.map((link) => link.peer));
+  const found = new Set(members.filter((member) => member.is_self || peers.has(member.name)));
   // The loop also visits what is added meanwhile.
   for (const one of found) {
     for (const other of members) {
-      if (one.linked_to.includes(other.name) && other.linked_to.includes(one.name)) {
+      if (
+        other.state === "up" &&
+        one.linked_to.includes(other.name) &&
+        other.linked_to.includes(one.name)
+      ) {
         found.add(other);
       }
     }
@@ -65,16 +83,23 @@ function island(kind: Island["kind"], members: Member[]): Island {
   return { kind, members, links, gaps };
 }
 
+/** The state of nodes that this node cannot reach. */
+export function caption({ kind, members }: Island): string {
+  if (kind === "ended") return "Down";
+  return members.every((member) => member.state === "up")
+    ? "Unresponsive"
+    : "Down, may still be running";
+}
+
 /** The picture in words, for those who do not see it. */
 export function described(all: Island[]): string {
   const names = (island: Island) => island.members.map((member) => member.name).join(", ");
   return all
     .map((island) => {
-      if (island.kind === "beyond") return `Not heard from here: ${names(island)}.`;
-      if (island.kind === "ended") return `Down: ${names(island)}.`;
+      if (island.kind !== "here") return `${caption(island)}: ${names(island)}.`;
       const gaps = island.gaps.map(([one, other]) => `${one.name} and ${other.name}`);
-      const heard = `In this node's island: ${names(island)}.`;
-      return gaps.length ? `${heard} Cannot hear each other: ${gaps.join("; ")}.` : heard;
+      const up = `Up: ${names(island)}.`;
+      return gaps.length ? `${up} No link between ${gaps.join("; ")}.` : up;
     })
     .join(" ");
 }

@@ -5,11 +5,11 @@ import { unresolved } from "./attention";
 import { Cluster } from "./cluster";
 import { Conflicts } from "./conflicts";
 import { Data } from "./data";
-import { Drills } from "./drills";
+import { FaultInjection } from "./faults";
 import { follow, type Live } from "./feed";
-import { count } from "./format";
-import type { Status } from "./model";
-import { Rights } from "./parts";
+import { count, pageLink } from "./format";
+import { Permissions } from "./parts";
+import { serviceGroups, Services, type ServiceGroup } from "./service";
 import "./style.css";
 import { Tables } from "./tables";
 
@@ -40,43 +40,42 @@ function App() {
   const [live, setLive] = useState<Live | null>(null);
   const [page, query] = useRoute();
   useEffect(() => follow(setLive), []);
-  const verdict = live?.connected ? live.status.cluster_state : "no answer";
+  const groups = live ? serviceGroups(live) : [];
+  const { word, tone } = headline(live, groups);
   useEffect(() => {
-    if (live) document.title = `${verdict} · ${live.status.name} · Tombolo`;
-  }, [verdict, live?.status.name]);
+    if (live) document.title = `${word} · ${live.status.name} · Tombolo`;
+  }, [word, live?.status.name]);
   if (!live)
     return (
       <main>
-        <p class="empty">Asking the node…</p>
+        <p class="empty">Connecting to the node…</p>
       </main>
     );
-  const { rights } = live.user;
-  const pages: [string, string][] = [
-    ["", "Cluster"],
-    ["tables", "Tables"],
-  ];
-  if (rights.includes("read")) pages.push(["conflicts", "Conflicts"], ["data", "Data"]);
-  if (live.fault_injection && rights.includes("inject_faults")) pages.push(["drills", "Drills"]);
+  const { permissions } = live.user;
+  const pages = ["Cluster", "Tables"];
+  if (permissions.includes("read")) pages.push("Conflicts", "Data");
+  if (live.fault_injection && permissions.includes("inject_faults")) pages.push("Fault injection");
   const open = unresolved(live);
   return (
-    <Rights.Provider value={rights}>
+    <Permissions.Provider value={permissions}>
       <header>
-        <Verdict live={live} />
-        {live.connected && live.status.not_serving && (
-          <p class="verdict bad">
-            <strong role="status">not serving</strong> {live.status.not_serving}
-          </p>
-        )}
+        <h1 class={`verdict ${tone}`}>
+          <strong role="status">{word}</strong> {reason(live)}
+        </h1>
+        {live.connected && <Services status={live.status} groups={groups} />}
         <nav aria-label="Pages">
           <span class="product">Tombolo</span>
-          {pages.map(([path, name]) => (
-            <a href={`#/${path}`} aria-current={path === page ? "page" : undefined}>
+          {pages.map((name) => (
+            <a
+              href={pageLink(name)}
+              aria-current={pageLink(name) === `#/${page}` ? "page" : undefined}
+            >
               {name}
-              {path === "conflicts" && open > 0 && <span class="count">{count(open)}</span>}
+              {name === "Conflicts" && open > 0 && <span class="count">{count(open)}</span>}
             </a>
           ))}
           <span class="place">
-            {live.status.name} of {live.status.cluster}
+            node {live.status.name}, cluster {live.status.cluster}
           </span>
         </nav>
       </header>
@@ -85,40 +84,37 @@ function App() {
         {page === "tables" && <Tables live={live} />}
         {page === "conflicts" && <Conflicts live={live} />}
         {page === "data" && <Data live={live} query={query} />}
-        {page === "drills" && <Drills live={live} />}
+        {page === "fault-injection" && <FaultInjection live={live} />}
       </main>
       <footer>
-        Cluster {live.status.cluster}, as {live.status.name} at {live.status.address} sees it.
-        Tombolo {live.status.version}. You are the user {live.user.name}.{" "}
-        <a href="/login">Log in as another</a>
+        This is the cluster {live.status.cluster} as seen by node {live.status.name} (
+        {live.status.address}). Tombolo {live.status.version}. You are logged in as {live.user.name}
+        . <a href="/login">Switch user</a>
       </footer>
-    </Rights.Provider>
+    </Permissions.Provider>
   );
 }
 
-/** The state of the cluster in a word and a line, on every page. */
-function Verdict({ live }: { live: Live }) {
-  const { status } = live;
-  if (!live.connected) {
+/** Returns the first word of every page, which is usually the cluster state. */
+function headline(live: Live | null, groups: ServiceGroup[]) {
+  if (!live?.connected) return { word: "no connection", tone: "bad" };
+  const { cluster_state: state, strict } = live.status;
+  const isRefusing = groups.some((group) => group.tone === "bad");
+  const hasFault = isRefusing || strict?.unavailable || strict?.alarms.length;
+  // "healthy" only means that the nodes are linked and synced. Above refused writes it would mislead.
+  if (hasFault && TONES[state] === "good") return { word: "needs attention", tone: "bad" };
+  return { word: state, tone: hasFault ? "bad" : TONES[state] };
+}
+
+/** Returns the rest of the headline: the node's summary, without the cluster state at its start. */
+function reason({ connected, status: { name, cluster_state: state, summary } }: Live) {
+  if (!connected) {
     return (
-      <h1 class="verdict bad">
-        <strong role="status">no answer</strong> {status.name} does not answer. What you see is old.
-      </h1>
+      `The browser cannot reach ${name}, so this page is out of date. It reconnects automatically. ` +
+      "To see the cluster now, open the dashboard of another node."
     );
   }
-  return (
-    <h1
-      class={`verdict ${status.strict?.unavailable || status.strict?.alarms.length ? "bad" : TONES[status.cluster_state]}`}
-    >
-      <strong role="status">{status.cluster_state}</strong> {reason(status)}
-    </h1>
-  );
+  return summary.startsWith(state) ? summary.slice(state.length).replace(/^[:, ]+/, "") : summary;
 }
-
-/** The verdict's line, which mostly begins with the verdict itself. */
-const reason = ({ cluster_state: verdict, summary: verdict_line }: Status) =>
-  verdict_line.startsWith(verdict)
-    ? verdict_line.slice(verdict.length).replace(/^[:, ]+/, "")
-    : verdict_line;
 
 render(<App />, document.body);

@@ -89,13 +89,17 @@ export interface Preview {
 
 export interface Table {
   name: string;
+  /** The number with which Redis clients select the table, if it has one. */
+  database: number | null;
   kind: string;
   encoding: "bytes" | "typed";
   consistency: "eventual" | "ordered" | "zonal" | "strict";
   policy: string;
+  evict: string;
   ttl_ms: number | null;
   keys: number;
   bytes: number;
+  writable: boolean;
   complete: boolean;
   catching_up: boolean;
   missing: string[];
@@ -139,21 +143,23 @@ export interface SlowCommand {
   id: number;
   at: number;
   micros: number;
-  words: string[];
+  args: string[];
   address: string;
   client: string;
 }
 
 /** Kind of requests that a user may make. */
-export type Right = "read" | "set" | "delete" | "slowlog" | "write" | "operate" | "inject_faults";
+export type Permission =
+  "read" | "set" | "delete" | "slowlog" | "write" | "operate" | "inject_faults";
 
 export interface User {
   name: string;
-  rights: Right[];
+  permissions: Permission[];
 }
 
 export interface LiveEvent {
   fault_injection: boolean;
+  refuses_clients: boolean;
   user: User;
   status: Status;
   tables: Table[];

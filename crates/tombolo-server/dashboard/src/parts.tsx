@@ -1,9 +1,9 @@
 import { createContext, Fragment, type ComponentChildren } from "preact";
 import { useContext, useEffect, useRef, useState } from "preact/hooks";
-import type { Right } from "./model";
+import type { Permission } from "./model";
 
 /** What the user may do. */
-export const Rights = createContext<Right[]>([]);
+export const Permissions = createContext<Permission[]>([]);
 
 /** The width of an element, measured again whenever it changes. */
 export function useWidth<E extends Element>() {
@@ -19,11 +19,11 @@ export function useWidth<E extends Element>() {
 
 /**
  * A button that asks the node for something, and shows what it answers if it refuses. Users without
- * the right do not see it.
+ * the permission do not see it.
  */
 export function Action(props: {
   children: ComponentChildren;
-  needs: Right;
+  needs: Permission;
   run: () => Promise<unknown>;
   /** A question to confirm first. */
   confirm?: string;
@@ -32,7 +32,7 @@ export function Action(props: {
 }) {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState("");
-  const isAllowed = useContext(Rights).includes(props.needs);
+  const isAllowed = useContext(Permissions).includes(props.needs);
   const click = async () => {
     if (props.confirm && !window.confirm(props.confirm)) return;
     setBusy(true);
@@ -74,6 +74,8 @@ export interface Row {
 
 export interface Head {
   name: string;
+  /** Explains the column when the pointer rests on its name. */
+  hint?: string;
   /** Numbers stand at the right. */
   number?: boolean;
   /** Sorts by this column. */
@@ -90,6 +92,7 @@ export function Grid(props: { label: string; heads: Head[]; rows: Row[] }) {
     <th
       role="columnheader"
       scope="col"
+      title={head.hint}
       class={head.number ? "number" : ""}
       aria-sort={head.sorted ? "descending" : undefined}
     >
@@ -135,10 +138,14 @@ export function Grid(props: { label: string; heads: Head[]; rows: Row[] }) {
   );
 }
 
+/** A text of the node, in which backticks enclose commands and settings. */
+export function Text({ children }: { children: string }) {
+  return <>{children.split("`").map((part, at) => (at % 2 ? <code>{part}</code> : part))}</>;
+}
+
+export type Tone = "good" | "busy" | "bad" | "calm";
+
 /** A word with a colour. The word says everything, the colour only helps to find it. */
-export function Tag(props: {
-  tone: "good" | "busy" | "bad" | "calm";
-  children: ComponentChildren;
-}) {
+export function Tag(props: { tone: Tone; children: ComponentChildren }) {
   return <span class={`tag ${props.tone}`}>{props.children}</span>;
 }

@@ -1,8 +1,23 @@
-import { useWidth } from "./parts";
+// Draws the cluster as this node sees it.
+//
+// Without sites, the nodes that this node reaches form a ring with a line for each link, and the
+// nodes that are down stand beside it. With sites, each site is a disc that keeps its place during
+// a network partition, and one line stands for all links between two sites.
+
 import { compact, trip } from "./format";
-import { described, islands, type Island } from "./islands";
+import { caption, current, described, islands, type Island } from "./islands";
 import type { Member, Status } from "./model";
-import { arrange, bySite, describedSites, type Arrangement, type Disc } from "./sites";
+import { useWidth } from "./parts";
+import {
+  arrange,
+  bySite,
+  describedSites,
+  siteLinks,
+  trouble,
+  type Disc,
+  type Group,
+  type SiteLink,
+} from "./sites";
 
 /** Number of nodes from which on this node is in the middle of its ring, and names are turned. */
 const MANY = 13;
@@ -10,45 +25,63 @@ const MANY = 13;
 const FEW = 6;
 /** Width from which on islands stand side by side. */
 const WIDE = 560;
+/** Height of the line above the nodes that are down. */
+const CAPTION = 12;
 
 interface Placed {
   island: Island;
   radius: number;
+  /** Room around the ring for the names. */
+  margin: number;
   x: number;
   y: number;
-  /** The island's sites, and the factor by which they shrink to fit. Null without sites. */
-  sites: (Arrangement & { scale: number }) | null;
 }
 
-/** The cluster as a picture: each island is a ring of nodes, or a ring of sites. */
+/** The cluster as a picture, with a legend. */
 export function Picture({ status }: { status: Status }) {
-  const [ref, width] = useWidth<HTMLDivElement>();
+  const [ref, measured] = useWidth<HTMLDivElement>();
+  const width = Math.max(measured, 280);
   const all = islands(status);
-  const { placed, height, borders } = place(all, Math.max(width, 280), status);
-  const sites = bySite(
-    all.flatMap((island) => island.members),
-    status,
-  );
-  const label = [described(all), ...describedSites(sites)].join(" ");
+  const groups = bySite(current(status), status);
+  const here = all.find((island) => island.kind === "here");
   return (
     <div ref={ref} class="picture">
-      <svg role="img" aria-label={label} width={Math.max(width, 280)} height={height}>
-        {borders.map((border) => (
-          <Border {...border} />
-        ))}
-        {placed.map((one) =>
-          one.sites ? (
-            <Sites status={status} {...one} {...one.sites} />
-          ) : (
-            <Ring status={status} {...one} />
-          ),
+      {groups.length > 0 && here ? (
+        <Sites status={status} width={width} groups={groups} here={here} label={described(all)} />
+      ) : (
+        <Rings status={status} width={width} all={all} />
+      )}
+      <p class="legend" aria-hidden="true">
+        <span class="self">this node</span>
+        <span>up</span>
+        {here && here.gaps.length > 0 && <span class="hurt">up, but lacks a link</span>}
+        {all.length > 1 && <span class="down">down</span>}
+        {status.links.length > 0 && (groups.length > 0 || here!.members.length <= FEW) && (
+          <small>Times are round trips from this node.</small>
         )}
-      </svg>
+        {groups.length === 0 && here && here.members.length >= MANY && (
+          <small>Of the links between other nodes, only missing ones are drawn.</small>
+        )}
+      </p>
     </div>
   );
 }
 
-function place(all: Island[], width: number, status: Status) {
+function Rings({ status, width, all }: { status: Status; width: number; all: Island[] }) {
+  const { placed, height, borders } = place(all, width);
+  return (
+    <svg role="img" aria-label={described(all)} width={width} height={height}>
+      {borders.map((border) => (
+        <Border {...border} />
+      ))}
+      {placed.map((one) => (
+        <Ring status={status} {...one} />
+      ))}
+    </svg>
+  );
+}
+
+function place(all: Island[], width: number) {
   const beside = width >= WIDE;
   const weight = (island: Island) => Math.sqrt(island.members.length) + 1;
   const total = all.reduce((sum, island) => sum + weight(island), 0);
@@ -63,10 +96,9 @@ function place(all: Island[], width: number, status: Status) {
     const margin = many ? 92 : 56;
     const wanted = count === 1 ? 0 : many ? 190 : 85 + 10 * count;
     const radius = Math.max(0, Math.min(wanted, share / 2 - margin));
-    const sites = fitSites(island, status, share);
     // An odd number of nodes leaves the lowest part of a ring empty.
-    const empty = count % 2 && !sites ? radius * (1 - Math.cos(Math.PI / count)) : 0;
-    const tall = sites ? sites.height * sites.scale : 2 * (radius + margin) - empty;
+    const empty = count % 2 ? radius * (1 - Math.cos(Math.PI / count)) : 0;
+    const tall = 2 * (radius + margin) - empty + (island.kind === "here" ? 0 : 2 * CAPTION);
     if (end > 0 && island.kind === "beyond") {
       borders.push({
         x: beside ? end : width / 2,
@@ -76,7 +108,7 @@ function place(all: Island[], width: number, status: Status) {
       });
     }
     const x = beside ? end + share / 2 : width / 2;
-    placed.push({ island, radius, sites, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
+    placed.push({ island, radius, margin, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
     end += beside ? share : tall;
     height = beside ? Math.max(height, tall) : end;
   }
@@ -85,14 +117,7 @@ function place(all: Island[], width: number, status: Status) {
   return { placed, height, borders };
 }
 
-function fitSites(island: Island, status: Status, width: number): Placed["sites"] {
-  const groups = bySite(island.members, status);
-  if (groups.length === 0) return null;
-  const arranged = arrange(groups);
-  return { ...arranged, scale: Math.min(1, width / arranged.width) };
-}
-
-/** The line between this node's island and those that it does not hear. */
+/** The line between this node's side and the nodes that may be on another side. */
 function Border(props: { x: number; y: number; length: number; upright: boolean }) {
   const { x, y, length, upright } = props;
   const half = length / 2 - 12;
@@ -109,7 +134,7 @@ function Border(props: { x: number; y: number; length: number; upright: boolean 
   );
 }
 
-function Ring({ status, island, radius, x, y }: Placed & { status: Status }) {
+function Ring({ status, island, radius, margin, x, y }: Placed & { status: Status }) {
   const { members } = island;
   const many = members.length >= MANY;
   const inMiddle = (member: Member) => many && member.is_self;
@@ -125,11 +150,16 @@ function Ring({ status, island, radius, x, y }: Placed & { status: Status }) {
   const hurt = new Set(island.gaps.flat());
   return (
     <g class={`ring ${island.kind} ${many ? "many" : ""}`}>
-      <Links status={status} island={island} at={at} isNamed={() => members.length <= FEW} />
+      {island.kind !== "here" && (
+        <text class="caption" x={x} y={y - radius - margin + 6}>
+          {caption(island)}
+        </text>
+      )}
+      <Links status={status} island={island} at={at} isNamed={members.length <= FEW} />
       {members.map((member) => (
         <Spot
           member={member}
-          hurt={hurt.has(member)}
+          look={island.kind !== "here" ? "down" : hurt.has(member) ? "hurt" : ""}
           {...at(member)}
           angle={angles.get(member) ?? 0}
           turned={many && !inMiddle(member)}
@@ -139,44 +169,111 @@ function Ring({ status, island, radius, x, y }: Placed & { status: Status }) {
   );
 }
 
-/** An island whose nodes stand in the discs of their sites. */
-function Sites(props: Point & Arrangement & { status: Status; island: Island; scale: number }) {
-  const { status, island, discs, scale } = props;
-  const nodes = discs.flatMap((disc) => disc.nodes);
-  const points = new Map<Member, Point>(nodes.map((node) => [node.member, node]));
-  const x = props.x - scale * (props.left + props.width / 2);
-  const y = props.y - scale * (props.top + props.height / 2);
-  // The links to one site run close together, so only one of them has room for its figures.
-  const named = discs
-    .filter(({ group }) => discs.length <= FEW && !group.members.some((member) => member.is_self))
-    .map(({ group }) => group.members[0]);
-  const hurt = new Set(island.gaps.flat());
+/** The sites as discs with their nodes. `here` has the nodes that this node reaches. */
+function Sites(props: {
+  status: Status;
+  width: number;
+  groups: Group[];
+  here: Island;
+  label: string;
+}) {
+  const { status, width, groups, here } = props;
+  const { discs, left, top, ...box } = arrange(groups);
+  const scale = Math.min(1, width / box.width);
+  const height = box.height * scale;
+  // The texts shrink less than the picture, so that they stay readable on a phone.
+  const fontSize = `${13 * Math.min(1 / scale, 1.45)}px`;
+  const between = siteLinks(groups, here);
+  const label = [props.label, ...describedSites(groups, between)].join(" ");
+  const discOf = (group: Group) => discs[groups.indexOf(group)]!;
   return (
-    <g class={`ring sites ${island.kind}`} transform={`translate(${x} ${y}) scale(${scale})`}>
+    <svg
+      role="img"
+      aria-label={label}
+      style={{ fontSize }}
+      width={width}
+      height={height}
+      viewBox={`${left} ${top} ${box.width} ${box.height}`}
+    >
+      {between.map((link) => (
+        <Between
+          status={status}
+          link={link}
+          from={discOf(link.ends[0])}
+          to={discOf(link.ends[1])}
+          isNamed={groups.length <= FEW}
+        />
+      ))}
       {discs.map((disc) => (
-        <Site {...disc} />
+        <Site status={status} here={here} disc={disc} />
       ))}
-      <Links
-        status={status}
-        island={island}
-        at={(member) => points.get(member) ?? { x: 0, y: 0 }}
-        isNamed={(pair) => pair.some((member) => named.includes(member))}
-      />
-      {nodes.map((node) => (
-        <Spot {...node} hurt={hurt.has(node.member)} turned={false} />
-      ))}
+    </svg>
+  );
+}
+
+/** The one line between two sites, with the shortest round trip if this node is in one of them. */
+function Between(props: {
+  status: Status;
+  link: SiteLink;
+  from: Disc;
+  to: Disc;
+  isNamed: boolean;
+}) {
+  const { status, link, from, to } = props;
+  const length = Math.hypot(to.x - from.x, to.y - from.y);
+  const along = (distance: number) => ({
+    x: from.x + ((to.x - from.x) * distance) / length,
+    y: from.y + ((to.y - from.y) * distance) / length,
+  });
+  const start = along(from.radius);
+  const end = along(length - to.radius);
+  // The diagonals of four sites cross in their middles, where two texts would hide each other.
+  const isDiagonal = Math.hypot(from.x + to.x, from.y + to.y) < 1 && status.sites.length > 2;
+  const middle = along(
+    from.radius + (length - from.radius - to.radius) * (isDiagonal ? 0.25 : 0.5),
+  );
+  const own = link.ends.findIndex((site) => site.members.some((member) => member.is_self));
+  const remote = own < 0 ? [] : link.ends[1 - own]!.members.map((member) => member.name);
+  const trips = status.links
+    .filter(({ peer }) => remote.includes(peer))
+    .map((link) => link.round_trip_micros);
+  const text = trouble(link) || (props.isNamed && trips.length ? trip(Math.min(...trips)) : "");
+  const look = link.linked === 0 ? "gap" : `bond ${link.missing ? "late" : own < 0 ? "" : "own"}`;
+  return (
+    <g class={`between ${look}`}>
+      <line x1={start.x} y1={start.y} x2={end.x} y2={end.y} />
+      <text x={middle.x} y={middle.y + 4}>
+        {text}
+      </text>
     </g>
   );
 }
 
-function Site({ group, x, y, radius, isLow }: Disc) {
+/** A site with its nodes, and the links among them. */
+function Site({ status, here, disc }: { status: Status; here: Island; disc: Disc }) {
+  const { group, x, y, radius, isLow, nodes } = disc;
+  const isInside = (pair: Member[]) => pair.every((member) => group.members.includes(member));
+  const inside = {
+    ...here,
+    members: group.members,
+    links: here.links.filter(isInside),
+    gaps: here.gaps.filter(isInside),
+  };
+  const hurt = new Set(here.gaps.flat());
+  const look = (member: Member) =>
+    !here.members.includes(member) ? "down" : hurt.has(member) ? "hurt" : "";
+  const at = (member: Member) => nodes.find((node) => node.member === member)!;
   return (
-    <g class={`site ${group.isLate ? "late" : ""}`}>
+    <g class={`site ${group.tone}`}>
       <circle cx={x} cy={y} r={radius} />
       <text x={x} y={isLow ? y + radius + 19 : y - radius - 9}>
         {group.name}
-        <tspan dx={6}>{group.lag}</tspan>
+        <tspan dx={6}>{group.state}</tspan>
       </text>
+      <Links status={status} island={inside} at={at} isNamed={false} />
+      {nodes.map((node) => (
+        <Spot {...node} look={look(node.member)} turned={false} />
+      ))}
     </g>
   );
 }
@@ -191,7 +288,7 @@ function Links(props: {
   status: Status;
   island: Island;
   at: (member: Member) => Point;
-  isNamed: (pair: [Member, Member]) => boolean;
+  isNamed: boolean;
 }) {
   const { status, island, at, isNamed } = props;
   // Hundreds of links would hide those that are missing, so a large ring shows only this node's.
@@ -203,13 +300,7 @@ function Links(props: {
   return (
     <>
       {shown.map((pair) => (
-        <Bond
-          status={status}
-          pair={pair}
-          from={at(pair[0])}
-          to={at(pair[1])}
-          named={isNamed(pair)}
-        />
+        <Bond status={status} pair={pair} from={at(pair[0])} to={at(pair[1])} named={isNamed} />
       ))}
       {gaps.map(({ from, to }) => (
         <g class="gap">
@@ -235,7 +326,7 @@ function Bond(props: {
   const peer = pair[0].is_self ? pair[1] : pair[1].is_self ? pair[0] : null;
   const link = peer && status.links.find((link) => link.peer === peer.name);
   const lag = link?.lag_ops ?? 0;
-  const text = lag > 0 ? `${compact(lag)} behind` : trip(link?.round_trip_micros ?? 0);
+  const text = lag > 0 ? `${compact(lag)} writes behind` : trip(link?.round_trip_micros ?? 0);
   return (
     <g class={`bond ${link ? "own" : ""} ${lag > 1000 ? "late" : ""}`}>
       <line x1={from.x} y1={from.y} x2={to.x} y2={to.y} />
@@ -248,10 +339,12 @@ function Bond(props: {
   );
 }
 
-function Spot(props: Point & { member: Member; hurt: boolean; angle: number; turned: boolean }) {
+function Spot(
+  props: Point & { member: Member; look: "" | "hurt" | "down"; angle: number; turned: boolean },
+) {
   const { member, x, y, angle, turned } = props;
   // Between neighbours on a large ring a missing link is too short to be seen.
-  const look = `spot ${member.is_self ? "self" : ""} ${props.hurt ? "hurt" : ""}`;
+  const look = `spot ${member.is_self ? "self" : ""} ${props.look}`;
   const most = turned ? 12 : 18;
   const name = member.name.length > most ? `${member.name.slice(0, most - 1)}…` : member.name;
   if (!turned) {

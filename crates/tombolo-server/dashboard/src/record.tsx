@@ -43,12 +43,12 @@ export function Detail(props: {
   const cut = isCut(record.value_base64, record.bytes);
   const bytes = hex(record.value, record.value_base64);
   return (
-    <dialog ref={dialog} onClose={props.close} aria-label="Record">
+    <dialog ref={dialog} onClose={props.close} aria-label="Key details">
       <h2>{record.key}</h2>
       <p>
         {type(record)}, {cut && record.members !== null && "about "}
         {size(record.bytes)}, expires: {expiry(record, now)}
-        {cut && record.members === null && ". Only the beginning is shown."}
+        {cut && record.members === null && ". The value is too long to show in full."}
       </p>
       {record.members !== null ? (
         <Members name={key} />
@@ -78,7 +78,7 @@ export function Detail(props: {
           needs="delete"
           danger
           run={remove}
-          confirm={`Delete ${record.key}${isBag ? " with all its objects" : ""} on all nodes?`}
+          confirm={`Delete the key ${record.key}${isBag ? " with all its values" : ""} on all nodes?`}
         >
           Delete
         </Action>
@@ -118,7 +118,7 @@ function Members({ name }: { name: { table: string; key_base64: string } }) {
       {error}
     </p>
   );
-  if (!page) return problem || <p class="empty">Reading…</p>;
+  if (!page) return problem || <p class="empty">Loading…</p>;
   const { columns, next } = page;
   const texts = (row: Cell[]) =>
     columns[1] === "fields" ? [shown(row[0]!), pairs(row.slice(1))] : row.map(shown);
@@ -129,7 +129,7 @@ function Members({ name }: { name: { table: string; key_base64: string } }) {
   return (
     <>
       <div class="members" key={cursors.length}>
-        <Grid label="Members" heads={columns.map((name) => ({ name }))} rows={rows} />
+        <Grid label="Elements" heads={columns.map((name) => ({ name }))} rows={rows} />
       </div>
       <div class="bar">
         <button
@@ -147,7 +147,7 @@ function Members({ name }: { name: { table: string; key_base64: string } }) {
           Next
         </button>
         <span class="empty">
-          Page {count(cursors.length + 1)}, {plural(page.members, "member")} in all
+          Page {count(cursors.length + 1)}, {plural(page.members, "element")} in total
         </span>
       </div>
       {problem}

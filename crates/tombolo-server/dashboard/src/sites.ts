@@ -1,4 +1,5 @@
 import { count } from "./format";
+import { unreached, type Island } from "./islands";
 import type { Member, Status } from "./model";
 
 /** Lag above which a site stands out, in milliseconds. The alert has the same limit. */
@@ -7,44 +8,89 @@ const LATE = 10_000;
 /** Members of one site, with the words that describe the site. */
 export interface Group {
   name: string;
-  /** The site's lag. Empty for the members whose site is not known. */
-  lag: string;
-  isLate: boolean;
+  /** For example "this site", "0.4 s behind" or "down". Empty if there is nothing to say. */
+  state: string;
+  tone: "calm" | "busy" | "bad";
   members: Member[];
 }
 
 /** Divides `members` by site. The result is empty if this node knows no sites. */
 export function bySite(members: Member[], status: Status): Group[] {
   if (status.sites.length === 0) return [];
-  const groups = status.sites.map((site) => ({
-    name: site.name || "no zone",
-    lag: site.nodes.includes(status.name) ? "this site" : behind(site.lag_ms),
-    isLate: site.lag_ms > LATE,
-    members: members.filter((member) => site.nodes.includes(member.name)),
-  }));
+  const down = new Set(unreached(status));
+  const groups = status.sites.map((site): Group => {
+    const nodes = members.filter((member) => site.nodes.includes(member.name));
+    const group = { name: site.name || "no zone", members: nodes };
+    if (site.nodes.includes(status.name)) return { ...group, state: "this site", tone: "calm" };
+    // The lag of a site that is down stays 0 until a client writes, so it would mislead.
+    if (nodes.every((member) => down.has(member.name))) {
+      const word = nodes.some((member) => member.state === "down") ? "down" : "unresponsive";
+      return { ...group, state: word, tone: "bad" };
+    }
+    return { ...group, state: behind(site.lag_ms), tone: site.lag_ms > LATE ? "busy" : "calm" };
+  });
   const rest = members.filter((member) => !groups.some((group) => group.members.includes(member)));
-  groups.push({ name: "site not known", lag: "", isLate: false, members: rest });
+  groups.push({ name: "site unknown", state: "", tone: "calm", members: rest });
   return groups.filter((group) => group.members.length > 0);
 }
 
+/** All links between two sites, which the picture draws as one line. */
+export interface SiteLink {
+  ends: [Group, Group];
+  /** Number of links that are up, and of those that are missing between nodes that are up. */
+  linked: number;
+  missing: number;
+}
+
+/** Sums up the links for each pair of sites. `here` has the nodes that this node reaches. */
+export function siteLinks(groups: Group[], here: Island): SiteLink[] {
+  const isReached = (group: Group) => group.members.some((member) => here.members.includes(member));
+  const pairs = groups.flatMap((one, at) =>
+    groups.slice(at + 1).map((other): [Group, Group] => [one, other]),
+  );
+  // This node cannot know whether two sites that are both down reach each other.
+  return pairs
+    .filter((ends) => ends.some(isReached))
+    .map((ends) => {
+      const joins = (pair: Member[]) =>
+        ends.every((end) => pair.some((member) => end.members.includes(member)));
+      return {
+        ends,
+        linked: here.links.filter(joins).length,
+        missing: here.gaps.filter(joins).length,
+      };
+    });
+}
+
+/** Describes what is wrong between two sites. Empty if all their nodes that are up are linked. */
+export function trouble({ linked, missing }: SiteLink): string {
+  if (linked === 0) return "no link";
+  return missing > 0 ? `${linked} of ${linked + missing} links` : "";
+}
+
 function behind(millis: number) {
+  if (millis === 0) return "up to date";
   const seconds = millis / 1000;
   return `${millis > LATE ? count(Math.round(seconds)) : seconds.toFixed(1)} s behind`;
 }
 
 /** The sites in words, for those who do not see the picture. */
-export function describedSites(groups: Group[]): string[] {
-  return groups.map(({ name, lag, members }) => {
+export function describedSites(groups: Group[], links: SiteLink[]): string[] {
+  const sites = groups.map(({ name, state, members }) => {
     const names = members.map((member) => member.name).join(", ");
-    return `${lag ? `${name}, ${lag}` : name}: ${names}.`;
+    return `${state ? `${name}, ${state}` : name}: ${names}.`;
   });
+  const between = links
+    .filter(trouble)
+    .map((link) => `${link.ends[0].name} to ${link.ends[1].name}: ${trouble(link)}.`);
+  return [...sites, ...between];
 }
 
 /** Distance from the middle of a node to the edge of its site's disc. It leaves room for a name. */
 const RIM = 42;
 /** Distance between neighbouring nodes, and between neighbouring discs. */
 const NODES_APART = 72;
-const DISCS_APART = 64;
+const DISCS_APART = 110;
 /** Room around the discs: at the sides, and for the sites' names above and below. */
 const SIDE = 24;
 const CAPTION = 28;

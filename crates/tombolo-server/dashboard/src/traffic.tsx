@@ -28,17 +28,21 @@ export function Charts({ live: { samples, status } }: { live: Live }) {
           : null;
       });
     const charts = [
-      { title: "Commands a second", values: rate((it) => it.clients?.commands), show: compact },
+      { title: "Commands per second", values: rate((it) => it.clients?.commands), show: compact },
       {
-        title: "Time of a command, p99",
+        title: "Command latency, p99",
         values: level((it) => it.clients?.p99_micros),
         show: trip,
       },
-      { title: "Error replies a second", values: rate((it) => it.clients?.errors), show: compact },
+      {
+        title: "Error replies per second",
+        values: rate((it) => it.clients?.errors),
+        show: compact,
+      },
       { title: "Clients", values: level((it) => it.clients?.connected), show: count },
-      { title: "Keys read a second", values: rate((it) => it.clients?.reads), show: compact },
-      { title: "Writes a second, all nodes", values: rate((it) => it.changes), show: compact },
-      { title: "Writes the slowest peer lacks", values: level((it) => it.lag_ops), show: compact },
+      { title: "Keys read per second", values: rate((it) => it.clients?.reads), show: compact },
+      { title: "Writes per second, cluster", values: rate((it) => it.changes), show: compact },
+      { title: "Replication lag, in writes", values: level((it) => it.lag_ops), show: compact },
       {
         title: "Memory",
         values: level((it) => it.memory / MIB),
@@ -76,14 +80,14 @@ export function SlowCommands({ status }: { status: Status }) {
   }, [Math.floor(status.now / SLOW_PAUSE)]);
   const heads = [
     { name: "Command" },
-    { name: "Time", number: true },
+    { name: "Duration", number: true },
     { name: "When", number: true },
     { name: "Client" },
   ];
   const rows = (commands ?? []).slice(0, all ? undefined : SLOW_SHOWN).map((command) => ({
     key: `${command.id}`,
     cells: [
-      <code>{command.words.join(" ").slice(0, 200)}</code>,
+      <code>{command.args.join(" ").slice(0, 200)}</code>,
       trip(command.micros),
       `${span(status.now - command.at)} ago`,
       `${command.client} ${command.address}`,

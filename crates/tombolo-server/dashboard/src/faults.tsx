@@ -2,8 +2,8 @@ import { post } from "./api";
 import type { Live } from "./feed";
 import { Action, Grid, Tag } from "./parts";
 
-/** The page for practising: it cuts this node off from others, and heals the cut. */
-export function Drills({ live: { status } }: { live: Live }) {
+/** The page for practising a network partition: it cuts links of this node, and restores them. */
+export function FaultInjection({ live: { status } }: { live: Live }) {
   const others = new Set(status.nodes.filter((one) => !one.is_self).map((one) => one.name));
   const cut = (peer: string) => post("fault-injection/cut", { peer });
   const cutAll = async () => {
@@ -14,25 +14,25 @@ export function Drills({ live: { status } }: { live: Live }) {
     cells: [
       name,
       status.cuts.includes(name) ? (
-        <Tag tone="bad">cut off</Tag>
+        <Tag tone="bad">cut</Tag>
       ) : (
-        <Action needs="inject_faults" danger run={() => cut(name)} label={`Cut off ${name}`}>
-          Cut off
+        <Action needs="inject_faults" danger run={() => cut(name)} label={`Cut link to ${name}`}>
+          Cut link
         </Action>
       ),
     ],
   }));
   return (
     <section>
-      <h2>Drills</h2>
+      <h2>Fault injection</h2>
       <p>
-        A drill breaks links of {status.name} for real. Both sides go on reading and writing, and
-        become equal again after the heal.
+        Cut the links from {status.name} to other nodes to practise a network partition. Clients are
+        really affected: a side without a majority of the voters refuses requests to strict tables.
+        The other tables accept writes on both sides, and merge after you press Heal.
       </p>
-      <Grid label="Links" heads={[{ name: "Node" }, { name: "Link" }]} rows={rows} />
       <div class="bar">
         <Action needs="inject_faults" danger run={cutAll}>
-          Cut off all
+          Cut all links
         </Action>
         <Action needs="inject_faults" run={() => post("fault-injection/heal")}>
           Heal
@@ -41,9 +41,13 @@ export function Drills({ live: { status } }: { live: Live }) {
           needs="inject_faults"
           run={() => post("fault-injection/rehearse", { on: !status.rehearsing })}
         >
-          {status.rehearsing ? "Join the tables" : "Keep tables apart after the heal"}
+          {status.rehearsing ? "Allow merges" : "Block merges after the heal"}
         </Action>
       </div>
+      <p class="empty">
+        While merges are blocked, the page Tables previews what each would change.
+      </p>
+      <Grid label="Links" heads={[{ name: "Node" }, { name: "Link" }]} rows={rows} />
     </section>
   );
 }
