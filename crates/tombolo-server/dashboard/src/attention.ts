@@ -44,7 +44,7 @@ function ofService({ status }: Live): Remark[] {
   }
   const { strict, missing, not_serving } = status;
   const texts = [
-    missing.length > 0 && `This node is not ready: ${missing.join("; ")}`,
+    ...missing.map((reason) => `Not ready: ${reason}`),
     strict?.unavailable && `Strict tables are unavailable. ${capital(strict.unavailable)}`,
     ...(strict?.alarms ?? []).map((alarm) => `Alarm of the strict tables: ${alarm}`),
     missing.length === 0 &&
