@@ -8,10 +8,10 @@ const fs = require('node:fs');
 const Redis = require('ioredis');
 
 async function main(node, command, user, item, count) {
-  const redis = new Redis(`redis://${node}/${command === 'setup' ? 0 : 5}`);
+  const redis = new Redis(`redis://${node}/${command === 'setup' ? 0 : 10}`);
   if (command === 'setup') {
     await redis.function('LOAD', 'REPLACE', fs.readFileSync(`${__dirname}/cart.lua`));
-    await redis.call('TOMBOLO', 'CREATE', 'carts', 'POLICY', 'lua(merge_carts)', 'INDEX', 5);
+    await redis.call('TOMBOLO', 'CREATE', 'carts', 'POLICY', 'lua(merge_carts)', 'INDEX', 10);
   } else if (command === 'put') {
     await redis.fcall('put_item', 1, user, item, Number(count));
   } else {

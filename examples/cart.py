@@ -12,12 +12,12 @@ from pathlib import Path
 import redis
 
 node, command, *words = sys.argv[1:]
-carts = redis.Redis.from_url(f"redis://{node}/5")
+carts = redis.Redis.from_url(f"redis://{node}/10")
 
 if command == "setup":
     admin = redis.Redis.from_url(f"redis://{node}")
     admin.function_load(Path(__file__).with_name("cart.lua").read_text(), replace=True)
-    admin.execute_command("TOMBOLO", "CREATE", "carts", "POLICY", "lua(merge_carts)", "INDEX", 5)
+    admin.execute_command("TOMBOLO", "CREATE", "carts", "POLICY", "lua(merge_carts)", "INDEX", 10)
 elif command == "put":
     user, item, count = words
     carts.fcall("put_item", 1, user, item, int(count))

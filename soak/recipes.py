@@ -81,7 +81,7 @@ def three_machines(folder):
     move_from_redis(folder, operator)
     commands(plain, operator)
     # On a node's own machine, only the commands that ask other nodes need more.
-    machines["node-1"].run(quoted("how-to/resolve-conflicts.md", "create carts"))
+    machines["node-1"].run(quoted("how-to/resolve-conflicts.md", "create practice"))
     machines["node-1"].run(quoted("how-to/resolve-conflicts.md", "cart:17 tent"))
     assert "--ca FILE" in machines["node-1"].run("tombolo verify || true")
     wait_for_prometheus()
