@@ -216,7 +216,7 @@ def judge(expected, found):
     expected, found = ([line for line in lines if not line.startswith("REPEATED")]
                        for lines in (expected, found))
     if found == expected:
-        return "works", f"{repeated} calls failed after the kill" if repeated else ""
+        return "works", f"calls repeated after the kill: {repeated}" if repeated else ""
     same = 0
     while same < min(len(found), len(expected)) and found[same] == expected[same]:
         same += 1
@@ -304,7 +304,7 @@ def try_with_sentinel(nodes, _server, command, name):
     nodes.heal()
     wait_for(nodes.whole, "the split is healed")
     verb = "follows" if has_moved else "does not follow"
-    return expected, found, f"{verb} the majority of a split"
+    return expected, found, f"{verb} the majority in a partition"
 
 
 def check_balancer_in_split(nodes):
@@ -371,8 +371,8 @@ def try_with_splits(nodes, command, name):
         side = "majority" if is_in_majority else "minority"
         print(f"{name} in the {side} | {result} | {remark}", flush=True)
         if result != "works":
-            return f"use a strict table; fails in the {side} of a split"
-    return "use a strict table: works through a split"
+            return f"use a strict table; fails in the {side} of a partition"
+    return "use a strict table; works during a partition"
 
 
 def programs(wanted):
