@@ -1,4 +1,4 @@
-// A shopping cart that merges after a split, with ioredis.
+// A shopping cart that merges after a network partition, with ioredis.
 //
 //     node cart.js HOST:PORT setup
 //     node cart.js HOST:PORT put USER ITEM COUNT

@@ -1,6 +1,6 @@
 #!lua name=carts
--- A cart is JSON such as {"tea":[2,1]}: each item has a count and a version. An item that was taken
--- out stays with the count 0, or a merge would bring it back.
+-- A cart is JSON such as {"tea":[2,1]}: each item has a count and a version. A removed item stays
+-- in the cart with the count 0, because a merge would otherwise bring it back.
 
 -- FCALL put_item 1 USER ITEM COUNT
 redis.register_function('put_item', function(keys, args)
@@ -10,8 +10,8 @@ redis.register_function('put_item', function(keys, args)
   return redis.call('SET', keys[1], cjson.encode(cart))
 end)
 
--- The table calls this with the carts of both sides of a split. For each item the higher version
--- wins, and then the higher count.
+-- The conflict function. It gets the carts of both sides of a network partition. For each item the
+-- higher version wins, and then the higher count.
 redis.register_function('merge_carts', function(_, carts)
   local merged = {}
   for _, cart in ipairs(carts) do

@@ -1,4 +1,4 @@
-"""A shopping cart that merges after a split, with redis-py.
+"""A shopping cart that merges after a network partition, with redis-py.
 
     cart.py HOST:PORT setup
     cart.py HOST:PORT put USER ITEM COUNT

@@ -16,7 +16,8 @@ pub struct Conflict {
     pub at: SystemTime,
     /// Name of the table.
     pub table: String,
-    /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
+    /// The key. It is serialized as two fields: as text in `key`, and as exact bytes in
+    /// `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
     /// The key, formatted for display. In a bag, this includes the value.
@@ -30,7 +31,8 @@ pub struct Conflict {
     pub kept: Option<KeyEvent>,
     /// The writes that were discarded. If the conflict is unresolved, all conflicting writes.
     pub lost: Vec<KeyEvent>,
-    /// The time at which a conflict that was unresolved at first was resolved.
+    /// If the conflict was logged as unresolved and has been resolved since, the time of that
+    /// resolution.
     #[serde(default, with = "json::maybe_time")]
     pub settled: Option<SystemTime>,
 }
@@ -41,7 +43,8 @@ pub struct Conflict {
 pub struct Unresolved {
     /// Name of the table.
     pub table: String,
-    /// The key. JSON has it twice: as text in `key`, and byte for byte in `key_base64`.
+    /// The key. It is serialized as two fields: as text in `key`, and as exact bytes in
+    /// `key_base64`.
     #[serde(flatten, with = "json::key")]
     pub key: Vec<u8>,
     /// The key, formatted for display. In a bag, this includes the value.
@@ -64,10 +67,11 @@ pub struct KeyEvent {
     /// Time of the write, by the hybrid logical clock.
     #[serde(with = "json::time")]
     pub written: SystemTime,
-    /// The value for display, which is JSON in a typed table. JSON has it in `value`.
+    /// The value, formatted for display; Rust values are shown as JSON. The serialized field is
+    /// named `value`.
     #[serde(rename = "value")]
     pub value_text: Option<String>,
-    /// The value; `None` for a delete. JSON has it in `value_base64`.
+    /// The value; `None` for a delete. The serialized field is named `value_base64`.
     #[serde(rename = "value_base64", with = "json::value")]
     pub value: Option<Vec<u8>>,
     /// Time at which the record expires.

@@ -13,9 +13,9 @@ use tombolo_core::some_of;
 /// reply behind its writes. So when the reply arrives, this node has everything that the peer wrote
 /// before the ping. The age of that ping is therefore a bound on the age of the data.
 ///
-/// In a healthy cluster, the bound is at most about 250 ms while the application keeps querying it,
-/// and 1.3 s after 10 s without a query. In an idle cluster of more than nine nodes, the first
-/// query can return many seconds.
+/// Nodes ping more often while the application queries the freshness. In a healthy cluster, the
+/// bound is then at most about 250 ms. After 10 s without a query, the next query can return up to
+/// 1.3 s. In an idle cluster of more than nine nodes, the first query can return many seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct Freshness {
     /// The bound for each other node, except nodes that have shut down cleanly.

@@ -53,9 +53,10 @@ pub struct Status {
     /// Reasons why the node is not ready. See
     /// `Node::wait_for_ready`.
     pub missing: Vec<String>,
-    /// Why clients should use another node, as reported by `/ready?majority`. `None` if this node
-    /// is ready and has a majority. Without a majority, the node still accepts writes to tables
-    /// that are not strict.
+    /// The reason why clients should use another node: this node is not ready, or does not reach a
+    /// majority of the nodes. The HTTP route `/ready?majority` reports the same. `None` if this
+    /// node is ready and has a majority. Without a majority, the node still accepts writes to
+    /// tables that are not strict.
     pub not_serving: Option<String>,
     /// The group of nodes within which this node counts its majority.
     pub failover_scope: FailoverScope,
@@ -71,22 +72,22 @@ pub struct Status {
     pub discovery: DiscoveryStatus,
     /// The most recent connections that this node or the other node rejected, oldest first.
     pub refusals: Vec<Refusal>,
-    /// The nodes that this node is disconnected from by fault injection.
+    /// The nodes that `Admin::cut` has disconnected from this node, to simulate a network fault.
     pub cuts: Vec<String>,
     /// True while all merges are blocked so that they can be previewed. See `Admin::rehearse`.
     pub rehearsing: bool,
-    /// The default leader on this node's side of the cluster, which writes the resolutions of
-    /// conflicts. See `Node::leader`.
+    /// The name of the default leader among the nodes that this node is connected to. That leader
+    /// also writes the value that resolves a conflict. See `Node::leader`.
     pub leader: String,
-    /// Clocks of this node's machine and of those of the linked nodes.
+    /// Clocks of this node's machine and of those of the connected nodes.
     pub clocks: Vec<ClockStatus>,
-    /// The other nodes that are linked, and have every table that this node has.
+    /// The other nodes that are connected, and have every table that this node has.
     pub available: Vec<String>,
     /// The other nodes that are not connected, except those that have shut down cleanly.
     pub unavailable: Vec<String>,
     /// The nodes in `available` with which every table is synced.
     pub joined: Vec<String>,
-    /// Linked nodes whose tables differ from this node's.
+    /// Connected nodes whose tables differ from this node's.
     pub peer_tables: Vec<PeerTables>,
     /// Upper bounds on how stale this node's copy of each other node's writes may be.
     pub freshness: Freshness,
@@ -132,9 +133,9 @@ pub enum ClusterState {
     /// network partition wrote to a table that requires a manual merge, or two nodes have
     /// incompatible configurations for it.
     MergeBlocked,
-    /// A call, such as a script, has stopped making progress on this node, and the node has
-    /// cancelled it. Unless the table is strict, this node leads the table only while no other node
-    /// can.
+    /// A request, such as a Lua script, has stopped making progress on this node, and the node has
+    /// cancelled it. Another node becomes the leader of the affected table if one is available,
+    /// unless the table is strict.
     Stuck,
     /// Some nodes are down, and their processes are known to have ended without a clean shutdown.
     /// All running nodes reach each other. The nodes that are down remain in the cluster until they
@@ -159,9 +160,9 @@ pub struct SiteStatus {
     pub name: String,
     /// The names of the site's nodes that this node has ever been connected to.
     pub nodes: Vec<String>,
-    /// How far the site is behind: for how long this node has had a write that no node of the site
-    /// has confirmed. It is 0 for this node's own site, and at least one round trip while clients
-    /// write. Strict tables do not count.
+    /// The replication lag of the site: the age of the oldest write on this node that no node of
+    /// the site has confirmed. It is 0 for this node's own site. For other sites, it is at least
+    /// one round trip while clients write. Strict tables do not count.
     #[serde(with = "json::millis", rename = "lag_ms")]
     pub lag: Duration,
 }
@@ -205,10 +206,12 @@ pub struct LinkStatus {
     /// Time at which the link came up.
     #[serde(with = "json::time")]
     pub since: SystemTime,
-    /// True while the peer does not know this node's preferred secret: the link uses another one
-    /// that both accept.
+    /// True if the connection uses an additional secret (`accept_secret`), because the peer does
+    /// not know this node's main cluster secret. This is expected while the secret is being
+    /// changed.
     pub old_secret: bool,
-    /// True while the peer does not know this node's preferred cluster name.
+    /// True if the peer does not accept this node's main cluster name, so that the connection uses
+    /// an additional name. This is expected while the cluster is being renamed.
     pub old_cluster_name: bool,
     /// True if everything on the link is encrypted.
     pub encrypted: bool,
@@ -260,7 +263,7 @@ pub struct Refusal {
     /// Time of the refusal.
     #[serde(with = "json::time")]
     pub at: SystemTime,
-    /// Address of the other side.
+    /// The address of the other node.
     pub peer: String,
     /// Reason for the refusal, and how to fix it.
     pub reason: String,
@@ -278,15 +281,15 @@ pub struct ClockStatus {
     pub wrong: bool,
 }
 
-/// Differences between the tables of a linked node and those of this node.
+/// Differences between the tables of a connected node and those of this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PeerTables {
-    /// Name of the linked node.
+    /// Name of the connected node.
     pub node: String,
-    /// The tables of this node that the linked node does not have, or not yet.
+    /// The tables of this node that the connected node does not have, or not yet.
     pub missing: Vec<String>,
-    /// Tables of the linked node that this node cannot create, because it runs another version of
-    /// Tombolo.
+    /// Tables of the connected node that this node cannot create, because it runs another version
+    /// of Tombolo.
     pub unknown: Vec<String>,
     /// The tables that have different configurations on the two nodes.
     pub mismatched: Vec<String>,
@@ -325,7 +328,7 @@ pub enum DownReason {
     Left,
     /// The link to the node was lost, and no other node can reach it.
     Unreachable {
-        /// The fault that was found with the link.
+        /// A description of why the connection was lost.
         link: String,
     },
     /// The node restarted: a newer process with the same name replaced it.
@@ -375,7 +378,7 @@ pub struct LongTask {
 /// A user callback that failed: it panicked, or does not return.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FaultStatus {
-    /// Name of the function.
+    /// The name of the callback.
     pub what: String,
     /// Table that the callback was called for, if any.
     pub table: Option<String>,
@@ -397,11 +400,11 @@ pub struct SnapshotStatus {
     /// Directory of the snapshots.
     #[serde(with = "json::path")]
     pub dir: PathBuf,
-    /// Interval at which a table that changed is written.
+    /// The interval at which tables that have changed are saved.
     #[serde(rename = "every_ms", with = "json::millis")]
     pub every: Duration,
-    /// Latest time at which the snapshots had all changes. It also advances while nothing changes.
-    /// `None` until the first complete round of this process.
+    /// All changes made before this time are saved on disk. The time also advances while nothing
+    /// changes. `None` until the node has saved all changed tables once since it started.
     #[serde(default, with = "json::maybe_time")]
     pub saved_until: Option<SystemTime>,
     /// Error of the last attempt to write a snapshot, cleared by the next success. The node keeps

@@ -54,7 +54,7 @@ impl StrictStatus {
 pub struct StrictNode {
     /// Name of the node.
     pub name: String,
-    /// The zone of the node, if it has one and this node has been linked with it.
+    /// The zone of the node, if it has one and this node has been connected to it.
     pub zone: Option<String>,
     /// True for a voter, false for a learner.
     pub votes: bool,

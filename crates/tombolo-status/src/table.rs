@@ -27,40 +27,42 @@ pub struct TableStatus {
     /// The number of tombstones: markers of deleted and expired records, which are kept until every
     /// node has seen them.
     pub tombstones: usize,
-    /// Records that have expired and were removed, since this node started.
+    /// The number of records that have expired and were removed since this node started.
     pub expired: u64,
     /// Checksum of the live records. Equal tables have equal fingerprints.
     #[serde(with = "json::hex")]
     pub fingerprint: u64,
-    /// The version vector: for each node, how many of its writes this node has applied without a
-    /// gap.
+    /// The version vector. For each node, a number N means that this node has applied the first N
+    /// writes of that node.
     #[serde(with = "json::seen")]
     pub seen: Vec<(String, u64)>,
     /// True if the table accepts writes.
     pub writable: bool,
-    /// True if the table is synced with every linked node, and they all follow the same leader.
+    /// True if the table is synced with every connected node, and they all follow the same leader.
     pub complete: bool,
     /// True while readers on this node may see parts of transactions. See
     /// `Node::catching_up`.
     pub catching_up: bool,
-    /// Linked nodes that the table is not synced with yet.
+    /// Connected nodes that the table is not synced with yet.
     pub missing: Vec<String>,
-    /// Writes of this node that some linked node has not acknowledged.
+    /// The number of this node's writes that some connected node has not acknowledged.
     pub unacknowledged: u64,
-    /// Writes and deletes made through this node.
+    /// The number of writes and deletes made through this node.
     pub writes: u64,
-    /// Set if a linked node has a different configuration for this table. The message shows both.
+    /// Set if a connected node has a different configuration for this table. The message shows
+    /// both.
     pub config_mismatch: Option<String>,
     /// Set if the table's conflict function has been missing for several seconds. The message names
     /// the function, and says how to add it. No value is lost meanwhile, but conflicts stay
     /// unresolved.
     pub missing_function: Option<String>,
-    /// Records that are hidden because their owner is down.
+    /// The number of records that are hidden because their owner is down.
     pub hidden: u64,
-    /// Keys that hold several concurrent values.
+    /// The number of keys that have several conflicting values.
     pub siblings: usize,
-    /// For each memory budget that was exceeded since this node started, the number of items, such
-    /// as tombstones, that were discarded although a node that is down might still need them.
+    /// The table keeps data for nodes that are down, such as tombstones, within memory budgets. For
+    /// each budget that was exceeded since this node started, this map has the number of items that
+    /// were discarded early.
     pub budget_exceeded: BTreeMap<String, u64>,
     /// Size of the conflict log.
     pub conflict_log: ConflictLogStatus,
@@ -68,14 +70,15 @@ pub struct TableStatus {
     pub progress: Option<ProgressStatus>,
     /// Result of the last sync that changed anything, for each node.
     pub syncs: Vec<SyncStatus>,
-    /// Linked nodes with which the table is not merged yet.
+    /// Connected nodes with which the table is not merged yet.
     pub pending_merges: Vec<PendingMerge>,
-    /// Linked nodes that have the table, too.
+    /// Connected nodes that have the table, too.
     pub other_nodes: Vec<String>,
-    /// The linked nodes that have a different configuration for this table. Not part of the JSON.
+    /// The connected nodes that have a different configuration for this table. Not part of the
+    /// JSON.
     #[serde(skip)]
     pub conflicts_with: Vec<String>,
-    /// Pause of the table on this node, if there is one.
+    /// Set while the table is paused on this node. See `Table::pause`.
     pub paused: Option<PauseStatus>,
 }
 
@@ -102,7 +105,7 @@ struct DeclarationFields {
     encoding: Encoding,
 }
 
-/// Pause of a table on one node.
+/// The state of a table that is paused on one node. See `Table::pause`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PauseStatus {
     /// Time at which the pause began.
@@ -115,7 +118,7 @@ pub struct PauseStatus {
 /// The progress of the syncs in which the table is receiving records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProgressStatus {
-    /// Records announced by all peers that are sending.
+    /// The total number of records that the peers will send in these syncs.
     pub expected: u64,
     /// Records received so far.
     pub received: u64,
@@ -137,7 +140,7 @@ pub struct SyncStatus {
     /// Time at which the sync was complete.
     #[serde(with = "json::time")]
     pub at: SystemTime,
-    /// Records that the node sent.
+    /// The number of records that the peer sent.
     pub brought: u64,
     /// The number of values that this node removed, because the peer knew that they had been
     /// deleted or overwritten.
@@ -146,7 +149,7 @@ pub struct SyncStatus {
     pub conflicts: u64,
 }
 
-/// A linked node with which a table is not merged yet, because both sides of a network partition
+/// A connected node with which a table is not merged yet, because both sides of a network partition
 /// may have written to it, or because there is not enough memory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingMerge {
@@ -180,13 +183,13 @@ pub struct PreviewStatus {
     /// differences are very large.
     #[serde(with = "json::time")]
     pub looked: SystemTime,
-    /// Keys that the merge would add.
+    /// The number of keys that the merge would add.
     pub adds: u64,
-    /// Keys that the merge would give a newer value.
+    /// The number of keys that the merge would give a newer value.
     pub updates: u64,
-    /// Keys that the merge would delete.
+    /// The number of keys that the merge would delete.
     pub deletes: u64,
-    /// Keys that both sides wrote: the policy decides.
+    /// The number of keys that both sides wrote. The conflict policy decides their values.
     pub conflicts: u64,
     /// A sample of the keys that would be added, of those that would be deleted, and of those in
     /// conflict, in this order. In JSON these are the fields `added`, `deleted` and `conflicting`.
@@ -197,7 +200,7 @@ pub struct PreviewStatus {
 /// Size of a table's conflict log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConflictLogStatus {
-    /// Conflicts recorded since the node started.
+    /// The number of conflicts logged since the node started.
     pub noted: u64,
     /// The number of entries that are in the log now.
     pub kept: usize,

@@ -1,4 +1,5 @@
-//! A resolver of one's own: checked under simulated splits first, then at work in a real one.
+//! A custom conflict function. The example checks the function in simulated network partitions, and
+//! then uses it in a real partition between two nodes.
 //!
 //! ```text
 //! cargo run -p tombolo --example custom_resolver
@@ -9,7 +10,7 @@ use tombolo::conflict::{Resolution, Sibling};
 use tombolo::{Definition, Node, NodeBuilder, Policy, Table};
 use tombolo_sim::{CheckSettings, check_resolver};
 
-/// Baskets are lists of words. What somebody put into one of them is in the outcome.
+/// Merges conflicting baskets, which are lists of words. The result has every word of every basket.
 fn union(_key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
     let all = siblings.iter().flat_map(|sibling| sibling.value.split(|byte| *byte == b' '));
     let mut words: Vec<&[u8]> = all.filter(|word| !word.is_empty()).collect();
@@ -18,7 +19,7 @@ fn union(_key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
     Resolution::Value(words.join(&b' '))
 }
 
-/// The same without a thought: one basket behind the other.
+/// A faulty conflict function, which the check rejects: it just concatenates the baskets.
 fn append(_key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
     let all: Vec<&[u8]> = siblings.iter().map(|sibling| sibling.value).collect();
     Resolution::Value(all.join(&b' '))
@@ -37,34 +38,34 @@ async fn main() -> Result<(), Box<dyn Error>> {
     a.admin().cut("b")?;
     here.insert("ada", "bread tea").await?;
     there.insert("ada", "ink tea").await?;
-    println!("in the split: a reads {:?}, b reads {:?}", read(&here), read(&there));
+    println!("during the partition: a reads {:?}, b reads {:?}", read(&here), read(&there));
 
     a.admin().heal();
     while read(&here) != "bread ink tea" || read(&there) != "bread ink tea" {
         tokio::task::yield_now().await;
     }
-    println!("joined: a reads {:?}, b reads {:?}", read(&here), read(&there));
+    println!("after the merge: a reads {:?}, b reads {:?}", read(&here), read(&there));
     a.leave().await;
     b.leave().await;
     Ok(())
 }
 
-/// This belongs into a test of your program.
+/// Checks both functions in the simulator. In your application, do this in a test.
 fn check() -> Result<(), Box<dyn Error>> {
     let values = ["apple", "pear", "apple plum", "fig"].map(|words| words.as_bytes().to_vec());
     let settings =
         CheckSettings { values: values.to_vec(), schedules: 20, ..CheckSettings::default() };
     let checked = check_resolver(union, &settings)?;
-    println!("union kept every law in {} simulated splits", checked.schedules);
+    println!("union passed the check in {} simulated partitions", checked.schedules);
     match check_resolver(append, &settings) {
-        Ok(_) => println!("append kept every law"),
-        Err(broken) => println!("append breaks one: {broken}"),
+        Ok(_) => println!("append passed the check"),
+        Err(broken) => println!("append failed the check: {broken}"),
     }
     Ok(())
 }
 
 fn node(name: &str) -> NodeBuilder {
-    // The same on every node.
+    // Every node must register the same conflict function.
     Node::builder().name(name).listen(([127, 0, 0, 1], 0).into()).resolver("union", union)
 }
 

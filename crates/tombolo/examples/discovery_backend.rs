@@ -1,5 +1,5 @@
-//! A discovery back-end of one's own: the addresses stand in an environment variable, as some
-//! schedulers hand them over.
+//! A custom discovery backend. It reads the addresses of the nodes from an environment variable,
+//! which is how some schedulers provide them.
 //!
 //! ```sh
 //! NODES="127.0.0.1:7381 127.0.0.1:7382" cargo run -p tombolo --example discovery_backend
@@ -8,7 +8,7 @@
 use tombolo::Node;
 use tombolo::discovery::{Discovery, DiscoveryError, Found, Problem};
 
-/// Reads `HOST:PORT` words from an environment variable, each time that it is asked.
+/// Reads space-separated `HOST:PORT` addresses from an environment variable, on every request.
 pub struct Environment(pub String);
 
 impl Discovery for Environment {
@@ -17,7 +17,7 @@ impl Discovery for Environment {
     }
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        // An error keeps the addresses of the last answer, and is in the node's status.
+        // After an error, the node keeps the previous addresses, and shows the error in its status.
         let unread = |error| DiscoveryError::Other(format!("{}: {error}", self.name()).into());
         let words = std::env::var(&self.0).map_err(unread)?;
         let mut found = Found::default();

@@ -9,10 +9,10 @@ mod common;
 
 use tombolo::{Definition, Node, Policy, Table};
 
-/// The percentage of the users who see a feature, by its name.
+/// Maps the name of a feature to the percentage of users who see it.
 type Flags = Table<String, u8>;
 
-/// Reads memory, and waits for nobody. A flag that is unknown or cannot be read is off.
+/// Reads local memory, without a network request. A flag that is unknown or cannot be read is off.
 fn is_on(flags: &Flags, name: &str, user: u64) -> bool {
     matches!(flags.get(name), Ok(Some(percent)) if user % 100 < u64::from(percent))
 }
@@ -23,7 +23,7 @@ async fn main() -> common::Result<()> {
 }
 
 async fn serve(node: &Node) -> common::Result<()> {
-    // After a partition, the later change of a flag stays, even if that is its removal.
+    // After a partition, the latest change of a flag wins, even if it is a delete.
     let definition = Definition::new("flags").policy(Policy::LastWriterWins);
     let flags: Flags = node.open::<Table<_, _>>(definition).await?;
 

@@ -1,6 +1,6 @@
 //! A job queue that loses no job when a worker's node crashes or shuts down.
 //!
-//! A worker moves a job to a list of its own in one step, and removes it there when it is done.
+//! A worker atomically moves a job to its own list, and removes it from that list when it is done.
 //! The other workers put the jobs of a node that is not up back into the queue. So a job may run
 //! twice, and must tolerate that.
 //!
@@ -16,7 +16,7 @@ use tombolo::{Database, Node};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Does one job after the other.
+/// Runs the jobs one at a time.
 async fn work(node: &Node, database: &Database) -> common::Result<()> {
     let queue = database.list::<String>("queue");
     let taken_by = |name: &str| database.list::<String>(format!("taken by {name}"));
@@ -37,7 +37,8 @@ async fn work(node: &Node, database: &Database) -> common::Result<()> {
     }
 }
 
-/// Stands for real work, which takes the milliseconds in the variable `WORK`, or a second.
+/// Simulates work. The environment variable `WORK` sets its duration in milliseconds (default:
+/// 1000).
 async fn run(job: &str) {
     println!("began {job}");
     let millis = std::env::var("WORK").ok().and_then(|text| text.parse().ok());
@@ -54,7 +55,7 @@ async fn serve(node: &Node) -> common::Result<()> {
     let database = node.open::<Database>("jobs").await?;
     let worker = async {
         while let Err(error) = work(node, &database).await {
-            println!("the worker starts again: {error}");
+            println!("restarting the worker after an error: {error}");
             tokio::time::sleep(SECOND).await;
         }
     };

@@ -1,7 +1,8 @@
 //! A lock with a lease: one node at a time does a piece of work. During a network partition, each
 //! side has its own holder. A strict table prevents that.
 //!
-//! The guard renews the lease. If the holder dies, the lease ends, and another node gets the lock.
+//! The guard renews the lease. If the holder crashes, the lease ends, and another node gets the
+//! lock.
 //!
 //! ```text
 //! cargo run -p tombolo --example lock -- a

@@ -1,5 +1,6 @@
-//! Presence in the rooms of a chat. A node writes only of the users that are connected to it. If
-//! it dies, they are gone from the rooms everywhere, and nobody has to clean up.
+//! Presence in the rooms of a chat. Each node writes records only for the users that are connected
+//! to it. If the node goes down, its users disappear from the rooms on all nodes, without any
+//! cleanup code.
 //!
 //! ```text
 //! cargo run -p tombolo --example presence -- a
@@ -10,7 +11,7 @@ mod common;
 
 use tombolo::{Definition, Kind, Node, OwnerDown, Policy, Table, TableConfig};
 
-/// Room, user and node. With the node in the key, a user may be connected to several.
+/// The key is the room, the user and the node, so a user can be connected to several nodes.
 type Presence = Table<(String, String, String), ()>;
 
 #[tokio::main]
@@ -20,7 +21,7 @@ async fn main() -> common::Result<()> {
 
 async fn serve(node: &Node) -> common::Result<()> {
     let config = TableConfig {
-        // The records of a room lie side by side.
+        // The table is sorted, so the records of one room are adjacent.
         kind: Kind::OrderedSet,
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
@@ -37,7 +38,7 @@ async fn serve(node: &Node) -> common::Result<()> {
             ["enter", room, user] => drop(presence.insert(&key(room, user), &()).await?),
             ["leave", room, user] => drop(presence.remove(&key(room, user)).await?),
             ["list", room] => println!("in {room}: {}", users(&presence, room)?.join(" ")),
-            _ => println!("that is no command"),
+            _ => println!("unknown command"),
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! A rate limiter: ten requests a minute for each user, on all nodes together.
 //!
-//! A database is `ordered`, so the leader counts, and no two requests get the same number.
-//! During a network partition, each side counts separately.
+//! A database is `ordered`, so the leader executes every increment, and no two requests get the
+//! same number. During a network partition, each side counts separately.
 //!
 //! ```text
 //! cargo run -p tombolo --example rate_limiter -- a
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tombolo::{Database, Node, WriteError};
 
 async fn may_pass(limits: &Database, user: &str) -> Result<bool, WriteError> {
-    // The first request begins the minute, and the counter ends with it.
+    // The first request sets the TTL, so the counter expires one minute after that request.
     let count = limits.counter(user).add(1).ttl(Duration::from_secs(60)).keep_ttl().await?;
     Ok(count <= 10)
 }
@@ -35,7 +35,7 @@ async fn serve(node: &Node) -> common::Result<()> {
             match may_pass(&limits, &user).await {
                 Ok(true) => println!("{user} passes"),
                 Ok(false) => println!("{user} is refused"),
-                Err(error) => println!("{user} was not counted for certain: {error}"),
+                Err(error) => println!("{user} may not have been counted: {error}"),
             }
         });
     }

@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tombolo::{Ack, Bag, Node};
 
-/// An instance that says nothing for so long is gone. Short, so that the example ends soon.
+/// An address expires after this time without a heartbeat. It is short, so that the example ends
+/// soon.
 const TTL: Duration = Duration::from_millis(600);
 
 type Registry = Bag<String, SocketAddr>;
@@ -22,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (here, there): (Registry, Registry) =
         (a.open::<Bag<_, _>>("services").await?, b.open::<Bag<_, _>>("services").await?);
 
-    // Two instances of one service, on two nodes: their entries never compete.
+    // Two instances of one service, on two nodes: their addresses never conflict.
     let first = tokio::spawn(serve(here.clone(), "search", "10.0.0.1:80".parse()?));
     let second = tokio::spawn(serve(there.clone(), "search", "10.0.0.2:80".parse()?));
     while here.get_all("search")?.len() < 2 {
@@ -34,24 +35,25 @@ async fn main() -> Result<(), Box<dyn Error>> {
     while here.get_all("search")?.len() > 1 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    println!("an instance fell silent, and search is at {:?}", here.get_all("search")?);
+    println!("one address expired, and search is at {:?}", here.get_all("search")?);
 
     first.abort();
-    // Aborted, it may be in the middle of an announcement.
+    // Wait until the task has ended, because it may be in the middle of a heartbeat.
     let _ = first.await;
     here.remove("search").await?;
-    println!("after all were taken out, {} are left", there.get_all("search")?.len());
+    println!("after the removal, {} addresses are left", there.get_all("search")?.len());
     a.leave().await;
     b.leave().await;
     Ok(())
 }
 
-/// Announces an instance again and again, until it is stopped.
+/// Registers the address of an instance, and renews it with heartbeats until the task is aborted.
 async fn serve(registry: Registry, service: &'static str, at: SocketAddr) {
     loop {
-        // A late heartbeat is followed by the next one soon, so nobody needs to wait for it.
+        // The next heartbeat follows soon, so do not wait for the other nodes to acknowledge this
+        // one.
         if let Err(error) = registry.insert(service, &at).ttl(TTL).ack(Ack::Local).await {
-            eprintln!("{service} at {at} was not announced: {error}");
+            eprintln!("the heartbeat of {service} at {at} failed: {error}");
         }
         tokio::time::sleep(TTL / 3).await;
     }

@@ -1,5 +1,5 @@
-//! Sessions in an axum service. A user logs in at one node, and is known at all of them, also
-//! after that node has died. A lookup reads memory, and waits for nobody.
+//! Sessions in an axum service. A user who logs in on one node is logged in on all nodes, even
+//! after that node crashes. A lookup reads local memory, without a network request.
 //!
 //! ```text
 //! cargo run -p tombolo --example sessions -- a
@@ -24,14 +24,14 @@ struct Session {
     user: String,
 }
 
-/// The sessions by their tokens.
+/// Maps each token to its session.
 type Sessions = State<Table<String, Session>>;
 type Answer = Result<String, (StatusCode, String)>;
 
 async fn log_in(sessions: Sessions, user: String) -> Answer {
     let token = format!("{:032x}", rand::random::<u128>());
     let hour = Duration::from_secs(3_600);
-    // Resolves when every node has the session, so the next request may go to any of them.
+    // Returns when every connected node has the session, so the next request may go to any of them.
     sessions.insert(&token, &Session { user }).ttl(hour).await.map_err(failed)?;
     Ok(token)
 }

@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         _ = interrupt.recv() => Ok(()),
     };
 
-    // Also after an error: hand over the last writes, and write the snapshots.
+    // Leave even after an error, to replicate the last writes and save the snapshots.
     node.leave().await;
     println!("shut down cleanly");
     result

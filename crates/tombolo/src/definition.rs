@@ -280,7 +280,8 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// network partition.
     ///
     /// Default: [`Consistency::Eventual`] for a new [`Table`] or [`Bag`], and
-    /// [`Consistency::Ordered`] for a new [`Database`]. An existing table keeps its mode.
+    /// [`Consistency::Ordered`] for a new [`Database`]. An existing table keeps its mode. A [`Bag`]
+    /// supports only `Eventual`.
     pub const fn consistency(mut self, consistency: Consistency) -> Self {
         self.declaration.consistency = consistency;
         self.named.consistency = true;

@@ -59,7 +59,8 @@ impl Default for TableConfig {
     }
 }
 
-/// How a table stores its keys. A kind is not a Redis data type.
+/// How a table stores its keys: unsorted, sorted, or with several values for each key. Despite
+/// their names, these kinds are unrelated to the sets and sorted sets of Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Kind {
     /// One value for each key. The keys are not sorted. This is the default.
@@ -88,9 +89,9 @@ pub enum Encoding {
 /// The owner of a record is the node on which its value was last written. For example, if node B
 /// calls `update`, and the leader A executes it, B owns the record.
 ///
-/// A TTL update does not change the owner. Neither does resolving or undoing a conflict in favour
-/// of a value whose owner is up. A restore skips the records of a table with [`OwnerDown::Hide`],
-/// because a backup does not record their owners.
+/// A TTL update does not change the owner. If you resolve or undo a conflict by picking one of its
+/// values, that value keeps its owner, provided that the owner is up. A restore skips the records
+/// of a table with [`OwnerDown::Hide`], because a backup does not record their owners.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum OwnerDown {
     /// Records stay visible while their owner is down. This is the default.
@@ -141,7 +142,7 @@ pub enum Consistency {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum Evict {
-    /// Evicts nothing: writes that need more memory are refused.
+    /// Evicts nothing: writes that need more memory are refused. This is the default.
     #[default]
     NoEviction,
     /// Evicts the least recently used records.
@@ -193,7 +194,8 @@ pub enum TableConfigError {
          they would get another owner; use policy=newest or owner_down=keep"
     )]
     SideHides(Policy),
-    /// The policy names a secondary key (`per`), but the table is not a bag.
+    /// The conflict policy has the argument `per` (a [secondary key](crate::Versioned::per)), which
+    /// only bags support.
     #[error("policy={0} names a secondary key, which only kind=bag has; leave `per` out")]
     PerWithoutBag(Policy),
     /// A name in the policy is empty, is longer than 200 bytes, or contains spaces, commas,
@@ -274,7 +276,8 @@ impl TableConfig {
         TableConfig { policy: Policy::LastWriterWins, ..TableConfig::default() }
     }
 
-    /// Returns true if hashes, sets, sorted sets, lists and counters can be created in the table.
+    /// Returns true if Redis collections, such as hashes, sets and lists, and counters can be
+    /// created in the table.
     pub fn takes_collections(&self) -> bool {
         self.shows_collections() && self.ttl.is_none()
     }
@@ -304,8 +307,8 @@ impl TableConfig {
         self.consistency == Consistency::Zonal
     }
 
-    /// Returns true if the table is `ordered` or `zonal`, so that a leader with a leader lease
-    /// executes its writes.
+    /// Returns true if the table is `ordered` or `zonal`, the two modes in which a leader executes
+    /// all writes without Raft. This is unrelated to the leases that applications create.
     pub fn is_leased(&self) -> bool {
         matches!(self.consistency, Consistency::Ordered | Consistency::Zonal)
     }
@@ -383,8 +386,9 @@ impl TableConfig {
         self.ttl.map(|ttl| ttl.as_millis() as u64)
     }
 
-    /// Returns true if the table's merge is blocked until an operator decides, when both sides of a
-    /// network partition wrote to it.
+    /// Returns true if the table is not merged at once after both sides of a network partition
+    /// wrote to it. With [`Merge::Manual`] and [`Policy::Ignore`], an operator decides. With
+    /// [`Policy::LargerSideWins`], the nodes decide automatically.
     pub fn holds(&self) -> bool {
         self.merge == Merge::Manual
             || matches!(self.policy, Policy::Ignore | Policy::LargerSideWins)

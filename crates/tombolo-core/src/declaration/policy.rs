@@ -30,8 +30,9 @@ pub enum Policy {
     LastVersion(Versioned),
     /// The value with the greatest field `modified` wins.
     LastModified {
-        /// For a bag, the secondary key: the field that identifies a value among the values of one
-        /// key. Without it, a value is identified by its entire content.
+        /// For a bag, the secondary key: a field, such as a user id, that identifies a value among
+        /// the values of one key. Values with the same secondary key are versions of each other,
+        /// and the policy picks one. With `None`, a value is identified by its entire content.
         per: Option<String>,
     },
     /// A Rust conflict function computes the value. Contains the name under which the application
@@ -54,8 +55,9 @@ pub struct Versioned {
     /// The field: a JSON pointer (`/version`), a path into MessagePack (`msgpack:/version`), or the
     /// name of a function that the application has registered.
     pub field: String,
-    /// For a bag, the secondary key: the field that identifies a value among the values of one key.
-    /// Without it, a value is identified by its entire content.
+    /// For a bag, the secondary key: a field, such as a user id, that identifies a value among the
+    /// values of one key. Values with the same secondary key are versions of each other, and the
+    /// policy picks one. With `None`, a value is identified by its entire content.
     pub per: Option<String>,
 }
 
@@ -164,8 +166,9 @@ impl Policy {
         function.split_once('@').map(|(_, digest)| digest)
     }
 
-    /// For a bag, the secondary key: the field that identifies a value among the values of one key.
-    /// Without it, a value is identified by its entire content.
+    /// For a bag, the secondary key: a field, such as a user id, that identifies a value among the
+    /// values of one key. Values with the same secondary key are versions of each other, and the
+    /// policy picks one. With `None`, a value is identified by its entire content.
     pub fn per(&self) -> Option<&str> {
         match self {
             Policy::LastVersion(Versioned { per, .. }) | Policy::LastModified { per } => {

@@ -41,8 +41,8 @@ pub struct RestoredTable {
     /// [`RestoreOptions::adopt_owned`](super::RestoreOptions::adopt_owned).
     #[serde(default)]
     pub owned: u64,
-    /// The table's database numbers in the backup, if only one table is restored. Redis clients use
-    /// these numbers in `SELECT`. The server assigns them when it restores a backup, but
+    /// The database numbers (as in `SELECT 4`) that the table had in the backup. Set only if a
+    /// single table is restored. The server assigns them when it restores a backup, but
     /// [`Node::restore`](crate::Node::restore) does not.
     #[serde(default)]
     pub numbers: Vec<u8>,

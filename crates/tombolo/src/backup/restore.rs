@@ -55,10 +55,10 @@ pub struct RestoreOptions {
     /// True to restore the records of tables with [`OwnerDown::Hide`] too. They then belong to the
     /// restoring node, and stay until that node restarts.
     ///
-    /// By default a restore creates such a table, but neither writes nor deletes its records. They
-    /// describe the clients and processes that run now, and a backup does not name their owners.
-    /// For example, Ada was online at the time of the backup, and has left since. If her record
-    /// were restored, no lease would ever remove it.
+    /// By default a restore creates such a table, but neither writes nor deletes its records. Such
+    /// records describe live clients and processes, and a backup does not store which node or lease
+    /// owned them. For example, Ada was online at the time of the backup, and has left since. If
+    /// her record were restored, no lease would ever remove it.
     pub adopt_owned: bool,
 }
 

@@ -41,8 +41,9 @@ impl NodeBuilder {
     /// it knows. The call returns when all of them were tried, or after 2 s. The node may not be
     /// ready to serve tables yet; [`Node::wait_for_ready`] waits for that.
     ///
-    /// If another process in the cluster has the same node name, the call retries for 8 s, because
-    /// that process may have just ended.
+    /// If another process in the cluster has the same node name, the call retries for the
+    /// [`node_timeout`](NodeBuilder::node_timeout) plus 5 s (8 s by default), because that process
+    /// may have just ended.
     ///
     /// # Errors
     ///

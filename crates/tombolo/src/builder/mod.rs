@@ -221,10 +221,12 @@ impl NodeBuilder {
     /// node or does not reply, or while a discovery backend has returned only errors. In these
     /// cases [`Node::open`] fails with the reason after this timeout, or after 30 s with `None`.
     ///
-    /// There is one exception, for a node that has a [zone](NodeBuilder::zone) and the snapshot of
-    /// a zonal table. If such a node reaches no running node of its cluster within this timeout, it
-    /// serves the data from its snapshots, regardless of [`NodeBuilder::expect`]. Only a node that
-    /// rejects its connection prevents this.
+    /// One exception lets a site restart while it cannot reach the other sites. It applies to a
+    /// node that has a [zone](NodeBuilder::zone), and a snapshot of a
+    /// [zonal](crate::Consistency::Zonal) table in its data directory. If such a node reaches no
+    /// running node of its cluster within this timeout, it serves the data from its snapshots,
+    /// regardless of [`NodeBuilder::expect`]. It does not do so if another node rejects its
+    /// connection.
     #[must_use]
     pub fn bootstrap_timeout(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
@@ -452,10 +454,11 @@ impl NodeBuilder {
 
     /// Sets the interval between pings to each peer. It must be between 50 ms and 1 h.
     ///
-    /// Writes stop waiting for an unresponsive peer after about 0.7 times this interval, but no
-    /// sooner than after 0.7 s. Even with a longer interval, each peer is pinged at least once per
-    /// second, except in an idle cluster of more than nine nodes, where the peers are pinged in
-    /// turn.
+    /// The interval sets how soon writes stop waiting for an unresponsive peer: after about 70 % of
+    /// the interval, but at least 0.7 s.
+    ///
+    /// Even with a longer interval, each peer is pinged at least once per second, except in an idle
+    /// cluster of more than nine nodes, where the peers are pinged in turn.
     ///
     /// Default: 1 s.
     #[must_use]
@@ -465,7 +468,7 @@ impl NodeBuilder {
     }
 
     /// Sets how long this node waits for any message from a peer before it closes the connection.
-    /// This is also when a leader that is suspended or cannot be reached is replaced.
+    /// If that peer is the leader, another node then takes over.
     ///
     /// A short timeout gives a faster failover, but also disconnects nodes that were only briefly
     /// starved of CPU. The timeout must be at least twice the [`NodeBuilder::ping_interval`].
@@ -477,7 +480,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how long a node that no other node can reach is still reported as up.
+    /// Sets how long the cluster waits before it reports a node as down, once no other node can
+    /// reach that node.
     ///
     /// The time counts from when the node's last connection closed, or from the first missed ping
     /// if that connection timed out. A node whose process has ended is reported as down at once,
@@ -519,7 +523,7 @@ impl NodeBuilder {
     /// memory too.
     ///
     /// Writes that are replicated from other nodes are never refused. So give every node the same
-    /// limit, and leave a further quarter of it free on the machine.
+    /// limit, and give the machine at least 25 % more memory than the limit.
     ///
     /// Default: no limit.
     #[must_use]
@@ -565,8 +569,9 @@ impl NodeBuilder {
     /// ```
     ///
     /// The hook must be idempotent. A few seconds after this node starts, the hook is also called
-    /// for processes that ended earlier, as far as the snapshots and the peers know of them. Their
-    /// data may have been cleaned up already, and one of them may have had this node's own name.
+    /// for nodes that stopped earlier, if the snapshots or the peers still list them. Their data
+    /// may have been cleaned up already. One of these calls may be for this node's own name, and
+    /// then refers to the process that ran before the restart.
     ///
     /// Calls run one at a time, each on its own thread, where the hook may await or block. In
     /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide), the node's records are already

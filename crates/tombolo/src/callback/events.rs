@@ -66,9 +66,9 @@ pub enum NodeEvent {
         /// Name of the table.
         table: String,
     },
-    /// The merge of a table with a peer's copy is blocked after a network partition, in which each
-    /// side made writes that the other lacks. Both sides keep serving their own data. See
-    /// [`Admin::approve`](crate::admin::Admin::approve) and
+    /// A network partition has healed, but a table is not merged with a peer's copy: both sides
+    /// wrote to the table, and its configuration blocks the merge. Both sides keep serving their
+    /// own data. See [`Admin::approve`](crate::admin::Admin::approve) and
     /// [`Admin::choose_side`](crate::admin::Admin::choose_side).
     MergeBlocked {
         /// Name of the table.
@@ -99,7 +99,7 @@ pub enum NodeEvent {
     /// panicked or hangs. The node keeps running. The event is sent once for each callback and
     /// table; [`Status::faults`](crate::Status) counts further failures.
     Fault {
-        /// Name of the function.
+        /// The name of the callback.
         what: String,
         /// Table that the function was called for; `None` if it belongs to no table.
         table: Option<String>,

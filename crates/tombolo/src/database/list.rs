@@ -72,9 +72,9 @@ impl<T: DeserializeOwned + 'static> List<T> {
         self.place.edit("push_front", push, number)
     }
 
-    /// Removes the first element that equals `element`, and returns true if there was one. The
-    /// comparison ignores the order of the entries in maps. Takes time proportional to the
-    /// element's index.
+    /// Removes the first element that equals `element`, and returns true if there was one. If the
+    /// elements contain maps, the order of the map entries does not matter for the comparison.
+    /// Takes time proportional to the element's index.
     #[doc(alias = "lrem")]
     pub fn remove<B>(&self, element: &B) -> Write<'static, bool>
     where
@@ -140,9 +140,9 @@ impl<T: DeserializeOwned + 'static> List<T> {
         self.take("move_front_to", self.moving(other), None)
     }
 
-    /// Like [`List::pop_front`], but waits up to `limit` for an element, as `BLPOP` does. The
-    /// element may be pushed on any node. A new element wakes the longest-waiting caller on each
-    /// node.
+    /// Like [`List::pop_front`], but waits up to `limit` for an element, as `BLPOP` does. Returns
+    /// `None` if no element arrives in time. The element may be pushed on any node. A new element
+    /// wakes the longest-waiting caller on each node.
     ///
     /// In a strict database, the call also waits for a majority, and fails with
     /// [`WriteError::NoMajority`] only after `limit`.

@@ -56,8 +56,8 @@ debug_as!(Lock, lock, key: lock.place.key.escape_ascii().to_string());
 impl Lock {
     /// Acquires the lock if it is free, and otherwise returns `None`.
     ///
-    /// `lease` is how long the lock lasts without a renewal, and is raised to at least 100 ms.
-    /// Choose a lease several seconds longer than a failover, which takes up to the
+    /// `lease` is how long the lock lasts without a renewal, and is clamped to between 100 ms and
+    /// one year. Choose a lease several seconds longer than a failover, which takes up to the
     /// [`node_timeout`](crate::NodeBuilder::node_timeout).
     ///
     /// # Errors

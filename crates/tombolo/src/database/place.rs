@@ -220,8 +220,8 @@ macro_rules! handle {
     ($(#[$doc:meta])* $name:ident <$($of:ident),*>) => {
         $(#[$doc])*
         ///
-        /// `S` is the source of its reads: this node's copy, or a
-        /// [transaction](crate::Transaction::read).
+        /// You can ignore the type parameter `S`, which marks handles that read [inside a
+        /// transaction](crate::Transaction::read).
         pub struct $name<$($of,)* S = ()> {
             pub(super) place: super::place::Place,
             source: S,

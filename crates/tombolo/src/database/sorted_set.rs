@@ -21,7 +21,7 @@ handle! {
 }
 
 impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
-    /// Returns the score of a member.
+    /// Returns the score of a member, like `ZSCORE`, or `None` if the member does not exist.
     #[doc(alias = "score")]
     pub fn get<B>(&self, member: &B) -> Result<Option<f64>, ReadError>
     where

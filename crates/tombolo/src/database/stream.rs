@@ -51,7 +51,8 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
         Ok(self.len()? == 0)
     }
 
-    /// Returns the highest id that the stream has had. New entries come [after](Stream::after) it.
+    /// Returns the highest id that the stream has ever had, even if that entry was removed. Pass it
+    /// to [`Stream::after`] to read only new entries.
     pub fn last_id(&self) -> Result<StreamId, ReadError> {
         Ok(stored(&self.place, &self.source)?.last_id())
     }

@@ -235,8 +235,8 @@ pub enum StopReason {
         /// Identity of the newer process.
         by: String,
     },
-    /// A peer remembers a previous process with this node name whose start time is later than that
-    /// of this process. The previous process has ended, so either its clock was ahead, or this
+    /// The node was restarted, but by the clocks it started earlier than its previous process, so
+    /// the peers treat it as outdated. Either the clock of the previous process was ahead, or this
     /// machine's clock is behind. Start the node again, and pass `started` to
     /// [`NodeBuilder::started_after`](crate::NodeBuilder::started_after).
     #[error(

@@ -18,22 +18,23 @@ pub enum Ack {
     /// Wait for every node that was connected at the time of the write. This is the default.
     ///
     /// The write stops waiting for a node that goes down or becomes unresponsive, so it also
-    /// succeeds in a network partition. A node whose connection keeps breaking is waited for again
-    /// once it has caught up.
+    /// succeeds in a network partition. If the connection to a node keeps breaking, writes do not
+    /// wait for that node until it has caught up.
     ///
     /// In a [zonal](crate::Consistency::Zonal) table, only the nodes of this node's site count.
     /// Nodes with which the table has a blocked merge never count.
     #[default]
     All,
-    /// Do not wait for other nodes. They receive the write in the background. A writer that is
-    /// faster than all peers is slowed down by occasional pauses of a few milliseconds.
+    /// Do not wait for other nodes. They receive the write in the background. If you write faster
+    /// than any peer can receive, a write occasionally pauses for a few milliseconds.
     Local,
     /// Wait for this number of nodes, including this node. If fewer nodes are connected, the write
     /// waits for more to connect, until its timeout.
     Count(usize),
     /// Wait for every node of the cluster, including nodes that are down. The write waits until
     /// each such node has returned, has been replaced by a restarted process with its name, or has
-    /// been forgotten. Nodes report their progress ten times per second.
+    /// been forgotten. This mode relies on progress reports that nodes send every 100 ms, so it is
+    /// slower than [`Ack::All`] even when all nodes are up.
     Stable,
 }
 
@@ -116,8 +117,9 @@ pub struct AckTimeout {
 }
 
 impl AckTimeout {
-    /// Returns a message that says what the write was waiting for, in the cases where `missing`
-    /// does not show that. Returns `None` for [`Ack::All`].
+    /// Returns a message that says what the write was still waiting for, such as more nodes for
+    /// [`Ack::Count`]. Returns `None` if the field `missing` already explains the timeout, as it
+    /// does for [`Ack::All`].
     pub fn shortfall(&self) -> Option<String> {
         // The 1 stands for this node.
         let have = 1 + self.by.len();

@@ -24,8 +24,8 @@ impl<'n> Admin<'n> {
     /// encoding and a bag's secondary key cannot change, and a table cannot change to or from
     /// `strict`.
     ///
-    /// Each write is merged under the configuration that its node had when it made the write. So
-    /// all nodes get the same result, in whatever order the writes arrive.
+    /// Writes can continue meanwhile. Each write is handled with the configuration that was in
+    /// effect on its node when it was made, so all nodes end up with the same data.
     ///
     /// Altering a strict table needs a majority of the voters, and is stored on disk like a write.
     ///
@@ -149,8 +149,9 @@ impl<'n> Admin<'n> {
     }
 
     /// Makes this node the preferred leader of its tables, until it stops. It takes precedence over
-    /// all nodes that have not called this method, regardless of their names. Call it on nodes that
-    /// have registered procedures which other nodes lack.
+    /// all nodes that have not called this method, regardless of their names. Use it if only some
+    /// nodes can execute all requests. For example, servers with a Redis port do this, because
+    /// embedded nodes cannot execute Redis commands.
     pub fn prefer_as_leader(self) {
         let prefer = |node: &mut tombolo_core::Node<_>, now| Ok(node.prefer_as_leader(now));
         let Ok::<_, Infallible>(()) = self.node.engine().command(prefer);
@@ -237,8 +238,9 @@ impl<'n> Admin<'n> {
     /// forgotten node that returns joins the cluster again, but keys that it wrote while it was
     /// disconnected can reappear although they were deleted.
     ///
-    /// Unlike the automatic timeout, this call also removes the node's vote for strict tables if no
-    /// other node can take it over. That needs a majority of the voters.
+    /// If the node is a voter for strict tables and no other node can replace it, this call also
+    /// reduces the number of voters, which the automatic timeout never does. That needs a majority
+    /// of the voters.
     ///
     /// # Errors
     ///
@@ -254,10 +256,10 @@ impl<'n> Admin<'n> {
     /// Removes another node from the cluster permanently. Returns false if no node has this name.
     /// Takes at most 25 s.
     ///
-    /// First the node loses its vote, so the strict tables continue with fewer voters, down to one.
-    /// If the node is running, it then leaves the cluster, and stops with
-    /// [`StopReason::Removed`](crate::StopReason::Removed). Finally it is
-    /// [forgotten](Admin::forget). It can never start again with the same data directory.
+    /// If the node is a voter for strict tables, it first stops being one. The strict tables
+    /// continue with fewer voters, even with a single one. If the node is running, it then leaves
+    /// the cluster, and stops with [`StopReason::Removed`](crate::StopReason::Removed). Finally it
+    /// is [forgotten](Admin::forget). It can never start again with the same data directory.
     ///
     /// # Errors
     ///

@@ -43,10 +43,12 @@ impl NodeDownEvent {
     ///   it arrives. This requires that the key already had a value. Otherwise the table's conflict
     ///   policy decides as usual.
     ///
-    /// Records that only might come from the returned node are protected too. These are new records
-    /// of a strict table, values that a conflict policy has merged since, and records of nodes that
-    /// joined later. If the node that is down had the same name as this node, all records of this
-    /// process are protected.
+    /// If it is unclear whether the returned node wrote a record, the record is protected too. This
+    /// applies to new records of a strict table, values that a conflict policy has merged since the
+    /// node went down, and records of nodes that joined later.
+    ///
+    /// If the event is about this node's own previous process, before a restart, everything that
+    /// the current process has written is protected.
     ///
     /// Guarded handles do not keep the node running. Tables that were opened in any other way are
     /// not guarded, even inside the hook.

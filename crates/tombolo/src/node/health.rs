@@ -42,8 +42,8 @@ pub struct NotReady {
 }
 
 impl Node {
-    /// Returns upper bounds on how stale this node's data may be. Each bound covers all tables, so
-    /// it is that of the stalest table.
+    /// Returns upper bounds on how stale this node's data may be. There is one bound for each other
+    /// node, and it is valid for all tables.
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(

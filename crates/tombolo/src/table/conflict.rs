@@ -34,7 +34,7 @@ pub enum Choice<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
-    /// The key has no conflicting value (sibling) from the write with the given id.
+    /// None of the key's conflicting values comes from the write with the given id.
     #[error("no value of the key comes from the write {wanted:?}: {}", writes(known))]
     NoSibling {
         /// The id of the write that was requested.

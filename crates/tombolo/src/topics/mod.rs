@@ -48,15 +48,15 @@ const WAITING_LIMIT: usize = 32 << 20;
 /// Beginning of the topics of Tombolo's own server. They carry signals, and have no gaps.
 const OWN_TOPICS: &[u8] = b"\0tombolo:";
 
-/// Error of publishing. Nothing was sent.
+/// An error from [`Node::publish`](crate::Node::publish). Nothing was sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
     /// The topic and the message together exceed 64 MiB.
     #[error("a message of {0} bytes is over the limit of {MAX_RECORD}")]
     TooLarge(usize),
-    /// Matching the subscribed patterns against a topic of this length would take too long. That
-    /// never happens up to 128 bytes.
+    /// The topic name is so long that matching it against the subscribed patterns would take too
+    /// much time. Use a shorter name: up to 128 bytes are always accepted.
     #[error("a topic of {0} bytes is too long for the patterns that are subscribed; shorten it")]
     TooLong(usize),
 }

@@ -49,7 +49,7 @@ impl Subscriber {
         Subscriber { topics: Arc::clone(topics), inbox, number, names: Default::default() }
     }
 
-    /// Subscribes to a topic. Returns false if it was subscribed to already.
+    /// Subscribes to a topic. Returns false if the subscription already exists.
     ///
     /// Messages that are published on this node arrive from now on. Messages from other nodes
     /// arrive once those nodes know of the subscription; [`settled`](Subscriber::settled) waits for
@@ -57,14 +57,15 @@ impl Subscriber {
     ///
     /// # Errors
     ///
-    /// [`SubscribeError`]: the name is too long, or the node has too many topics.
+    /// [`SubscribeError`]: the name is longer than 4 KiB, or the node has too many subscriptions.
     pub fn subscribe(&mut self, topic: impl AsRef<[u8]>) -> Result<bool, SubscribeError> {
         self.add(false, topic.as_ref())
     }
 
-    /// Subscribes to all topics that match a pattern: `*` stands for any bytes, `?` for one, and
-    /// `[a-z]` for one of these. Topics that begin with a zero byte are private and match no
-    /// pattern. Returns false if the pattern was subscribed to already.
+    /// Subscribes to all topics that match a pattern: `*` matches any number of bytes, `?` one
+    /// byte, and `[a-z]` one byte in that range, as with `PSUBSCRIBE` in Redis. Topics that begin
+    /// with a zero byte are private and match no pattern. Returns false if the subscription already
+    /// exists.
     ///
     /// # Errors
     ///
@@ -149,7 +150,7 @@ impl Subscriber {
         poll_fn(|context| self.inbox.poll(context)).await
     }
 
-    /// Returns the next message if it has arrived already.
+    /// Returns the next message without waiting, or `None` if no message is queued.
     pub fn try_next(&mut self) -> Option<Published> {
         self.inbox.take()
     }

@@ -18,10 +18,10 @@ where
     /// Sets `key` to `value` only if the key exists and its value satisfies `condition`, like
     /// `SET … XX` in Redis with an extra test. Otherwise returns false, and changes nothing.
     ///
-    /// The test and the write are atomic on the node that would execute a [`Table::insert`]. In an
-    /// `eventual` table that is this node, so the call needs no leader. It then tests only against
-    /// the writes that this node has seen, and is merged with other writes like an insert. Use
-    /// [`Table::update`] to have the leader check the value.
+    /// In an `eventual` table, this node tests and writes the key atomically, without the leader.
+    /// So the test sees only the writes that have reached this node, and a concurrent write on
+    /// another node causes a conflict, as with [`Table::insert`]. In other tables, the test and the
+    /// write are atomic on the leader. Use [`Table::update`] to have the leader check the value.
     ///
     /// `condition` is called again if another writer changes the key meanwhile.
     ///
@@ -169,8 +169,8 @@ where
     /// Returns the value of `key`, or inserts the result of `make` if the key does not exist.
     ///
     /// If this node does not have the key, it calls `make`, and the leader inserts that value
-    /// unless another caller was faster. So all callers that follow the same leader get the same
-    /// value.
+    /// unless another caller was faster. So all callers get the same value, unless they have
+    /// different leaders, as on two sides of a network partition.
     ///
     /// # Errors
     ///
@@ -259,9 +259,9 @@ where
         )
     }
 
-    /// Deletes a key and returns its value, like `GETDEL` in Redis. If several callers that follow
-    /// the same leader take a key concurrently, only one gets the value. A value that cannot be
-    /// decoded as a `V` is not deleted.
+    /// Deletes a key and returns its value, like `GETDEL` in Redis. If several callers take a key
+    /// concurrently, only one gets the value, unless they have different leaders, as on two sides
+    /// of a network partition. A value that cannot be decoded as a `V` is not deleted.
     ///
     /// # Errors
     ///

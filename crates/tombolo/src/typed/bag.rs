@@ -21,9 +21,9 @@ use std::time::Duration;
 use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit};
 
-/// A replicated table in which each key has a set of values, like a bag in ETS and Mnesia. For
-/// example, the key `hall` can have one value for each user in that room. Method names call these
-/// values *objects*.
+/// A replicated table in which each key has a set of values, also known as a multimap. For example,
+/// the key `hall` can have one value for each user in that room. Method names call these values
+/// *objects*.
 ///
 /// Two values are equal if their encoded bytes are equal, and a key holds equal values only once.
 /// So a struct with one more field is a different value. Each value is stored as its own record,
@@ -103,8 +103,8 @@ where
         self.add("insert", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
-    /// Adds many pairs of key and value, and waits for the acknowledgements only once. If one
-    /// cannot be added, none is.
+    /// Adds many pairs of key and value, and waits for the acknowledgements only once. If any pair
+    /// cannot be added, nothing is written.
     pub fn insert_many<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
@@ -114,7 +114,8 @@ where
     }
 
     /// Deletes all values of `key` that this node has. A value that another node adds concurrently
-    /// survives. If the key has no values, nothing is replicated, and the result has no receipt.
+    /// survives. If the key has no values, nothing is replicated, and
+    /// [`Acked::receipt`](crate::Acked::receipt) is `None`.
     ///
     /// With [`Write::lease`], deletes only what that lease has added.
     #[doc(alias = "delete")]
@@ -132,8 +133,9 @@ where
     }
 
     /// Deletes one value of `key`. If the key does not have this value, nothing is replicated, and
-    /// the result has no receipt. In that case the call reads all values of the key, to look for an
-    /// equal value that an older version of the type wrote.
+    /// [`Acked::receipt`](crate::Acked::receipt) is `None`. The call also finds an equal value that
+    /// an older version of your type has stored with different bytes. To do so, it reads all values
+    /// of the key whenever there is no exact match.
     ///
     /// With [`Write::lease`], deletes only the copy that this lease has added. The value stays
     /// visible while another lease or node has a copy. The result has a receipt if this lease had a
@@ -148,8 +150,8 @@ where
         self.remove_encoded("remove_object", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
-    /// Deletes many pairs of key and value, and waits for the acknowledgements only once. If one
-    /// cannot be deleted, none is.
+    /// Deletes many pairs of key and value, and waits for the acknowledgements only once. If any
+    /// pair cannot be deleted, nothing is deleted.
     pub fn remove_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
@@ -333,8 +335,8 @@ where
     }
 
     /// Returns a checksum of the bag's content, to compare the copies on two nodes. If both nodes
-    /// have applied the same writes, their fingerprints are equal exactly if their copies are
-    /// equal.
+    /// have applied the same writes, equal fingerprints mean that their copies are equal, and
+    /// different fingerprints mean that the copies differ.
     pub fn fingerprint(&self) -> u64 {
         self.table.fingerprint()
     }

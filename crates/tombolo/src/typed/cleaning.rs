@@ -31,15 +31,17 @@ where
     /// ```
     ///
     /// The state of the nodes is checked every second. So the cleanup also covers records that
-    /// arrive later or come from snapshots, and the last 64 nodes that stopped before this call. It
-    /// also removes the records of this node's own name that were written before this process
-    /// started. If a node returns, the records that it wrote after it went down are kept.
+    /// arrive later or come from snapshots, and the last 64 nodes that stopped before this call.
+    /// After this node restarts, it also removes the records that belonged to this node before the
+    /// restart. If a node returns, the records that it wrote after it went down are kept.
     ///
-    /// In a network partition, only the larger side removes records. Of two equal sides, that is
-    /// the side with the lowest node name. The smaller side waits until a node is known to have
-    /// stopped or is forgotten, or until it has been the larger side for ten seconds. The smaller
-    /// side's own older records stay removed after the partition heals, so write them again on
-    /// [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp).
+    /// In a network partition, only the larger side removes records. If the sides have the same
+    /// size, the side with the lowest node name counts as larger. The smaller side removes a node's
+    /// records only once that node is known to have stopped or is forgotten, or once this side has
+    /// been the larger one for ten seconds.
+    ///
+    /// The records that the larger side has removed do not come back when the partition heals. So
+    /// each node should write its records again on [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp).
     pub fn remove_when_down(&self, belongs: impl Fn(&str, &K, &V) -> bool + Send + Sync + 'static) {
         let codec = self.codec.clone();
         orphans::remove(self.raw(), move |nodes, key, value| {

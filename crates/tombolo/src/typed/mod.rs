@@ -56,7 +56,7 @@ use std::time::Duration;
 /// value `Long(1)` would read back as `Short(1)`. To find such values, every write decodes its own
 /// bytes once. Strings, byte vectors and integers skip this check.
 ///
-/// The check sees only what a value shows to serde. It does not notice the loss of a field with
+/// The check compares only what serde serializes. It does not notice the loss of a field with
 /// `#[serde(skip)]`, a reordered list, or a mix-up of two untagged variants with the same content
 /// type, such as `Name(String)` and `Title(String)`. `serde_json::value::RawValue` cannot be
 /// stored.
@@ -166,8 +166,12 @@ impl<K, V> Table<K, V> {
     }
 
     /// Checks that this node's copy is at most `bound` out of date: it has every write that was
-    /// made more than `bound` ago. The check briefly takes the locks of the node and the table, so
-    /// do not call it for every read.
+    /// made more than `bound` ago. A node that is down counts too, because it may still accept
+    /// writes on the other side of a network partition. So the check fails once a node has been
+    /// down for longer than `bound`.
+    ///
+    /// The check briefly takes the locks of the node and the table, so do not call it for every
+    /// read.
     ///
     /// # Errors
     ///
@@ -180,7 +184,7 @@ impl<K, V> Table<K, V> {
     /// all nodes when the lease ends.
     ///
     /// The lease renews itself while you keep it. `term` is how long it lasts without a renewal,
-    /// and is raised to at least 100 ms. Choose a term several seconds longer than the
+    /// and is clamped to between 100 ms and one year. Choose a term several seconds longer than the
     /// [`node_timeout`](crate::NodeBuilder::node_timeout), so that the lease survives a failover.
     ///
     /// # Errors

@@ -18,8 +18,9 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Returns the value of `key` on this node. It costs a map lookup and a decode. As with a
-    /// `HashMap`, the key may be given in a borrowed form, `&str` for `String`: see [`EncodesAs`].
+    /// Returns the value of `key` from this node's copy, or `None` if the key does not exist, like
+    /// `GET` in Redis. The call does not use the network. As with a `HashMap`, the key may be given
+    /// in a borrowed form, `&str` for `String`: see [`EncodesAs`].
     ///
     /// # Errors
     ///
@@ -162,7 +163,7 @@ where
     /// the local copy. `node` is the name of a connected node.
     ///
     /// The records are transferred in parts of 256 KiB, and the table's timeout applies to each
-    /// part. Records of other types are left out.
+    /// part. Records that cannot be decoded as `K` and `V` are skipped without an error.
     ///
     /// # Errors
     ///
@@ -191,8 +192,8 @@ where
     }
 
     /// Returns the number of keys. An expired key still counts until it is removed, a few seconds
-    /// later. A key that is hidden, because its owner is down or its lease has ended, does not
-    /// count.
+    /// later. A key that is hidden, because its [owner is down](crate::OwnerDown::Hide) or its
+    /// [lease](crate::Lease) has ended, does not count.
     ///
     /// This normally takes constant time. It scans the table while a node that is down has hidden
     /// records, and for a moment after a lease with many records has ended.
@@ -206,8 +207,8 @@ where
     }
 
     /// Returns a checksum of the table's content, to compare the copies on two nodes. If both nodes
-    /// have applied the same writes, their fingerprints are equal exactly if their copies are
-    /// equal.
+    /// have applied the same writes, equal fingerprints mean that their copies are equal, and
+    /// different fingerprints mean that the copies differ.
     pub fn fingerprint(&self) -> u64 {
         self.raw.fingerprint()
     }

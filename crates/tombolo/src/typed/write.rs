@@ -54,7 +54,7 @@ where
     ///
     /// # Errors
     ///
-    /// As [`Table::insert`]; if one of the records cannot be written, none is.
+    /// As [`Table::insert`]; if any record cannot be written, nothing is written.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -112,7 +112,7 @@ where
     ///
     /// # Errors
     ///
-    /// As [`Table::insert`]; if one of the keys cannot be deleted, none is.
+    /// As [`Table::insert`]; if any key cannot be deleted, nothing is deleted.
     pub fn remove_many<Q: Borrow<K>>(&self, keys: impl IntoIterator<Item = Q>) -> Write<'static> {
         let keys = self.codec.keys::<K>(keys);
         self.call("remove_many").each(keys, |_, key, _| key.len(), |to, key, _| to.delete(key))

@@ -35,7 +35,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// The value.
         value: V,
-        /// Expiry; `None` if the value does not expire.
+        /// The time at which the value expires, or `None` if it has no TTL.
         expires: Option<SystemTime>,
     },
     /// A key was overwritten. The new value may equal the old one.
@@ -44,7 +44,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// The value.
         value: V,
-        /// Expiry; `None` if the value does not expire.
+        /// The time at which the value expires, or `None` if it has no TTL.
         expires: Option<SystemTime>,
     },
     /// A key was deleted, or expired a few seconds ago. This event may also follow
@@ -54,27 +54,31 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// Last value of the key.
         value: V,
-        /// Expiry that the value had. If it lies in the past, the value was not deleted: it
-        /// expired.
+        /// The expiry time that the value had. A time in the past means that the value expired, and
+        /// was not deleted by a write.
         expires: Option<SystemTime>,
     },
     /// A value is hidden from readers, because the node that wrote it is down. This occurs in
-    /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide). In a database, it occurs for each
-    /// element of a large collection, shortly after the collection was deleted.
+    /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide).
+    ///
+    /// With the feature `raw`, a watch of a database also gets this event for each element of a
+    /// large collection, shortly after the collection was deleted.
     Hidden {
         /// The key.
         key: K,
         /// The value that is now hidden.
         value: V,
     },
-    /// A hidden value is visible again, because the node that wrote it is up. In a database, this
-    /// occurs only for the TTL record of a collection, when that has expired.
+    /// A hidden value is visible again, because the node that wrote it is up.
+    ///
+    /// With the feature `raw`, a watch of a database gets this event only when a collection has
+    /// expired, for the internal record that stores its TTL.
     Shown {
         /// The key.
         key: K,
         /// The value.
         value: V,
-        /// Expiry; `None` if the value does not expire.
+        /// The time at which the value expires, or `None` if it has no TTL.
         expires: Option<SystemTime>,
     },
     /// A key has a conflict: another node concurrently wrote a different value. The conflict policy
@@ -84,7 +88,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         key: K,
         /// The value that readers now see.
         value: V,
-        /// Expiry; `None` if the value does not expire.
+        /// The time at which the value expires, or `None` if it has no TTL.
         expires: Option<SystemTime>,
     },
     /// The watch fell behind, and missed changes that are no longer buffered. Clear your mirror of

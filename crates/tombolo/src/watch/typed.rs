@@ -30,19 +30,20 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch, codec: raw.codec(), types: PhantomData }
     }
 
-    /// Makes the watch emit a delete at the moment a value expires, instead of seconds later. The
-    /// watch then keeps a copy of each value with an expiry that it emits.
+    /// Makes the watch emit a delete at the moment a value expires, instead of seconds later. This
+    /// uses more memory, because the watch keeps a copy of every value that it has emitted and that
+    /// has a TTL.
     #[must_use]
     pub fn with_prompt_expiry(self) -> TableWatch<K, V> {
         TableWatch { watch: self.watch.with_prompt_expiry(), ..self }
     }
 
-    /// Returns the next event, or `None` once the node has stopped.
+    /// Returns the next event, or `None` once the node has stopped or the table was dropped.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] if a record is not a `(K, V)`. The error has the key, and the watch
-    /// continues after it.
+    /// [`DecodeError`] if a key or value cannot be decoded as the table's types. The error has the
+    /// key, and the watch continues after it.
     ///
     /// # Cancel safety
     ///

@@ -25,16 +25,17 @@ fn run_with(name: &str, prepare: impl FnOnce(&mut Command)) -> String {
 #[test]
 fn service_registry() {
     let text = run("service_registry");
-    assert!(text.contains("an instance fell silent, and search is at [10.0.0.1:80]"), "{text}");
-    assert!(text.ends_with("after all were taken out, 0 are left\n"), "{text}");
+    assert!(text.contains("one address expired, and search is at [10.0.0.1:80]"), "{text}");
+    assert!(text.ends_with("after the removal, 0 addresses are left\n"), "{text}");
 }
 
 #[test]
 fn custom_resolver() {
     let text = run("custom_resolver");
-    assert!(text.contains("union kept every law in 20 simulated splits\nappend breaks one: "));
+    let checked = "union passed the check in 20 simulated partitions\nappend failed the check: ";
+    assert!(text.contains(checked), "{text}");
     assert!(text.contains("a reads \"bread tea\", b reads \"ink tea\""), "{text}");
-    let joined = "joined: a reads \"bread ink tea\", b reads \"bread ink tea\"\n";
+    let joined = "after the merge: a reads \"bread ink tea\", b reads \"bread ink tea\"\n";
     assert!(text.ends_with(joined), "{text}");
 }
 
