@@ -60,8 +60,12 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
         );
     }
     let file = dir.join("ca-key.pem");
-    let missing = || format!("cannot read {}: run `tombolo certs init`", file.display());
-    let authority_key = fs::read_to_string(&file).with_context(missing)?;
+    let authority_key = fs::read_to_string(&file).map_err(|error| {
+        anyhow::anyhow!(
+            "cannot read the CA's key {}: {error}. If you have no CA yet, run `tombolo certs init`",
+            file.display()
+        )
+    })?;
     let authority_key =
         KeyPair::from_pem(&authority_key).context("the private key of the CA is not valid")?;
     // Authorities differ only in their keys, so the issuer is rebuilt. `ca.pem` is read only for
@@ -154,5 +158,11 @@ fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
         new.keep()
     });
     let file = file.display();
-    written.with_context(|| format!("cannot write {file} (if the file exists, move it away first)"))
+    written.map_err(|error| match error.kind() {
+        std::io::ErrorKind::AlreadyExists => anyhow::anyhow!(
+            "{file} already exists, and was not changed. To create a new one, move it away first, \
+             or choose another directory with --dir"
+        ),
+        _ => anyhow::anyhow!("cannot write {file}: {error}"),
+    })
 }

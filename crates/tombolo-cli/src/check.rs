@@ -131,14 +131,19 @@ fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
         _ => None,
     };
 
+    let mut faults = Vec::new();
     if strict.is_some_and(|group| group.has_fault()) {
-        print_line(format!("the strict tables have a fault on {name}: see `tombolo status`"));
+        faults.push(format!("the strict tables have a fault on {name}: see `tombolo status`"));
+    }
+    if cluster_state == ClusterState::MergeBlocked {
+        faults.push("a merge is blocked, so the nodes' data differs: see `tombolo status`".into());
     }
     for table in &tables {
         if let Some(alarm) = &table.missing_function {
-            print_line(format!("table {}: {alarm}", table.name));
+            faults.push(format!("table {}: {alarm}", table.name));
         }
     }
+    faults.iter().for_each(print_line);
     let found = count_of(risks.len(), "risk");
     // A node that sees only a part of the cluster cannot tell that there is no risk.
     if found.is_some() || blind_spot.is_none() {
@@ -147,7 +152,7 @@ fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
     }
     risks.iter().for_each(print_risk);
     let incomplete = blind_spot.map(|why| format!("the check is incomplete, because {name} {why}"));
-    Ok(found.into_iter().chain(incomplete).collect())
+    Ok(count_of(faults.len(), "fault").into_iter().chain(found).chain(incomplete).collect())
 }
 
 fn print_risk(risk: &Risk) {
@@ -194,7 +199,11 @@ pub fn doors(config: &Config) -> Vec<String> {
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let password = config.password.is_some();
     let has_users = config.acl_file.is_some();
-    let tls = if config.tls_cert.is_some() { ", over TLS from other machines" } else { "" };
+    let tls = |address| match (config.tls_cert.is_some(), is_outside(address)) {
+        (true, true) => "; other machines must use TLS",
+        (true, false) => "; TLS is optional",
+        (false, _) => "",
+    };
     let redis = match (is_outside(config.resp), password) {
         _ if has_users => "access according to each user's ACL permissions",
         (true, true) => "full access with the password",
@@ -230,14 +239,15 @@ pub fn doors(config: &Config) -> Vec<String> {
         (false, false, false) => "join with the secret, encrypted",
     };
     let mut doors = vec![
-        format!("Redis clients on {}: {redis}{tls}", config.resp),
-        format!("HTTP on {}: {http}{tls}", config.http),
+        format!("Redis clients on {}: {redis}{}", config.resp, tls(config.resp)),
+        format!("HTTP on {}: {http}{}", config.http, tls(config.http)),
         format!("other nodes on {}: {nodes}", config.listen),
     ];
     doors.extend(config.sentinel.map(|address| {
         format!(
             "Sentinel clients on {address}: every Redis user may read the addresses of the \
-             nodes{tls}"
+             nodes{}",
+            tls(address)
         )
     }));
     doors

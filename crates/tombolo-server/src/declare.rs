@@ -279,7 +279,7 @@ mod tests {
             (Field::Kind, "list", "set, ordered_set or bag"),
             (Field::Policy, "lww", "larger_side_wins"),
             (Field::OwnerDown, "no", "keep or hide"),
-            (Field::Merge, "Never", "auto or hold"),
+            (Field::Merge, "Never", "auto or manual"),
             (Field::Consistency, "quorum", "eventual, ordered, zonal or strict"),
             (Field::Evict, "lru", "allkeys-lru"),
         ];

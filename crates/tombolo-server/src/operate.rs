@@ -84,9 +84,10 @@ impl OperationError {
 impl From<AdminError> for OperationError {
     fn from(error: AdminError) -> OperationError {
         match error {
-            AdminError::NoTable(_) | AdminError::UnknownNode { .. } => {
-                OperationError::Missing(error.to_string())
-            }
+            AdminError::NoTable(name) => OperationError::Missing(format!(
+                "there is no table {name:?}, so nothing was done; `tombolo tables` lists the tables"
+            )),
+            AdminError::UnknownNode { .. } => OperationError::Missing(error.to_string()),
             AdminError::Invalid(_) => OperationError::Bad(error.to_string()),
             AdminError::NoMajority(why) => OperationError::not_yet(why),
             AdminError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
@@ -100,6 +101,15 @@ impl From<CreateError> for OperationError {
         match error {
             CreateError::Invalid(_) | CreateError::Field(_) => {
                 OperationError::Bad(error.to_string())
+            }
+            // The library's own text explains a difference in the encoding.
+            CreateError::Mismatch(found) if found.ours.encoding == found.theirs.encoding => {
+                OperationError::Conflict(format!(
+                    "configuration mismatch: table {:?} already exists with {}, but the request \
+                     has {}. Nothing was changed. Use another name, or the table's settings; \
+                     `tombolo alter` can change some settings of an existing table",
+                    found.table, found.theirs, found.ours
+                ))
             }
             CreateError::NoMajority(why) => OperationError::not_yet(why),
             CreateError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
@@ -387,9 +397,8 @@ pub(crate) async fn undo(
     // A cluster can have thousands of tables, too many for an error message.
     let names: Vec<&str> = tables.iter().take(20).map(RawTable::name).collect();
     Err(OperationError::Missing(format!(
-        "there is no entry {id:?} in this node's conflict log of {}, so nothing was undone; the id \
-         is wrong, or the entry was dropped from a full log; list the conflicts to see the current \
-         ids",
+        "there is no entry {id:?} in this node's conflict log of {}, so nothing was undone; the \
+         id is wrong, or the entry was dropped from a full log",
         names.join(", ")
     )))
 }

@@ -10,6 +10,7 @@ pub struct Risk {
     pub name: String,
     /// A description of the risk, and of what it can lose.
     pub danger: String,
-    /// A description of how to remove the risk.
+    /// A description of how to remove the risk. It names the flags of `tombolo serve`. An embedded
+    /// node has methods of `NodeBuilder` instead, such as `data_dir` for `--data-dir`.
     pub remedy: String,
 }

@@ -23,7 +23,7 @@ const LONGEST_HEAD: usize = 16 * 1024;
 /// Size of a connection's buffer for each direction.
 const BUFFER: usize = 64 * 1024;
 
-const NOT_HTTP: &str = "the server does not speak HTTP";
+pub(super) const NOT_HTTP: &str = "the server does not speak HTTP";
 const CUT_OFF: &str = "the response was cut off";
 
 /// Response to a request.

@@ -106,6 +106,10 @@ pub(super) fn connection_failure(address: &str, flag: &str, error: &io::Error) -
         "Use a host name that the certificate lists".to_owned()
     } else if cause.contains("invalid peer certificate") {
         "Replace the node's certificate".to_owned()
+    } else if cause == super::http::NOT_HTTP {
+        format!("Give {flag} the node's HTTP port (7380 by default), not its Redis or node port")
+    } else if cause.contains("invalid socket address") {
+        format!("Give the address with its port, as {flag} HOST:PORT")
     } else if cause == NO_TLS || cause == URL_WITH_TLS {
         return format!("cannot reach a node at {address}: {cause}");
     } else {

@@ -281,20 +281,37 @@ fn read_file(path: &Path) -> Result<Written, Misuse> {
     read_text(&std::fs::read_to_string(path).map_err(unreadable)?, path)
 }
 
+/// Keys of `redis.conf`, each with the setting that replaces it.
+const REDIS_KEYS: [(&str, &str); 6] = [
+    ("maxmemory", "max-memory"),
+    ("port", "resp"),
+    ("bind", "resp"),
+    ("requirepass", "password"),
+    ("dir", "data-dir"),
+    ("save", "snapshot-every"),
+];
+
 pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
     let table: toml::Table = text.parse().map_err(|source: toml::de::Error| {
         // The parser's full message quotes the file, which could reveal a secret.
         let start = source.span().map_or(0, |span| span.start);
         let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
         let reason = source.message();
-        Misuse(format!("--config: {} is not TOML: line {line}: {reason}", path.display()))
+        Misuse(format!(
+            "--config: {} is not TOML: line {line}: {reason}. Write each setting like \
+             max-memory = \"4GiB\"; the syntax of redis.conf is not supported",
+            path.display()
+        ))
     })?;
     let mut values = BTreeMap::new();
     for (name, value) in &table {
         // A misspelt key is an error, because ignoring it would silently leave the default in
         // place.
         let key = named(name).ok_or_else(|| {
-            let advice = suggestion(name, SETTINGS.iter().map(|setting| setting.name))
+            let ours = REDIS_KEYS.iter().find(|(redis, _)| redis == name).map(|(_, ours)| ours);
+            let advice = ours
+                .map(|ours| format!("Did you mean {ours}?"))
+                .or_else(|| suggestion(name, SETTINGS.iter().map(|setting| setting.name)))
                 .unwrap_or_else(|| "`tombolo serve --help` lists the settings".to_owned());
             Misuse(format!("{}: there is no key `{name}`. {advice}", path.display()))
         })?;

@@ -227,6 +227,8 @@ fn a_secret_does_not_appear_in_errors() {
 fn an_unknown_key_is_named_with_the_similar_one() {
     let error = config(Flags::default(), &[], Some("lisen = 'x'")).unwrap_err();
     assert_eq!(error, "node.toml: there is no key `lisen`. Did you mean listen?");
+    let error = config(Flags::default(), &[], Some("maxmemory = '1gb'")).unwrap_err();
+    assert_eq!(error, "node.toml: there is no key `maxmemory`. Did you mean max-memory?");
 }
 
 #[test]

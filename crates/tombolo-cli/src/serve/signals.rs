@@ -26,8 +26,8 @@ impl Signals {
     /// Resolves each time the node is asked to stop.
     pub(super) async fn next(&mut self) {
         tokio::select! {
-            _ = self.interrupt.recv() => info!("SIGINT: leaving"),
-            _ = self.terminate.recv() => info!("SIGTERM: leaving"),
+            _ = self.interrupt.recv() => info!("SIGINT: shutting down"),
+            _ = self.terminate.recv() => info!("SIGTERM: shutting down"),
             () = self.parent_ended.notified() => info!("the parent process ended: shutting down"),
         }
     }

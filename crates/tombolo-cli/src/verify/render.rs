@@ -55,7 +55,10 @@ fn verdict(report: &Report) -> (Tone, String) {
             ),
         )
     } else if !report.left_out.is_empty() {
-        let line = format!("equal on {nodes}, but some nodes could not be compared");
+        let line = match report.nodes.len() {
+            1 => format!("unknown: only {nodes} could be read, so nothing was compared"),
+            _ => format!("equal on {nodes}, but some nodes could not be compared"),
+        };
         (Tone::Busy, line)
     } else {
         let tables = grouped(report.tables.len() as u64);

@@ -42,7 +42,7 @@ fn records_are_written_read_listed_and_deleted() {
     assert_eq!(done(&node, &["scan"]), "");
     let missing = run(&node, &["get", "user:1"]);
     assert_eq!(missing.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&missing.stderr).contains("no such record"));
+    assert!(String::from_utf8_lossy(&missing.stderr).contains("no such key"));
     assert_eq!(run(&node, &["del", "user:1"]).status.code(), Some(1));
     let unknown = run(&node, &["get", "a", "--table", "x"]);
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("the tables are: default, tags"));

@@ -312,7 +312,7 @@ fn wrong_arguments_are_refused_before_any_request() {
     for (arguments, part) in [
         (&["alter", "t"][..], "--policy, --owner-down, --merge, --ttl"),
         (&["alter", "t", "--policy", "lww"], "last_writer_wins"),
-        (&["alter", "t", "--merge", "maybe"], "auto or hold"),
+        (&["alter", "t", "--merge", "maybe"], "auto or manual"),
         (&["alter", "t", "--owner-down", "no"], "keep or hide"),
         (&["alter", "t", "--ttl", "5"], "500ms, 5s or 2m, or none"),
         (&["create", "t", "--kind", "list"], "set, ordered_set or bag"),

@@ -174,7 +174,9 @@ impl Manager {
         let Some(metrics) = metrics.filter(|_| self.standing.can_vote && self.standing.has_entries)
         else {
             return Err(
-                "this node has no log on its disk; recover on a node that has one".to_owned()
+                "nothing was recovered: this node has no log on its disk for strict tables; \
+                 recover on a node that has one"
+                    .to_owned(),
             );
         };
         let is_reached = |name: &String| *name == self.group.name || links.contains_key(name);

@@ -127,7 +127,7 @@ mod tests {
             ("return tostring(os.clock())", "cannot use os.clock"),
             ("for _ in pairs({[{}] = 1}) do end", "whose keys are of the type table"),
             ("while true do pcall(function() while true do end end) end", "used up its budget"),
-            ("local s = ('1'):rep(2^21) for _ = 1, 1e5 do tonumber(s) end", "processor time"),
+            ("local s = ('1'):rep(2^21) for _ = 1, 1e5 do tonumber(s) end", "CPU time"),
             ("local s = 'x' while true do s = s .. s end", "memory"),
             ("return ('a'):rep(1e4):find(('a-'):rep(30) .. 'b')", "used up its budget"),
         ];

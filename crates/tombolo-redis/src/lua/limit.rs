@@ -75,7 +75,7 @@ impl Stop {
             Stop::Killed => "Script killed by user with SCRIPT KILL.",
             Stop::Stack => "stack overflow",
             Stop::Spent => "it has used up its budget of instructions",
-            Stop::Overdue => "it has used up its budget of processor time",
+            Stop::Overdue => "it has used up its budget of CPU time",
             Stop::Outgrown => NO_MEMORY,
         }
     }

@@ -138,6 +138,10 @@ impl From<TransactionError> for Failure {
             TransactionError::NoLeases => Failure::Other(format!(
                 "ERR {error}; run TOMBOLO CREATE name OWNER_DOWN hide, and SELECT that table"
             )),
+            TransactionError::Unresolved => Failure::Other(format!(
+                "ERR {error}. TOMBOLO CONFLICTS lists the conflicts, and TOMBOLO RESOLVE resolves \
+                 one"
+            )),
             TransactionError::NoLease => Failure::Other(format!("NOLEASE {error}")),
             _ => Failure::Other(format!("ERR {error}")),
         }

@@ -29,8 +29,8 @@ const SPARE: usize = 16;
 
 /// Answer to a client on another machine that does not use TLS. It is JSON like every refusal, so
 /// that `tombolo` shows its text.
-const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 93\r\n\
-    connection: close\r\n\r\n{\"error\":\"this node takes only TLS from other machines: \
+const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 95\r\n\
+    connection: close\r\n\r\n{\"error\":\"this node accepts only TLS from other machines: \
     use https://, or tombolo --ca FILE\"}\n";
 
 /// Time limits of a connection.

@@ -90,7 +90,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         Some(RecordView::new(share, &table, &id, &key, value, record.expires, LONGEST))
     });
     let gone = || {
-        let error = format!("table {:?} has no such record", query.table);
+        let error = format!("table {:?} has no such key with a string value", query.table);
         ApiError::new(StatusCode::NOT_FOUND, error)
     };
     let view = match found {

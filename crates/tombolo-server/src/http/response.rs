@@ -71,6 +71,12 @@ impl From<OperationError> for ApiError {
             | OperationError::Outdated(_)
             | OperationError::Write(_) => StatusCode::CONFLICT,
         };
+        if let OperationError::Write(WriteError::Typed) = error {
+            // The library's text names Rust methods.
+            let text = "the table is typed, so it does not accept raw bytes; send the key and the \
+                        value as JSON";
+            return Self::new(code, text);
+        }
         Self::new(code, error.to_string())
     }
 }

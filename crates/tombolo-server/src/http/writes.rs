@@ -62,7 +62,7 @@ async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Rece
 /// Responds with the receipt of a write. There is none only after the delete of a missing key.
 pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> Answer {
     let nothing = || {
-        let error = format!("table {:?} has no such key", table.name());
+        let error = format!("table {:?} has no such key, so nothing was deleted", table.name());
         ApiError::new(StatusCode::NOT_FOUND, error)
     };
     Ok(response::field("receipt", receipt.ok_or_else(nothing)?))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo::raw::RawTable;
+use tombolo::raw::{RawTable, TransactionError};
 use tombolo::{AckTimeout, CreateError, Refused, WriteError};
 use tombolo_redis::protocol::Failure;
 
@@ -16,6 +16,7 @@ pub(crate) fn of_write(error: WriteError) -> Failure {
         kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),
         WriteError::Invalid(error) => error.into(),
         WriteError::MemoryFull => Failure::MemoryFull,
+        WriteError::Unresolved => TransactionError::Unresolved.into(),
         WriteError::Paused => Failure::Paused,
         WriteError::Stopped => Failure::Stopped,
         other => Failure::Other(format!("ERR {other}")),

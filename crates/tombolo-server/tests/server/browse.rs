@@ -167,7 +167,7 @@ fn records_of_every_kind_are_found_by_a_pattern() {
     }
     refused(get(server.http, "/api/v1/records?table=set&limit=0"), 400, &["from 1 to 1000"]);
     refused(get(server.http, "/api/v1/records?table=set&cursor=x"), 400, &["cursor"]);
-    refused(get(server.http, "/api/v1/record?table=set&key=none"), 404, &["no such record"]);
+    refused(get(server.http, "/api/v1/record?table=set&key=none"), 404, &["no such key"]);
     refused(get(server.http, "/api/v1/record?table=set"), 400, &["one of the parameters key"]);
 }
 

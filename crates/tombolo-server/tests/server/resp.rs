@@ -288,6 +288,11 @@ fn errors_match_redis() {
         ("client", "ERR wrong number of arguments for 'client' command"),
         ("client setname", "ERR wrong number of arguments for 'client|setname' command"),
         ("client foo", "ERR unknown subcommand 'foo'. Try CLIENT HELP."),
+        (
+            "failover",
+            "ERR unknown command 'failover', with args beginning with: (Tombolo has no masters and \
+             replicas; to add a node, start it with --join)",
+        ),
         ("foo a b", "ERR unknown command 'foo', with args beginning with: 'a' 'b' "),
         ("foo \"a\\r\\nb\"", "ERR unknown command 'foo', with args beginning with: 'a  b' "),
         ("set a 1 ex x", "ERR value is not an integer or out of range"),
@@ -298,7 +303,8 @@ fn errors_match_redis() {
         ("select -1", "ERR DB index is out of range"),
         (
             "select nothing",
-            "ERR there is no table 'nothing'; create it with TOMBOLO CREATE nothing",
+            "ERR there is no table 'nothing'; create it with TOMBOLO CREATE nothing, or list the \
+             tables with TOMBOLO TABLES",
         ),
         ("wait 0 -1", "ERR timeout is negative"),
         ("blpop k -1", "ERR timeout is negative"),

@@ -224,7 +224,7 @@ fn a_setting_is_changed_or_the_refusal_says_how() {
     let (_server, mut client) = server();
     // Tools set what they need, and mostly it is so already.
     client.ask("config set appendonly no", "+OK|");
-    client.refused("config set appendonly yes", &["'appendonly'", "set it at startup"]);
+    client.refused("config set appendonly yes", &["'appendonly'", "cannot change while"]);
     client.refused("config set nonsense 1", &["Unknown option", "'nonsense'"]);
     client.refused("config set slowlog-max-len x", &["couldn't be parsed into an integer"]);
     // One that is refused leaves the others as they are.

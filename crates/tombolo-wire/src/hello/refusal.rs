@@ -39,8 +39,8 @@ pub enum Refusal {
     /// The nodes belong to different clusters.
     #[error(
         "no cluster name in common: the refusing node belongs to {}, the refused node to {}; \
-         start both with the same --cluster-name, or take the address out of --join and \
-         --discovery",
+         start both with the same cluster name (--cluster-name, or NodeBuilder::cluster_name in \
+         Rust), or do not let them join or discover each other",
         quoted(.ours),
         quoted(.theirs)
     )]
@@ -52,21 +52,22 @@ pub enum Refusal {
     },
     /// No proof is valid, so the nodes have no secret in common.
     #[error(
-        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); to \
-         change the secret of a running cluster, every node must accept both the old and the new \
-         secret for a while"
+        "no secret in common: start both nodes with the same cluster secret (--secret, or \
+         NodeBuilder::secret in Rust); to change the secret of a running cluster, every node \
+         must accept both the old and the new secret for a while"
     )]
     Secret,
     /// The refusing node only links with nodes that have a certificate.
     #[error(
         "the refusing node accepts only certificates, and no secret: start the refused node with \
-         --link-cert, --link-key and --link-ca"
+         --link-cert, --link-key and --link-ca (NodeBuilder::certificate in Rust)"
     )]
     Certificate,
     /// Another running node has the refused node's name.
     #[error(
-        "the name {name:?} is taken by a node at {address:?} that started at {} and was last seen \
-         {heard_millis_ago} ms ago: give the refused node another --name, or stop the other node",
+        "the name {name:?} is taken by a node at {address:?} that started at {} and was last \
+         seen {heard_millis_ago} ms ago: give the refused node another name (--name, or \
+         NodeBuilder::name in Rust), or stop the other node",
         utc(*.started)
     )]
     NameTaken {

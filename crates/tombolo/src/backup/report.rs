@@ -68,7 +68,7 @@ pub struct RestoredTable {
 pub enum RestoreError {
     /// The backup file cannot be read. Each key is either completely restored or unchanged, and no
     /// key was deleted.
-    #[error("the backup cannot be used: {0}")]
+    #[error("the backup cannot be used: {0}; use an intact backup that this release can read")]
     Damage(#[from] Damage),
     /// The node has just started, and may not know all tables of its cluster yet. The message says
     /// why. No key was deleted.

@@ -116,7 +116,16 @@ impl Engine {
 
     fn node_down(&self, machine: &Node<Host>, node: NodeId, cause: DownCause) {
         let reason = self.membership.downs().down(&node.name, cause);
-        tracing::info!(node = node.name, %reason, "the node is down");
+        if cause == DownCause::Left {
+            tracing::info!(node = node.name, %reason, "the node is down");
+        } else {
+            tracing::info!(
+                node = node.name,
+                "the node is down: {reason}. Tables that are not strict stay writable, and the \
+                 node gets the writes that it missed when it returns. Check that it is running \
+                 and reachable"
+            );
+        }
         self.callbacks.tell_departure(|| presence::guard(machine, &self.tables, self.me(), &node));
         self.discovery.recheck();
         let left = cause == DownCause::Left;

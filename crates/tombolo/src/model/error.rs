@@ -53,7 +53,7 @@ pub enum WriteError {
     /// bytes. Use the methods of [`Table`](crate::Table) instead.
     #[error(
         "the table is typed, so it does not accept raw bytes: use the methods of its Table, such \
-         as Table::transaction, or give JSON to `tombolo set` or HTTP"
+         as Table::transaction"
     )]
     Typed,
     /// A key or value for a typed table was given as JSON, and that JSON is not valid for the

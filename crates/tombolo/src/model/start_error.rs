@@ -66,7 +66,7 @@ pub enum StartError {
     )]
     NoRuntime,
     /// The data directory cannot be used. Fix the cause, or choose another directory.
-    #[error("cannot keep snapshots in {}: {error}", dir.display())]
+    #[error("cannot use the data directory {}: {error}", dir.display())]
     Snapshots {
         /// The data directory.
         dir: PathBuf,

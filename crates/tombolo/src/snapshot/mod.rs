@@ -345,7 +345,9 @@ fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
                 task::sleep(Duration::from_millis(20));
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(io::Error::other("another running node keeps its snapshots there"));
+                return Err(io::Error::other(
+                    "another running node uses it; give each node its own data directory",
+                ));
             }
             Err(TryLockError::Error(error)) => return Err(error),
         }

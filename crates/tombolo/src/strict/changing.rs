@@ -318,8 +318,9 @@ impl Strict {
         let retired = &catalog.facts.retired;
         if !self.group.can_spare(&seats.iter().chain(retired).copied().collect()) {
             return Err(Unchanged::Refused(format!(
-                "without {name} the voters would have no majority, so nothing was done; start \
-                 another node with a data directory, or first remove the voters that are down"
+                "nothing was done: without {name}, the voters of the strict tables would have no \
+                 majority. If voters are down, bring them back first; otherwise start another \
+                 node with a data directory"
             )));
         }
         let retire = Change::Retire { seats: seats.clone(), after: retired.back().copied() };

@@ -113,7 +113,11 @@ impl Log {
         wrong.count += 1;
         if wrong.logged.is_none_or(|at| at.elapsed() >= QUIET) {
             let count = wrong.count;
-            tracing::warn!("{count} logins with a wrong password, the latest from {client}");
+            let noun = if count == 1 { "login" } else { "logins" };
+            tracing::warn!(
+                "refused {count} {noun} with a wrong password, the latest from {client}; ACL LOG \
+                 lists the attempts"
+            );
             *wrong = WrongPasswords { count: 0, logged: Some(Instant::now()) };
         }
     }

@@ -232,8 +232,8 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             // holds.
             None if (setting.get)(session).as_bytes() == value => {}
             None => {
-                let why = "can't set immutable config: set it at startup with a flag, an \
-                           environment variable or the configuration file";
+                let why = "can't set immutable config: it cannot change while the node runs; \
+                           `tombolo serve --help` lists the startup settings";
                 return Err(refusal(setting.name, why));
             }
         }

@@ -391,7 +391,7 @@ mod tests {
             ("tombolo create a kind list", "\"list\" is not a kind: set, ordered_set or bag"),
             ("tombolo create a policy lww", "\"lww\" is not a policy: last_writer_wins, newest"),
             ("tombolo create a owner_down gone", "keep or hide"),
-            ("tombolo create a merge never", "auto or hold"),
+            ("tombolo create a merge never", "auto or manual"),
             ("tombolo create a policy last_writer_wins owner_down hide", "use policy=newest"),
             ("tombolo create a policy last_modified(per=/id)", "only kind=bag has"),
             ("tombolo create a kind", "syntax error at 'kind'"),

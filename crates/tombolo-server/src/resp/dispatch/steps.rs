@@ -185,6 +185,20 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
         }
         shown += &format!("'{}' ", quoted(arg, 128 - shown.len()));
     }
+    shown += alternative(name);
     let name = quoted(name, 128);
     Failure::Other(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
+}
+
+/// Returns what replaces a command that Redis has and Tombolo lacks, or else an empty string.
+fn alternative(name: &[u8]) -> &'static str {
+    let is_any = |names: &[&str]| names.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+    if is_any(&["save", "bgsave", "bgrewriteaof"]) {
+        "(a Tombolo node with --data-dir writes snapshots automatically; to save a copy now, run \
+         `tombolo backup FILE`)"
+    } else if is_any(&["replicaof", "slaveof", "failover"]) {
+        "(Tombolo has no masters and replicas; to add a node, start it with --join)"
+    } else {
+        ""
+    }
 }

@@ -40,8 +40,8 @@ fn another_cluster_without_control_characters_in_the_log() {
     says(
         Refusal::Cluster { ours: names(&["shop", "prod"]), theirs: names(&["test\n"]) },
         "no cluster name in common: the refusing node belongs to \"shop\", \"prod\", the refused \
-         node to \"test\\n\"; start both with the same --cluster-name, or take the address out of \
-         --join and --discovery",
+         node to \"test\\n\"; start both with the same cluster name (--cluster-name, or \
+         NodeBuilder::cluster_name in Rust), or do not let them join or discover each other",
     );
 }
 
@@ -49,9 +49,9 @@ fn another_cluster_without_control_characters_in_the_log() {
 fn another_secret() {
     says(
         Refusal::Secret,
-        "no secret in common: start both nodes with the same --secret (or TOMBOLO_SECRET); to \
-         change the secret of a running cluster, every node must accept both the old and the new \
-         secret for a while",
+        "no secret in common: start both nodes with the same cluster secret (--secret, or \
+         NodeBuilder::secret in Rust); to change the secret of a running cluster, every node \
+         must accept both the old and the new secret for a while",
     );
 }
 
@@ -60,7 +60,7 @@ fn no_certificate() {
     says(
         Refusal::Certificate,
         "the refusing node accepts only certificates, and no secret: start the refused node with \
-         --link-cert, --link-key and --link-ca",
+         --link-cert, --link-key and --link-ca (NodeBuilder::certificate in Rust)",
     );
 }
 
@@ -75,8 +75,8 @@ fn a_name_that_is_taken() {
     says(
         taken,
         "the name \"n1\" is taken by a node at \"10.0.0.7:7381\" that started at 2000-02-28 \
-         23:59:59 UTC and was last seen 120 ms ago: give the refused node another --name, or stop \
-         the other node",
+         23:59:59 UTC and was last seen 120 ms ago: give the refused node another name (--name, \
+         or NodeBuilder::name in Rust), or stop the other node",
     );
 }
 
