@@ -285,3 +285,9 @@ fn a_member_that_confirms_no_writes_may_know_a_new_lease() {
 fn a_reset_stays_until_every_member_has_the_increments_that_it_cancels() {
     passes(65_904_650_761_456);
 }
+
+/// A node renews a peer's value just before a partition, and then comes under memory pressure.
+#[test]
+fn a_hidden_value_that_its_owner_lacks_is_not_reclaimed() {
+    passes(7_046_406);
+}

@@ -9,10 +9,15 @@
 //! and not deleted, like those of a lease that has timed out. A still has them, and the first sync
 //! after the heal brings them back (see `Replica::keeps`).
 //!
+//! A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
+//! just after the network has failed. That write replaces A's value at the heal, so the key would
+//! be lost if B reclaimed it. Such a value stays until A has reported it, or until
+//! [`Limits::forgotten_wait`](super::Limits::forgotten_wait) after A has stopped being a member.
+//!
 //! The table has no index of the records of a process. One walk in short steps finds them.
 
 use super::Table;
-use crate::clock::Dot;
+use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
@@ -32,21 +37,23 @@ const COUNT_INTERVAL: u64 = 1_000;
 pub(super) struct HiddenSweep {
     /// The hidden processes that have records and are no members, each with the time since when.
     former_members: BTreeMap<Incarnation, Millis>,
+    /// The `seen` that former members reported last, while the values that they lack are kept.
+    last_reports: BTreeMap<Incarnation, VersionVector>,
     /// The time of the last count, and true if memory was short then.
     last_count: (Millis, bool),
     /// The processes whose records the present walk frees.
     targets: BTreeSet<Incarnation>,
     /// The start of the next step, while a walk is under way.
     next: Option<Cursor>,
-    /// The number of entries that the last walk for a process has left, which are its tombstones.
-    /// No further walk begins until the number changes.
+    /// The number of entries that the last walk for a process has left: its tombstones, and the
+    /// values that it may lack. No further walk begins until the number changes.
     left: BTreeMap<Incarnation, u64>,
 }
 
 impl HiddenSweep {
     /// Returns true if a walk is under way, or will become due by itself.
     pub(super) fn is_pending(&self) -> bool {
-        self.next.is_some() || !self.former_members.is_empty()
+        self.next.is_some() || !self.former_members.is_empty() || !self.last_reports.is_empty()
     }
 }
 
@@ -65,7 +72,7 @@ impl<S: Store> Table<S> {
         let next = replica.store().walk(&from, &mut |key, entry| {
             // A process may have returned since the walk began.
             let is_target = targets.contains(&entry.owner()) && replica.hides(entry.owner());
-            if is_target && entry.value.is_some() {
+            if is_target && entry.value.is_some() && !self.is_kept_for(entry.owner(), entry.dot) {
                 found.push((key.into(), entry.dot));
             }
         });
@@ -77,6 +84,26 @@ impl<S: Store> Table<S> {
         }
         self.hidden_sweep.next = next;
         true
+    }
+
+    /// Saves the reports of the members that are not in `remaining`, before stability drops them.
+    pub(super) fn save_last_reports(&mut self, remaining: &BTreeSet<Incarnation>) {
+        if !self.content.replica().hides_owners() {
+            return;
+        }
+        for member in self.stability.members().difference(remaining) {
+            let seen = self.stability.reported(*member).map(|(seen, _)| seen);
+            self.hidden_sweep.last_reports.insert(*member, seen.unwrap_or_default());
+        }
+    }
+
+    /// Returns true if the value `dot` must not be reclaimed, because its `owner` may lack it.
+    fn is_kept_for(&self, owner: Incarnation, dot: Dot) -> bool {
+        if self.members().contains(&owner) {
+            return !self.has_reported(owner, dot);
+        }
+        let seen = self.hidden_sweep.last_reports.get(&owner);
+        dot.origin != owner && seen.is_some_and(|seen| !seen.covers(dot))
     }
 
     /// Begins a walk if one is due.
@@ -94,6 +121,14 @@ impl<S: Store> Table<S> {
         let since = |owner| sweep.former_members.get(owner).map_or(now, |since| now.min(*since));
         sweep.former_members = former.map(|owner| (*owner, since(owner))).collect();
         sweep.left.retain(|owner, left| hidden.get(owner) == Some(left));
+        sweep.last_reports.retain(|owner, _| {
+            let Some(since) = sweep.former_members.get(owner) else { return false };
+            let is_awaited = now.since(*since) < self.limits.forgotten_wait;
+            if !is_awaited {
+                sweep.left.remove(owner);
+            }
+            is_awaited
+        });
         let is_due = |owner: &Incarnation| {
             let since = sweep.former_members.get(owner);
             let is_gone = since.is_some_and(|since| now.since(*since) >= FORMER_MEMBER_GRACE);

@@ -158,11 +158,12 @@ impl<S: Store> Table<S> {
         self.peers.iter().any(|(peer, _)| has_all(peer))
     }
 
-    /// Sets the other members of the cluster. Only stability depends on them.
+    /// Sets the other members of the cluster.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
         // No member can send a strict table an older write.
         if !self.is_strict && others != *self.members() {
             self.content.replica_mut().reclaimed_mut().disturb();
+            self.save_last_reports(&others);
             self.stability.set_members(others);
         }
     }

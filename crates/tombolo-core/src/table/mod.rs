@@ -57,7 +57,7 @@ pub struct Limits {
     /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
     pub waiting_bytes: usize,
     /// Milliseconds after the last contact with a forgotten member for which the records of
-    /// timed-out leases wait for that member, if it lacks them.
+    /// timed-out leases, and its own hidden records, wait for that member if it lacks them.
     pub forgotten_wait: u64,
     /// Number of rounds of the upkeep for which a reclaimed dot is remembered at least (rule 18).
     /// Unlike a time, rounds do not pass while the process is frozen.

@@ -370,6 +370,49 @@ fn hidden_records_go_before_a_write_is_refused() {
     all_reply(&fleet, "strlen far", json!(10_000));
 }
 
+/// Starts a partition in which n1 has renewed the key `renewed` of n3, and n3 lacks that renewal.
+/// n3 has also taken the key `big` with `SETNX`, which the leader executes.
+fn cluster_with_undelivered_renewal(settings: &str) -> Fleet {
+    let fleet = cluster(settings);
+    let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+    far.ask("set renewed v ex 600", "+OK|");
+    far.ask(&format!("setnx big {}", "x".repeat(10_000)), ":1|");
+    all_store(&fleet, 2);
+    // The reports of n3 arrive meanwhile.
+    sleep(Duration::from_secs(2));
+    fleet.isolate("n3");
+    near.ask("persist renewed", ":1|");
+    until("the records are hidden", || near.call("exists renewed") == 0);
+    fleet
+}
+
+#[apply(simulated)]
+fn a_full_table_keeps_a_hidden_renewal_that_its_owner_lacks() {
+    let fleet = cluster_with_undelivered_renewal("max_memory 15000");
+    let mut near = fleet.database("n1", 4);
+    near.ask(&format!("set near {}", "x".repeat(10_000)), "+OK|");
+    near.ask("del near", ":1|");
+    // Every node on this side frees what it can.
+    let mut second = fleet.database("n2", 4);
+    until("n2 hides the records too", || second.call("exists renewed") == 0);
+    second.ask(&format!("set near {}", "x".repeat(10_000)), "+OK|");
+    second.ask("del near", ":1|");
+    fleet.heal();
+    all_reply(&fleet, "strlen big", json!(10_000));
+    all_reply(&fleet, "ttl renewed", json!(-1));
+}
+
+#[apply(simulated)]
+fn a_hidden_renewal_waits_for_a_forgotten_owner_that_lacks_it() {
+    let fleet = cluster_with_undelivered_renewal("");
+    ["n1", "n2"].iter().for_each(|name| forget(&fleet[*name], "n3"));
+    sleep(Duration::from_secs(180));
+    assert!(["n1", "n2"].iter().all(|name| status(&fleet[*name]).bytes < 10_000));
+    fleet.heal();
+    all_reply(&fleet, "strlen big", json!(10_000));
+    all_reply(&fleet, "ttl renewed", json!(-1));
+}
+
 #[apply(simulated)]
 fn the_limit_of_leases_counts_one_user_and_the_present_transaction() {
     let (server, mut client) = server();
