@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 /// The state of reclaiming leases that snapshots and sync responses carry.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseNotes {
-    /// The reclaimed records that may exist on no node, each with its lease.
+    /// The reclaimed records that may exist on no node, each with its lease. A dot whose origin is
+    /// the lease itself stands for any record of that lease.
     pub losses: Vec<(LeaseId, Dot)>,
     /// The forgotten members. A new process has had no contact with them, and could not tell which
     /// leases they know, or for how long records have waited for them.

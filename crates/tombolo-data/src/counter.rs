@@ -102,7 +102,7 @@ impl Transaction<'_> {
         by: Total,
         add: impl FnOnce(Option<&[u8]>) -> Done<N>,
     ) -> Done<Increased<N>> {
-        if self.start.rules.strings_only.is_some() || self.is_reserved(key) {
+        if !self.takes_collections() || self.is_reserved(key) {
             return self.string(key, |text| {
                 let sum = add(text.map(Text::bytes))?;
                 Ok(Increased { sum, digits: None, expires: text.and_then(Text::expires) })

@@ -10,10 +10,9 @@ use tombolo_core::{Consistency, Evict, Kind, Millis, OwnerDown, Policy, TableCon
 pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
-    /// The reason why the table takes no new collections.
+    /// The reason for the lack of collections.
     ///
-    /// Invariant: `strings_only.is_some() || has_collections`. Both are true in a table with a
-    /// default TTL: see [`TableConfig::shows_collections`].
+    /// Invariant: `strings_only.is_none() == has_collections`.
     pub strings_only: Option<StringsOnly>,
     /// True if the table is a bag, and one transaction reaches all its keys.
     pub is_bag: bool,
@@ -45,7 +44,7 @@ impl Rules {
     /// Returns the rules of a table with this declaration.
     pub fn of(declaration: &TableConfig) -> Rules {
         Rules {
-            has_collections: declaration.shows_collections(),
+            has_collections: declaration.takes_collections(),
             strings_only: StringsOnly::of(declaration),
             is_bag: declaration.kind == Kind::Bag,
             keeps_copies: declaration.kind == Kind::Bag

@@ -282,12 +282,9 @@ impl Item<'_> {
 ///
 /// [`TransactionError`]. [`TransactionError::WrongType`] also stands for bytes that are no pieces.
 pub fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<(), TransactionError> {
-    let rules = transaction.start.rules;
-    transaction.start.rules.ttl = None;
-    // A table with a default TTL can contain collections, so its backup can too.
-    transaction.start.rules.strings_only.take_if(|_| rules.has_collections);
+    let default_ttl = transaction.start.rules.ttl.take();
     let result = write_pieces(transaction, pieces);
-    transaction.start.rules = rules;
+    transaction.start.rules.ttl = default_ttl;
     result
 }
 

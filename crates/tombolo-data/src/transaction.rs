@@ -515,10 +515,9 @@ impl<'a> Transaction<'a> {
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
-        // A default TTL would expire each record of a collection by itself.
-        let gets_ttl = kind != Kind::Delete && !is_part;
+        let is_put = kind != Kind::Delete;
         let expires =
-            if gets_ttl { self.start.rules.expiry(expires, self.start.now) } else { expires };
+            if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires };
         writes.set(record, is_part, kind, value, expires);
         if self.bag.is_some() {
             self.note_bag_write(record);
@@ -548,10 +547,8 @@ impl<'a> Transaction<'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let exists = || self.records.collection(part.key, self.start.now).is_some();
         match self.start.rules.strings_only {
             None => {}
-            Some(_) if self.takes_collections() && exists() => {}
             Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
             Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }

@@ -279,22 +279,13 @@ impl TableConfig {
     /// Returns true if Redis collections, such as hashes, sets and lists, and counters can be
     /// created in the table.
     pub fn takes_collections(&self) -> bool {
-        self.shows_collections() && self.ttl.is_none()
-    }
-
-    /// Returns true if the collections that the table contains can be used.
-    ///
-    /// A table with a default TTL takes no new collections, but it can contain some. For example,
-    /// node A sets the TTL while node B, on the other side of a partition, writes a hash. That hash
-    /// stays usable. A strict table has no such race, because its log orders both changes.
-    pub fn shows_collections(&self) -> bool {
         self.kind == Kind::Set
             && self.encoding == Encoding::Bytes
             // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
             // seen.
             && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
-            && (self.ttl.is_none() || !self.is_strict())
+            && self.ttl.is_none()
     }
 
     /// Returns true for `consistency=strict`.

@@ -92,7 +92,7 @@ impl<S: Store> Replica<S> {
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
-            has_collections: declaration.shows_collections(),
+            has_collections: declaration.takes_collections(),
             is_bag: declaration.kind == Kind::Bag,
             allows_leases: declaration.owner_down == OwnerDown::Hide,
             horizon: Horizon::default(),
@@ -112,7 +112,7 @@ impl<S: Store> Replica<S> {
     /// Applies an altered declaration: events written from now on belong to the new epoch.
     pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
-        self.has_collections = declaration.shows_collections();
+        self.has_collections = declaration.takes_collections();
         self.allows_leases = declaration.owner_down == OwnerDown::Hide;
     }
 

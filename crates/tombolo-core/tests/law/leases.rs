@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use tombolo_core::{
     Aim, BTreeStore, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs, ForgottenMember,
-    LeaseId, LeasePhase, Limits, Millis, Store, Sweep, Table, Takes,
+    LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table, Takes,
 };
 
 const START: Millis = Millis(1_000);
@@ -330,6 +330,73 @@ fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
             assert_eq!(table.take_lease_with_lost_record(), is_lost.then_some(id));
         }
     }
+}
+
+/// Frees all leases that have ended by [`LATER`], as a node does under memory pressure.
+fn free_under_pressure<S: Store>(table: &mut Table<S>) {
+    while table.upkeep(LATER, LATER, Sweep::All) || table.free_leases(LATER, true) {}
+    assert!(table.is_empty());
+}
+
+/// Returns the number of loss notes in a snapshot of the table.
+fn count_notes<S: Store>(table: &Table<S>) -> usize {
+    let (_, SyncBody::Done(end)) = table.record() else { panic!("a snapshot ends with Done") };
+    end.leases.losses.len()
+}
+
+#[test]
+fn loss_notes_outlast_the_grace_period_only_if_an_absent_member_may_know_the_lease() {
+    let before_grant = Millis(1);
+    // In the second case, another partition is noticed only after the records were freed.
+    for (absent_since, notes) in [(before_grant, 0), (END, KEYS)] {
+        let mut table = replica(0).table;
+        fill(&mut table, None);
+        table.set_members([ORIGINS[1], ORIGINS[2]].into());
+        table.set_absent_members(Some(before_grant), Vec::new());
+        free_under_pressure(&mut table);
+        assert_eq!(count_notes(&table), KEYS);
+        table.set_absent_members(Some(absent_since), Vec::new());
+        clean(&mut table, LATER.plus(10_000));
+        assert_eq!(count_notes(&table), notes);
+        assert_eq!(table.needs_lease_upkeep(), notes > 0);
+    }
+}
+
+#[test]
+fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
+    let [mut live, mut full] = [0, 1].map(replica);
+    let id = fill(&mut live.table, None);
+    exchange(&mut full, &mut live, Aim::Join);
+    // This lease ends first, and its records use up the notes that name a record.
+    let large = LeaseId::new(8);
+    grant(&mut full.table, START, large, START.plus(100));
+    (100..40_000).for_each(|it| _ = full.table.write(START, &key(it), put(Some(large), None)));
+    full.table.write(START, &key(KEYS), put(Some(id), None));
+    renew(&mut live.table, START, id, NEVER);
+    full.table.set_members([live.id].into());
+    full.table.set_absent_members(Some(END), Vec::new());
+    let early = Millis(3_000);
+    while full.table.upkeep(early, early, Sweep::All) || full.table.free_leases(early, true) {}
+    assert_eq!(count_notes(&full.table), 32_768 + 1);
+    free_under_pressure(&mut full.table);
+    assert_eq!(count_notes(&full.table), 32_768 + 2);
+    exchange(&mut live, &mut full, Aim::Join);
+    clean(&mut live.table, LATER.plus(10_000));
+    assert_eq!(live.table.take_lease_with_lost_record(), Some(id));
+}
+
+#[test]
+fn loss_notes_are_limited_however_many_leases_end() {
+    let mut table = replica(0).table;
+    for number in 0..165_000 {
+        let id = LeaseId::new(number as u64 + 1);
+        grant(&mut table, START, id, END);
+        table.write(START, &key(number), put(Some(id), None));
+    }
+    table.set_members([ORIGINS[1]].into());
+    table.set_absent_members(Some(END), Vec::new());
+    free_under_pressure(&mut table);
+    assert_eq!(count_notes(&table), 163_840);
 }
 
 #[test]

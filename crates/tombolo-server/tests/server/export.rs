@@ -594,10 +594,8 @@ fn the_hidden_records_of_a_node_that_is_down_do_not_count_as_left_out() {
 }
 
 #[test]
-fn an_export_has_or_names_a_hash_that_raced_with_an_alteration() {
-    for (options, is_shown) in
-        [("ttl 3600000", true), ("policy last_writer_wins", false), ("owner_down hide", false)]
-    {
+fn an_export_names_a_hash_that_raced_with_an_alteration() {
+    for options in ["ttl 3600000", "policy last_writer_wins", "owner_down hide"] {
         let (servers, mut clients) = declared("index 4");
         cut(&servers);
         clients[0].ask(&format!("tombolo alter t {options}"), "+OK|");
@@ -606,7 +604,7 @@ fn an_export_has_or_names_a_hash_that_raced_with_an_alteration() {
         whole(&servers);
         until("n1 has the hash", || !servers[0].node.raw_table("t").unwrap().is_empty());
         let content = export(&mut servers[0].connect());
-        assert_eq!(content.keys.contains_key(&(4, "h".into())), is_shown);
-        assert_eq!(content.left_out.is_empty(), is_shown, "{:?}", content.left_out);
+        assert!(!content.keys.contains_key(&(4, "h".into())));
+        assert_eq!(content.left_out.len(), 1, "{:?}", content.left_out);
     }
 }

@@ -4,6 +4,7 @@ use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, Server, cut, heal, server, until, whole};
 use serde_json::{Value, json};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tombolo_platform::task::sleep;
 use tombolo_world::{apply, simulated};
@@ -19,6 +20,14 @@ fn grant(client: &mut Client, millis: u64) -> String {
 /// Number of the records of the table `t`, with the hidden ones.
 fn stored(server: &Server) -> usize {
     server.node.status().tables.into_iter().find(|table| table.name == "t").unwrap().records
+}
+
+/// Describes the table `t` of a node, with its leases and visible keys, for a failure message.
+fn describe_stored(server: &Server) -> String {
+    let status = server.node.status().tables.into_iter().find(|table| table.name == "t");
+    let mut client = server.connect();
+    let [_, leases, keys] = ["select t", "tombolo leases t", "keys *"].map(|it| client.call(it));
+    format!("{status:?}, leases {leases}, keys {keys}")
 }
 
 #[track_caller]
@@ -61,7 +70,10 @@ fn pipelined_revocations_travel_to_the_leader_in_batches() {
     let renewals = count_writes() - before - 2 * USERS;
     assert!(renewals < USERS / 3, "{renewals} batches");
     follower.ask(&format!("tombolo lease revoke {kept}"), ":1|");
-    until("only the marker is stored", || servers.iter().all(|it| stored(it) == 1));
+    let wait = || until("only the marker is stored", || servers.iter().all(|it| stored(it) == 1));
+    if catch_unwind(AssertUnwindSafe(wait)).is_err() {
+        panic!("{:#?}", servers.iter().map(describe_stored).collect::<Vec<_>>());
+    }
 }
 
 #[apply(simulated)]
@@ -336,6 +348,30 @@ fn a_withdrawal_beats_a_concurrent_expire_of_a_member_with_several_copies() {
         one.ask(&format!("tombolo lease revoke {}", leases[1]), ":1|");
         for client in [&mut one, &mut two] {
             shows(client, "smembers lobby", json!(["bob"]));
+        }
+    }
+}
+
+#[apply(simulated)]
+fn a_delete_beats_a_concurrent_expire_of_a_member_with_several_copies() {
+    for delete in ["srem lobby ada", "del lobby", "flushdb"] {
+        let (servers, [mut one, mut two]) = declared(ROOMS);
+        for id in [(); 3].map(|()| grant(&mut one, 600_000)) {
+            one.call(&format!("tombolo with {id} sadd lobby ada"));
+        }
+        one.ask("sadd lobby ada", ":0|");
+        // The last copies reach the other node meanwhile.
+        sleep(Duration::from_secs(1));
+        cut(&servers);
+        insist(&mut one, delete);
+        one.ask("sadd marker one", ":1|");
+        assert_eq!(insist(&mut two, "expire lobby 500"), 1);
+        two.ask("sadd marker two", ":1|");
+        heal(&servers);
+        whole(&servers);
+        for client in [&mut one, &mut two] {
+            shows(client, "scard marker", json!(2));
+            assert_eq!(client.call("smembers lobby"), json!([]), "{delete}");
         }
     }
 }

@@ -641,51 +641,31 @@ fn a_hash_from_the_other_side_of_an_alteration_is_reported() {
     let is_reported = |server: &Server| {
         server.node.status().risks.iter().any(|risk| risk.name == "hidden_collections")
     };
-    for options in ["owner_down hide", "policy last_writer_wins", "policy merge_only"] {
+    for options in ["ttl 60000", "owner_down hide", "policy last_writer_wins", "policy merge_only"]
+    {
         let fleet = cluster("policy newest");
         concurrently(&fleet, [format!("tombolo alter t {options}"), "hset h f v".to_owned()]);
         until("every node reports the hash", || fleet.servers().all(is_reported));
         all_reply(&fleet, "exists h", json!(0));
         sleep(Duration::from_secs(70));
 
-        alter(&fleet, "policy newest owner_down keep");
+        alter(&fleet, "policy newest owner_down keep ttl 0");
         all_reply(&fleet, "hget h f", json!("v"));
         assert!(!fleet.servers().any(is_reported), "{options}");
     }
 }
 
 #[apply(simulated)]
-fn collections_from_the_other_side_of_a_new_default_ttl_stay_usable() {
-    let fleet = cluster("policy newest");
-    let [mut admin, mut writer] = ["n1", "n2"].map(|name| client(&fleet[name]));
-    fleet.isolate("n1");
-    admin.ask("tombolo alter t ttl 60000", "+OK|");
-    for line in ["hset h f v", "incrby n 5", "rpush l a b"] {
-        insist(&mut writer, line);
-    }
-    add_members(&mut writer, 3_000);
-    fleet.heal();
-    all_reply(&fleet, "scard room", json!(3_000));
-    all_reply(&fleet, "hget h f", json!("v"));
-    all_reply(&fleet, "dbsize", json!(4));
-    admin.refused("hset new f v", &["default TTL"]);
-    admin.refused("tombolo alter t policy merge_only", &["has hashes"]);
-    alter(&fleet, "max_memory 10mb");
-    admin.ask("hset h g w", ":1|");
-    admin.ask("lpop l", "$1|a|");
-    admin.ask("del room l", ":2|");
-    // An increment makes a string of the counter, which gets the TTL like any other string.
-    admin.ask("incr n", ":6|");
-    all_reply(&fleet, "get n", json!("6"));
-    sleep(Duration::from_secs(70));
-    all_reply(&fleet, "keys *", json!(["h"]));
-    all_reply(&fleet, "hmget h f g", json!(["v", "w"]));
-
-    let file = backup(&fleet["n3"], Some("t"));
-    admin.ask("del h", ":1|");
-    all_have(&fleet, "all is freed", |table| table.records == 0);
+fn a_table_with_a_default_ttl_reserves_no_keys() {
+    let fleet = cluster("policy newest ttl 600000");
+    let mut writer = client(&fleet["n1"]);
+    // In a table with collections, the key would have the prefix of their records.
+    let key = r#""\xffT\xffabc""#;
+    writer.ask(&format!("set {key} v"), "+OK|");
+    let file = backup(&fleet["n1"], Some("t"));
+    writer.ask(&format!("del {key}"), ":1|");
     assert_eq!(restore(&fleet["n1"], &file, RestoreOptions::default()).added, 1);
-    all_reply(&fleet, "hmget h f g", json!(["v", "w"]));
+    all_reply(&fleet, &format!("get {key}"), json!("v"));
 }
 
 #[apply(simulated)]

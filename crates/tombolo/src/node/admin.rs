@@ -67,8 +67,7 @@ impl<'n> Admin<'n> {
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
             }
-            let restricts_collections = old.takes_collections() && !new.takes_collections()
-                || old.shows_collections() && !new.shows_collections();
+            let restricts_collections = old.takes_collections() && !new.takes_collections();
             if restricts_collections && !table.records().collections().is_empty() {
                 return Err(AdminError::Collections(name.to_owned()));
             }

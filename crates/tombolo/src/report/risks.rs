@@ -50,8 +50,8 @@ pub(crate) fn hidden_collections(tables: &[RawTable]) -> Option<Risk> {
          table. Clients cannot read or delete them.",
         some_of(&names)
     );
-    let remedy = "Run `tombolo alter TABLE --policy newest --owner-down keep`. Move or delete the \
-                  collections before you alter the table again.";
+    let remedy = "Run `tombolo alter TABLE --policy newest --owner-down keep --ttl none`. Move or \
+                  delete the collections before you alter the table again.";
     Some(risk("hidden_collections", danger, remedy))
 }
 

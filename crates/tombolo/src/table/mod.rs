@@ -305,7 +305,7 @@ impl RawTable {
         }
     }
 
-    /// Returns true if the table can have collections: see [`TableConfig::shows_collections`].
+    /// Returns true if the table can have collections: see [`TableConfig::takes_collections`].
     pub fn takes_collections(&self) -> bool {
         self.rules().has_collections
     }
@@ -321,7 +321,8 @@ impl RawTable {
         // In other kinds of tables, a key may only look like a record of a collection.
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
-        TableConfig { policy, owner_down, ..self.declaration() }.shows_collections()
+        let config = TableConfig { policy, owner_down, ttl: None, ..self.declaration() };
+        config.takes_collections() && !config.is_strict()
     }
 
     /// Returns the time that is left until `expires`.

@@ -13,16 +13,22 @@
 //! heal. If a lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable
 //! node has that record. Any node that finds this revokes the lease.
 //!
-//! The notes need no limit. While a member is absent, only the leases from before its absence get
-//! notes, and each note is smaller than the record that it replaces. All notes are dropped a minute
-//! after the last member has returned.
+//! Notes must not take the place of the records that were freed, so three rules limit them:
+//!
+//! - A note that was made only because a partition might not be noticed yet is *provisional*. It is
+//!   dropped after the grace period, unless an absent or forgotten member may then know the lease.
+//!   All other notes are dropped two minutes after the last member has returned.
+//! - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
+//!   the lease if it returns, even if the other side has all its records.
+//! - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
 
-use super::progress::LeaseReclaiming;
+use super::progress::{LeaseReclaiming, NoteAge};
 use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::id::Incarnation;
 use crate::lease_notes::LeaseNotes;
 use crate::replica::Replica;
+use crate::replica::reclaimed::Reclaimed;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
@@ -31,7 +37,45 @@ use alloc::vec::Vec;
 /// Milliseconds for which a loss note is kept while no member is absent or forgotten.
 const NOTE_RETENTION: u64 = 60_000;
 
+/// Number of loss notes beyond which a new note names only its lease, and no record.
+const MAX_RECORD_NOTES: usize = 32_768;
+
+/// Maximum number of loss notes in a table. They take at most 4 MB of a snapshot's last frame.
+const MAX_NOTES: usize = MAX_RECORD_NOTES + 131_072;
+
+/// Returns the dot that stands for any record of a lease. No write has this dot, because a lease
+/// is no process.
+fn any_record(id: LeaseId) -> Dot {
+    Dot { origin: id.owner(), seq: 1 }
+}
+
+/// Returns false if the record of a loss note is known to be restored or deleted.
+pub(super) fn may_be_missing(reclaimed: &Reclaimed, id: LeaseId, dot: Dot) -> bool {
+    if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
+}
+
 impl LeaseReclaiming {
+    /// Adds a loss note, within the limits. A provisional note replaces no other note.
+    pub(super) fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
+        let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
+        let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
+        if !fits(dot, MAX_NOTES) {
+            self.given_up += 1;
+            return;
+        }
+        let known = self.losses.entry((id, dot)).or_insert(age);
+        if *known == NoteAge::Provisional {
+            *known = age;
+        }
+    }
+
+    /// Drops the provisional notes of a lease whose grace period is over.
+    pub(super) fn drop_provisional_losses(&mut self, id: LeaseId) {
+        let is_provisional = |dot: &Dot| self.losses[&(id, *dot)] == NoteAge::Provisional;
+        let dots: Vec<Dot> = self.losses_of(id).filter(is_provisional).collect();
+        dots.iter().for_each(|dot| _ = self.losses.remove(&(id, *dot)));
+    }
+
     fn losses_of(&self, id: LeaseId) -> impl Iterator<Item = Dot> + '_ {
         let first = Dot { origin: Incarnation(0), seq: 0 };
         let following = self.losses.range((id, first)..).map(|(note, _)| *note);
@@ -50,15 +94,22 @@ impl LeaseReclaiming {
         if self.absent_since.is_some() || !self.forgotten.is_empty() {
             self.last_absence = now;
         } else if now.since(self.last_absence) > NOTE_RETENTION && self.loss_checks.is_empty() {
-            self.losses.retain(|_, since| now.since(*since.get_or_insert(now)) <= NOTE_RETENTION);
+            self.losses.retain(|_, age| match *age {
+                NoteAge::AgingSince(since) => now.since(since) <= NOTE_RETENTION,
+                NoteAge::Provisional | NoteAge::Kept => {
+                    *age = NoteAge::AgingSince(now);
+                    true
+                }
+            });
         }
     }
 }
 
 impl<S: Store> Replica<S> {
-    /// Notes that the record `dot` of a lease is being reclaimed although a node may lack it.
+    /// Makes a provisional note that the record `dot` of a lease is being reclaimed, although a
+    /// node may lack it.
     pub fn note_possible_loss(&mut self, id: LeaseId, dot: Dot) {
-        self.owners.leases.reclaiming.losses.insert((id, dot), None);
+        self.owners.leases.reclaiming.add_loss(id, dot, NoteAge::Provisional);
     }
 
     /// Returns the state that a snapshot or a sync response has to carry.
@@ -67,7 +118,8 @@ impl<S: Store> Replica<S> {
             return LeaseNotes::default();
         }
         let reclaiming = &self.owners.leases.reclaiming;
-        let losses = reclaiming.losses.keys().filter(|(_, dot)| self.reclaimed.contains(*dot));
+        let notes = reclaiming.losses.keys();
+        let losses = notes.filter(|(id, dot)| may_be_missing(&self.reclaimed, *id, *dot));
         LeaseNotes { losses: losses.copied().collect(), forgotten: reclaiming.forgotten.clone() }
     }
 
@@ -77,8 +129,9 @@ impl<S: Store> Replica<S> {
         let index = &mut self.owners.leases;
         let reclaiming = &mut index.reclaiming;
         let mut live = BTreeSet::new();
-        for &(id, dot) in notes.losses.iter().filter(|(_, dot)| self.reclaimed.contains(*dot)) {
-            reclaiming.losses.entry((id, dot)).or_default();
+        let is_open = |(id, dot): &&(LeaseId, Dot)| may_be_missing(&self.reclaimed, *id, *dot);
+        for &(id, dot) in notes.losses.iter().filter(is_open) {
+            reclaiming.add_loss(id, dot, NoteAge::Kept);
             live.extend(index.visible.contains(id.owner()).then_some(id));
         }
         reclaiming.loss_checks.extend(live.into_iter().map(|id| (now, id)));
@@ -102,7 +155,7 @@ impl<S: Store> Replica<S> {
             }
             let noted: Vec<Dot> = reclaiming.losses_of(id).collect();
             noted.iter().for_each(|dot| _ = reclaiming.losses.remove(&(id, *dot)));
-            if noted.iter().any(|dot| self.reclaimed.contains(*dot)) {
+            if noted.iter().any(|dot| may_be_missing(&self.reclaimed, id, *dot)) {
                 reclaiming.given_up += 1;
                 return Some(id);
             }

@@ -29,13 +29,23 @@ pub(super) struct LeaseReclaiming {
     pub(super) reclaims: u64,
     /// The highest `last_reclaim` of the leases that the index has dropped.
     pub(super) forgotten_reclaims: u64,
-    /// The loss notes: records that were reclaimed although another side may lack them. Each has
-    /// the time since which it is aging, because no member is absent.
-    pub(super) losses: BTreeMap<(LeaseId, Dot), Option<Millis>>,
+    /// The loss notes: records that were reclaimed although another side may lack them.
+    pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
     /// The live leases that have a loss note, each with the time since which that is known.
     pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
     /// Number of the records that may be lost, and that were not counted as an overrun yet.
     pub(super) given_up: u64,
+}
+
+/// Decides when a loss note is dropped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum NoteAge {
+    /// No absent member was known to need the note when it was made.
+    Provisional,
+    /// An absent or forgotten member may need the note.
+    Kept,
+    /// All members have been present since before this time.
+    AgingSince(Millis),
 }
 
 impl LeaseReclaiming {

@@ -21,6 +21,8 @@
 //! Invariant: a replica reclaims no entry of a lease while it has the lease's grant.
 
 use super::index::{LeasePhase, LeaseState};
+use super::losses::may_be_missing;
+use super::progress::NoteAge;
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
@@ -64,7 +66,7 @@ impl<S: Store> Replica<S> {
         }
         if reclaiming.forgotten != forgotten {
             // Otherwise each member that is forgotten for good would leave its notes for ever.
-            reclaiming.losses.retain(|(_, dot), _| self.reclaimed.contains(*dot));
+            reclaiming.losses.retain(|(id, dot), _| may_be_missing(&self.reclaimed, *id, *dot));
         }
         reclaiming.absent_since = absent_since;
         reclaiming.stable = stable;
@@ -222,8 +224,14 @@ impl<S: Store> Replica<S> {
         let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(most).collect();
         for &(freed_at, id) in &due {
             index.queues.remove(&(LeasePhase::Freed, freed_at, id));
-            let last = index.leases.remove(&id).map_or(0, |state| state.last_reclaim);
-            index.reclaiming.forgotten_reclaims = index.reclaiming.forgotten_reclaims.max(last);
+            let Some(state) = index.leases.remove(&id) else { continue };
+            let reclaiming = &mut index.reclaiming;
+            reclaiming.forgotten_reclaims = reclaiming.forgotten_reclaims.max(state.last_reclaim);
+            // Without memory pressure, the records would have been freed by now, without a note.
+            let forgotten = reclaiming.forgotten.iter().map(|member| member.since);
+            if !forgotten.chain(reclaiming.absent_since).any(|since| state.is_exposed(since)) {
+                reclaiming.drop_provisional_losses(id);
+            }
         }
         due.len() == most
     }
@@ -273,7 +281,7 @@ impl<S: Store> Replica<S> {
         let may_be_lost =
             absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
         if may_be_lost {
-            self.note_possible_loss(id, dot);
+            reclaiming.add_loss(id, dot, NoteAge::Kept);
         }
     }
 
