@@ -140,6 +140,38 @@ async function seeRefusedClients(page) {
   await other.close();
 }
 
+// n2 runs with --ack=2, so no write of its clients is acknowledged while n2 is alone.
+async function seeMissingAcks(page, redis) {
+  const other = await openOther(page, ports[1]);
+  await verdict(other, "healthy");
+  for (const peer of ["n1", "n3"]) await request(ports[1], `fault-injection/cut?peer=${peer}`);
+  await service(other, /writes not acknowledged .*default \(DB 0\).* NOACK.* only 1 /).waitFor();
+  assert.equal(await service(other, "writes accepted").count(), 0);
+  await redis.select(0);
+  const write = () => redis.set("unacknowledged", "1").catch((error) => error.message);
+  await until("a write gets NOACK", async () => (await write()).startsWith("NOACK"));
+  await request(ports[1], "fault-injection/heal");
+  await verdict(other, "healthy");
+  await services(other).waitFor({ state: "detached" });
+  assert.equal(await write(), "OK");
+  await other.close();
+}
+
+// A table refuses writes before its size reaches its max_memory.
+async function seeFullTable(page, redis) {
+  await redis.call("TOMBOLO", "CREATE", "small", "MAX_MEMORY", "3500", "INDEX", "5");
+  await redis.select(5);
+  const value = "x".repeat(1000);
+  for (const key of ["a", "b", "c"]) await redis.set(key, value);
+  await assert.rejects(redis.set("d", value), /OOM/);
+  await service(page, /deletes accepted \w+ table: small \(DB 5\)\. .*max_memory.* OOM/).waitFor();
+  await service(page, /writes accepted .*default \(DB 0\)/).waitFor();
+  await verdict(page, "needs attention");
+  await redis.del("a");
+  await seeHealthy(page);
+  assert.equal(await redis.set("d", "short"), "OK");
+}
+
 async function resolve(page, problems, redis) {
   await visit(page, "Conflicts");
   const side = page.locator(".side", { hasText: '"map"' });
@@ -420,6 +452,8 @@ async function main() {
   const wide = await small.evaluate(() => document.documentElement.scrollWidth > innerWidth);
   assert.ok(!wide, "the page is wider than a phone");
   assert.deepEqual(problems, []);
+  await seeFullTable(page, redis[0]);
+  await seeMissingAcks(page, redis[1]);
   await Promise.all(redis.map((one) => one.quit()));
   await seeRefusedClients(page);
   await browser.close();

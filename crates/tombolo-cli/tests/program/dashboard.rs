@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::common::{Node, free_ports, wait_until_equal, wait_until_whole};
 
 /// Starts n1, n2 and n3 with data directories, so that they can have strict tables. Only n3 refuses
-/// its Redis clients while it has no majority.
+/// its Redis clients while it has no majority, and only n2 requires two copies of each write.
 fn start_nodes(folder: &Path) -> [Node; 3] {
     let ports = [(); 3].map(|()| free_ports(3));
     let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
@@ -21,6 +21,7 @@ fn start_nodes(folder: &Path) -> [Node; 3] {
         // Partitions are detected sooner than by default, so that the test is short.
         arguments.extend(["--ping-interval=200ms", "--suspicion-timeout=300ms"]);
         arguments.extend(["--fault-injection", "--ack-timeout=2s"]);
+        arguments.extend((name == "n2").then_some("--ack=2"));
         arguments.extend((name == "n3").then_some("--require-majority"));
         Node::start_on(ports[index], &name, &arguments)
     });

@@ -5,6 +5,8 @@ export interface Live {
   fault_injection: boolean;
   /** True while the node closes the connections of Redis clients, because it has no majority. */
   refuses_clients: boolean;
+  /** The N of `--ack N`: how many nodes must acknowledge a write, including this node. */
+  required_acks: number | null;
   /** The user that the node takes the browser for. */
   user: User;
   status: Status;
@@ -63,6 +65,7 @@ function advance(before: Live | null, event: LiveEvent): Live {
   return {
     fault_injection: event.fault_injection,
     refuses_clients: event.refuses_clients,
+    required_acks: event.required_acks,
     user: event.user,
     status: event.status,
     tables,

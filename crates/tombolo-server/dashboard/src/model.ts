@@ -97,6 +97,8 @@ export interface Table {
   policy: string;
   evict: string;
   ttl_ms: number | null;
+  max_memory: number | null;
+  records: number;
   keys: number;
   bytes: number;
   writable: boolean;
@@ -160,6 +162,7 @@ export interface User {
 export interface LiveEvent {
   fault_injection: boolean;
   refuses_clients: boolean;
+  required_acks: number | null;
   user: User;
   status: Status;
   tables: Table[];

@@ -55,6 +55,18 @@ export function service(table: Table, live: Live, down: string[]): Service {
       "The memory is full. Clients get the error OOM for writes that need more memory.";
     return { tone: "bad", access: "reads and deletes accepted", detail };
   }
+  if (isAtOwnLimit(table) && table.evict === "noeviction") {
+    const detail =
+      "The table's max_memory is reached. Clients get the error OOM for writes that do not fit.";
+    return { tone: "bad", access: "reads and deletes accepted", detail };
+  }
+  // Strict tables ignore `--ack`, because they always wait for a majority of the voters.
+  const required = isStrict ? null : live.required_acks;
+  const copies = possibleCopies(table, status);
+  if (required !== null && copies < required) {
+    const detail = `Clients get the error NOACK, although their writes are applied: --ack requires ${required} nodes, and only ${copies} can receive the writes.`;
+    return { tone: "bad", access: "reads accepted, writes not acknowledged", detail };
+  }
   if (isBlocked(table)) {
     const detail = "The merge is blocked, so writes are not replicated to or from the other side.";
     return { tone: "busy", access: ACCEPTED, detail };
@@ -77,6 +89,19 @@ export function service(table: Table, live: Live, down: string[]): Service {
 }
 
 const isFull = ({ memory }: Status) => memory.limit !== null && memory.used >= memory.limit;
+
+/**
+ * True if another record of average size would exceed the table's `max_memory`. The table refuses a
+ * write that does not fit, so its size usually stops just below the limit.
+ */
+const isAtOwnLimit = ({ max_memory, bytes, records }: Table) =>
+  max_memory !== null && records > 0 && bytes + bytes / records > max_memory;
+
+/** Counts the nodes that can receive a write to the table now, including this node. */
+function possibleCopies(table: Table, status: Status): number {
+  const blocked = table.pending_merges.filter((merge) => merge.blocked).map((merge) => merge.peer);
+  return 1 + status.links.filter(({ peer }) => !blocked.includes(peer)).length;
+}
 
 /** Names tables with their modes, as in "Ordered tables: default (DB 0), carts." */
 function Named({ tables }: { tables: Table[] }) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::extract::Extension;
 use tokio::time::Instant;
-use tombolo::Node;
 use tombolo::status::TableStatus;
+use tombolo::{Ack, Node};
 use tombolo_platform::task;
 
 use super::history::{Sampler, changes};
@@ -111,10 +111,15 @@ impl Told {
         let drills = state.settings.drills && may_drill;
         let user = self.user.clone();
         let server = state.settings.activity.server();
+        let required_acks = match server.as_ref().map(|it| it.settings.ack) {
+            Some(Ack::Count(count)) => Some(count),
+            _ => None,
+        };
         let refuses_clients = server.is_some_and(|it| it.turns_away.load(Ordering::Relaxed));
         let view = LiveView {
             fault_injection: drills,
             refuses_clients,
+            required_acks,
             user,
             status,
             tables,

@@ -12,6 +12,9 @@ pub struct LiveView {
     /// True while the node refuses the connections of Redis clients because it has no majority,
     /// for example with the setting `require-majority`.
     pub refuses_clients: bool,
+    /// The number of nodes that must acknowledge a Redis client's write, including this node.
+    /// `None` unless the setting `ack` is a number.
+    pub required_acks: Option<usize>,
     /// User that the request came from.
     pub user: UserView,
     /// The node's status, without its tables.
