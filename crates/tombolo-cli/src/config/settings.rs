@@ -13,8 +13,9 @@ use tracing_subscriber::filter::Targets;
 
 use super::value::{
     ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FAILOVER_SCOPE,
-    FILE, FILTER, FOLDER, HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE,
-    RATE, SECRETS, SEEDS, SIZE, SOCKET, TABLES, THREADS, TRUTH, ZONE,
+    FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD,
+    PATIENCE, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET, TABLES, THREADS,
+    TRUTH, ZONE,
 };
 use super::{Setting, Sources};
 use crate::misuse::Misuse;
@@ -83,11 +84,11 @@ settings! {
     "advertise" advertise: Option<String> = HOST_PORT;
 
     /// Address to listen on for Redis clients.
-    "resp" resp: SocketAddr = SOCKET, default "127.0.0.1:7379";
+    "resp" resp: SocketAddr = RESP_SOCKET, default "127.0.0.1:7379";
 
     /// Address to listen on as a Redis Sentinel [default: off]. Clients use the cluster name as the
     /// master name.
-    "sentinel" sentinel: Option<SocketAddr> = SOCKET;
+    "sentinel" sentinel: Option<SocketAddr> = SENTINEL_SOCKET;
 
     /// Address of this node that Sentinel gives to clients. The default is the address of --resp.
     /// If that is a wildcard address, the host that other nodes connect to is used.
@@ -103,7 +104,7 @@ settings! {
     "require-majority" require_majority: bool = TRUTH, default "false";
 
     /// Address for the dashboard, metrics and admin API.
-    "http" http: SocketAddr = SOCKET, default "127.0.0.1:7380";
+    "http" http: SocketAddr = HTTP_SOCKET, default "127.0.0.1:7380";
 
     /// Addresses of other nodes, which may start later.
     "join" join: Vec<String> = SEEDS;

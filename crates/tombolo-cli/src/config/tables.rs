@@ -17,6 +17,10 @@ use super::value::{DURATION, byte_count, duration};
 const OPTIONS: &str =
     "kind, policy, owner_down, merge, ttl, consistency, max_memory, evict, encoding and index";
 
+const SYNTAX: &str = "Write the table's name, and then its options as KEY=VALUE with spaces \
+                      between them. Put a `;` between two tables, as in \
+                      'codes ttl=5m index=1; rooms kind=bag'";
+
 impl Config {
     /// Parses the setting `tables`.
     ///
@@ -28,6 +32,9 @@ impl Config {
         for text in self.tables.iter().flat_map(|texts| texts.split(';')) {
             let mut words = text.split_whitespace();
             let Some(name) = words.next() else { continue };
+            if name.contains('=') {
+                return Err(format!("`{name}` is not a table name. {SYNTAX}"));
+            }
             let spec =
                 parse(name, words).and_then(|it| self.check_beside(&it, &specs).map(|()| it));
             specs.push(spec.map_err(|reason| format!("table {name}: {reason}"))?);
@@ -63,7 +70,7 @@ fn parse<'t>(name: &str, options: impl Iterator<Item = &'t str>) -> Result<Table
     let mut number = None;
     let mut given = BTreeSet::new();
     for option in options {
-        let malformed = || format!("`{option}` is not KEY=VALUE. Put a `;` between two tables");
+        let malformed = || format!("`{option}` is not an option. {SYNTAX}");
         let (key, value) = option.split_once('=').ok_or_else(malformed)?;
         let key = key.replace('-', "_");
         let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");

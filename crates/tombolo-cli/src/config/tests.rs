@@ -331,6 +331,7 @@ fn a_mistake_in_the_tables_is_named_with_its_source() {
     let cases = [
         ("tables = 'a kind=list'", "table a: \"list\" is not a kind"),
         ("tables = 'a colour=red'", "no option `colour`"),
+        ("tables = 'a:ttl=5m'", "`a:ttl=5m` is not a table name. Write the table's name, and"),
         ("tables = 'a b'", "Put a `;` between"),
         ("tables = 'a index=1 index=2'", "given twice"),
         ("tables = 'a; a'", "configured twice"),

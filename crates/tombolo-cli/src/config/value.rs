@@ -52,6 +52,15 @@ pub(super) const SOCKET: Value<SocketAddr> = Value {
     parse: Parse::One(socket),
 };
 
+pub(super) const RESP_SOCKET: Value<SocketAddr> =
+    Value { accepted: "IP:PORT, such as 127.0.0.1:7379, [::1]:7379 or 0.0.0.0:7379", ..SOCKET };
+
+pub(super) const HTTP_SOCKET: Value<SocketAddr> =
+    Value { accepted: "IP:PORT, such as 127.0.0.1:7380, [::1]:7380 or 0.0.0.0:7380", ..SOCKET };
+
+pub(super) const SENTINEL_SOCKET: Value<SocketAddr> =
+    Value { accepted: "IP:PORT, such as 127.0.0.1:26379, [::1]:26379 or 0.0.0.0:26379", ..SOCKET };
+
 fn socket(text: &str) -> Option<SocketAddr> {
     // `SocketAddr` does not parse host names, but `localhost` has a fixed meaning.
     if let Some(port) = text.strip_prefix("localhost:") {

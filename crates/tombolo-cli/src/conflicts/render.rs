@@ -121,6 +121,7 @@ fn ledger(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
         .toned("RESOLUTION", |one| match (one.outcome, one.settled) {
             (Outcome::Unresolved, Some(_)) => ("resolved later".to_owned(), Tone::Faint),
             (Outcome::Unresolved, None) => ("unresolved".to_owned(), Tone::Bad),
+            (Outcome::Collapsed, _) => ("resolved".to_owned(), Tone::Plain),
             (other, _) => (other.to_string(), Tone::Plain),
         })
         .column("KEPT", |one| one.kept.as_ref().map_or_else(|| "-".to_owned(), event))

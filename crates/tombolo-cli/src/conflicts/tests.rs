@@ -87,6 +87,13 @@ fn a_key_that_cannot_be_typed_is_given_in_base64() {
 }
 
 #[test]
+fn a_conflict_that_the_policy_has_decided_is_shown_as_resolved() {
+    let conflicts = vec![conflict("00000000000000aa", Outcome::Collapsed)];
+    let text = render(&ConflictsView { conflicts, ..Default::default() }, at(100_000), "", false);
+    assert!(text.contains("newest  resolved    two (n2:9)"), "{text}");
+}
+
+#[test]
 fn an_empty_list_is_stated() {
     let text = render(&ConflictsView::default(), at(0), "", false);
     assert_eq!(&*text, "no unresolved conflicts, and the conflict log is empty\n");

@@ -73,6 +73,40 @@ impl Address {
     }
 }
 
+/// Returns the next step after the first request to the source has failed.
+fn next_step(error: &anyhow::Error, uses_tls: bool) -> &'static str {
+    use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+
+    // Error replies, and the errors of `rustls`, are recognised by their text.
+    let cause = error.to_string();
+    let has = |part: &str| cause.contains(part);
+    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    let was_closed = matches!(kind, Some(BrokenPipe | ConnectionReset | UnexpectedEof));
+    if has("NOAUTH") {
+        "Set the environment variable REDISCLI_AUTH to the password of the source"
+    } else if has("WRONGPASS") || has("invalid password") {
+        "Correct the user name or the password, in the URL or in the variable REDISCLI_AUTH"
+    } else if has("without any password") || has("no password is set") {
+        "The source has no password. Remove it from the URL or from the variable REDISCLI_AUTH"
+    } else if has("NOPERM") {
+        "Give the import's user the ACL permission that the error names"
+    } else if has("UnknownIssuer") || has("BadSignature") {
+        "Give the certificate of the source's CA with --source-ca FILE"
+    } else if has("invalid peer certificate") {
+        "Replace the certificate of the source"
+    } else if has("has no TLS") {
+        "Write redis:// instead of rediss://"
+    } else if has("fatal alert") || was_closed && uses_tls {
+        "Give a client certificate that the source accepts with --source-cert and --source-key"
+    } else if was_closed {
+        "If the source uses TLS, write rediss:// instead of redis://"
+    } else if kind.is_some() {
+        "Check that the source is running and reachable at this address"
+    } else {
+        "Run the import again once the source answers the command INFO"
+    }
+}
+
 /// Decodes the percent signs in a part of a URL.
 fn unescaped(text: &str) -> Vec<u8> {
     let mut parts = text.split('%');
@@ -116,12 +150,8 @@ impl Source {
             tells_moments: false,
         };
         let info = source.call(&["INFO"]).map_err(|error| {
-            Misuse(format!(
-                "cannot use the source {}: {error}\nCheck its address. Give its password in the \
-                 variable REDISCLI_AUTH. For TLS write rediss://, and see --source-ca and \
-                 --source-cert",
-                address.host_port
-            ))
+            let advice = next_step(&error, address.trust.is_some());
+            Misuse(format!("cannot use the source {}: {error}\n{advice}", address.host_port))
         })?;
         if replies::field(&info, "sentinel_masters").is_some() {
             bail!(Misuse(format!(

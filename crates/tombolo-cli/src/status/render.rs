@@ -64,6 +64,16 @@ pub fn render(view: &Status, colours: bool) -> Page {
 /// The sizes and states of the tables, and their declarations.
 pub(super) fn all_tables(view: &Status, colours: bool) -> Page {
     let mut page = tables(view).render("", colours);
+    if view.tables.iter().any(|table| table.hidden > 0) {
+        let legend = "HIDDEN: records that readers do not see, because the node that wrote them \
+                      is down";
+        page.toned(Tone::Faint, legend.to_owned());
+    }
+    if view.tables.iter().any(|table| table.siblings > 0) {
+        let legend = "SIBLINGS: keys that have several values, because they were written \
+                      concurrently";
+        page.toned(Tone::Faint, legend.to_owned());
+    }
     page.gap().add("", &declarations(view).render("", colours));
     page
 }

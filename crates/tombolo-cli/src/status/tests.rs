@@ -276,6 +276,8 @@ fn the_effects_of_a_split_are_shown() {
          undone. Raise --conflict-log-bytes to keep more",
         "default   0  1,002,003  90 MiB           4      12         3           2  \
          00000000000000ff  merge blocked with n2",
+        "HIDDEN: records that readers do not see, because the node that wrote them is down",
+        "SIBLINGS: keys that have several values, because they were written concurrently",
         "default  n3              5 s ago     1,000        2            1",
     ] {
         assert!(text.lines().any(|found| found == line), "no `{line}` in\n{text}");

@@ -215,8 +215,12 @@ fn a_file_arrives_whole_in_strict_tables_and_each_difference_is_found() {
     run(&node.resp(), "FUNCTION FLUSH");
     for source in [&file, &redis.url()] {
         let said = import(source, &node, &["--compare"], 1);
-        let found =
-            ["hash\": missing", "extra\": only", "text\": different expiry", "long\": another"];
+        let found = [
+            "hash\": missing",
+            "extra\": only",
+            "text\": different expiry",
+            "long\": different value",
+        ];
         assert!(found.iter().all(|it| said.contains(it)) && said.contains("6 diff"), "{said}");
     }
     assert!(import(&file, &node, &[], 2).contains("--flush"));
@@ -250,7 +254,7 @@ fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
     assert!(connect(&node.resp()).exchange(&reserved).unwrap()[0].error().is_some());
     connect(&redis.address).exchange(&reserved).unwrap();
     let said = import(&redis.save(), &node, &["--flush"], 1);
-    assert!(said.contains("carried: database 20") && said.contains("FF 54 FF"), "{said}");
+    assert!(said.contains("unsupported: database 20") && said.contains("FF 54 FF"), "{said}");
     assert_eq!(content(&node.resp()), before);
     import(&file, &node, &["--flush", "--skip-unsupported"], 0);
     assert_eq!(run(&node.resp(), "LLEN long"), Reply::Integer(60));
@@ -387,7 +391,9 @@ fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
     let node = node(&[]);
     let url = |login: &str| format!("rediss://{login}@127.0.0.1:{port}");
     let options = ["--source-ca", ca, "--source-cert", cert, "--source-key", key];
-    assert!(import(&url("mover:wrong"), &node, &options, 2).contains("WRONGPASS"));
+    let refusal = import(&url("mover:wrong"), &node, &options, 2);
+    assert!(refusal.contains("WRONGPASS") && refusal.contains("Correct the user"), "{refusal}");
+    assert!(!refusal.contains("--source-ca"), "{refusal}");
     assert!(import(&url("weak:p%40ss"), &node, &options, 2).contains("needs the ACL permissions"));
     assert!(import(&url("mover:p%40ss"), &node, &options[2..], 2).contains("certificate"));
     let following = follow(&url("mover:p%40ss"), &node.resp(), &options);

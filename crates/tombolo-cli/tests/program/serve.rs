@@ -110,8 +110,8 @@ fn the_log_can_be_json() {
 #[test]
 fn an_invalid_value_is_refused_with_its_flag_and_the_valid_values() {
     for (flag, value, accepted) in [
-        ("--resp", "7379", "IP:PORT"),
-        ("--http", "nowhere:80", "IP:PORT"),
+        ("--resp", "7379", "IP:PORT, such as 127.0.0.1:7379"),
+        ("--http", "nowhere:80", "IP:PORT, such as 127.0.0.1:7380"),
         ("--listen", "127.0.0.1:99999", "IP:PORT"),
         ("--advertise", "me", "HOST:PORT"),
         ("--join", "a:1,b", "HOST:PORT with commas"),

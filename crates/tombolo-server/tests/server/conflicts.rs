@@ -72,7 +72,7 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
     client.refused("tombolo resolve t k TAKE n9:1", &["n9:1", dot]);
     client.refused("tombolo resolve t k KEEP x", &["TAKE dot, VALUE value or DELETE"]);
     client.refused("tombolo resolve nothing k DELETE", &["no table \"nothing\"", "t"]);
-    client.refused("tombolo resolve t absent DELETE", &["has no value"]);
+    client.refused("tombolo resolve t absent DELETE", &["does not exist, so there is no conflict"]);
     let id = listed["conflicts"][0]["id"].as_str().unwrap();
     client.refused(
         &format!("tombolo undo {id}"),

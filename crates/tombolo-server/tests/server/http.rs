@@ -177,7 +177,7 @@ fn an_unresolved_conflict_is_listed_and_resolved() {
     refused(resolve(wrong), 400, &["not base64"]);
     refused(resolve(json!({ "table": "t", "key": 5 })), 400, &["expected a string"]);
     let absent = json!({ "table": "t", "key": "absent", "delete": true });
-    refused(resolve(absent), 409, &["has no value"]);
+    refused(resolve(absent), 409, &["does not exist, so there is no conflict"]);
     assert_eq!(listed(&servers, "unresolved")["unresolved"][0]["siblings"], open["siblings"]);
 
     let dot = sibling["dot"].clone();

@@ -205,7 +205,7 @@ fn only_one_side_of_a_split_is_ready_with_a_majority() {
     cut_off(&servers, 2);
     until("n3 has no majority", || !has_majority(&servers[2]));
     let reason = web::get(servers[2].http, "/ready?majority").1["missing"][0].to_string();
-    assert!(reason.contains("n1, n2") && reason.contains("wait for it to heal"), "{reason}");
+    assert!(reason.contains("(n1, n2)") && reason.contains("Check the network"), "{reason}");
     assert!(has_majority(&servers[0]) && has_majority(&servers[1]));
     // Without a Sentinel port, nothing else changes.
     assert_eq!(web::get(servers[2].http, "/ready").0, 200);

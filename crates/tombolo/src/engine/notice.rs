@@ -13,6 +13,19 @@ use tombolo_core::{
 };
 use tombolo_status::ClockOffset;
 
+/// Logs the bootstrap. Nodes that start together all log it, so the line names the linked peers, to
+/// show that they form a single cluster.
+fn log_bootstrap(machine: &Node<Host>) {
+    let mut peers: Vec<String> = machine.link_views().into_iter().map(|it| it.peer.name).collect();
+    peers.sort();
+    let what = if peers.is_empty() {
+        "bootstrapped a new cluster with only this node".to_owned()
+    } else {
+        format!("this node and {} are bootstrapping one new cluster together", peers.join(", "))
+    };
+    tracing::info!("{what}, because no running cluster was found at any known address");
+}
+
 fn warn_of_other_cluster(peer: &str) {
     tracing::warn!(
         peer,
@@ -42,12 +55,7 @@ impl Engine {
 
     pub(super) fn notice(self: &Arc<Self>, machine: &Node<Host>, notice: Notice) {
         match notice {
-            Notice::Joined { begun: true } => {
-                tracing::info!(
-                    "bootstrapped a new cluster, because no running cluster was found at any \
-                     known address"
-                );
-            }
+            Notice::Joined { begun: true } => log_bootstrap(machine),
             Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
             Notice::SiteRestarted => self.on_site_restarted(),
             Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),

@@ -127,7 +127,7 @@ pub(crate) enum HandshakeError {
         proved: bool,
     },
     /// This node refused the link, and has told the other side.
-    #[error("refused the link with {}: {refusal}", who(.peer))]
+    #[error("this node refused the link{}: {refusal}", with_whom(.peer))]
     Refused {
         /// Reason for the refusal.
         refusal: Refusal,
@@ -190,8 +190,13 @@ impl From<Forged> for HandshakeError {
     }
 }
 
+/// Names the peer, if it has introduced itself. The log and the status add its address anyway.
+fn with_whom(peer: &Option<NodeId>) -> String {
+    peer.as_ref().map(|peer| format!(" with node {:?}", peer.name)).unwrap_or_default()
+}
+
 fn who(peer: &Option<NodeId>) -> String {
-    peer.as_ref().map_or("the other side".to_owned(), |peer| format!("node {:?}", peer.name))
+    peer.as_ref().map_or("the other node".to_owned(), |peer| format!("node {:?}", peer.name))
 }
 
 /// Performs the dialer's handshake for one lane of the link with the number `link`, within

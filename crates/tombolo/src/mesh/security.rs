@@ -138,7 +138,7 @@ fn within_tls(local: &Local) -> Local {
 }
 
 fn no_certificate() -> HandshakeError {
-    let why = "the other side uses certificates, and this node has none: set --link-cert";
+    let why = "the other node uses certificates, and this node has none: set --link-cert";
     HandshakeError::Tls(why.to_owned())
 }
 

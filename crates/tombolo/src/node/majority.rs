@@ -77,15 +77,33 @@ impl Node {
             self.name(),
             &electorate,
         );
-        absent.map(|absent| {
-            format!(
-                "no majority of the {} nodes: this node cannot reach, or is not yet synced with, \
-                 {}. Clients should use a node that has a majority. If the missing nodes are \
-                 stopped, start them; in a network partition, wait for it to heal",
-                electorate.len(),
-                absent.join(", ")
-            )
-        })
+        absent.map(|absent| self.explain_minority(&absent, &electorate))
+    }
+
+    /// Says why the `absent` nodes of the sorted `electorate` do not count: this node cannot reach
+    /// them, or it reaches enough of them again but has not synced with them yet.
+    fn explain_minority(&self, absent: &[&str], electorate: &[String]) -> String {
+        let engine = self.engine();
+        let has_stopped = engine.links().mesh().has_ended();
+        let (syncing, unreached): (Vec<&str>, Vec<&str>) = {
+            let node = engine.driver().lock_for(None);
+            let is_reached = |name: &str| node.liveness().awaited().any(|peer| peer.name == name);
+            absent.iter().copied().partition(|name| !has_stopped && is_reached(name))
+        };
+        let total = electorate.len();
+        let count = unreached.len();
+        if 2 * count > total || 2 * count == total && unreached[0] == electorate[0] {
+            return format!(
+                "no majority: this node cannot reach {count} of the {total} nodes ({}), so clients \
+                 should use another node. Check the network, and whether those nodes are running",
+                unreached.join(", ")
+            );
+        }
+        format!(
+            "no majority yet: this node is still syncing with {}. Clients should use another node \
+             until the sync is complete",
+            syncing.join(", ")
+        )
     }
 
     /// Returns a future that resolves when a peer next becomes unresponsive or loses its link, so

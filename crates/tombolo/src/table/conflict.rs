@@ -69,7 +69,7 @@ pub enum ResolveError {
     )]
     OtherSiblings(String),
     /// The key does not exist.
-    #[error("key {0:?} has no value")]
+    #[error("key {0:?} does not exist, so there is no conflict to resolve; nothing was changed")]
     Nothing(String),
     /// The write has a TTL or a lease. These cannot be set while resolving a conflict.
     #[error(
