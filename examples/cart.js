@@ -8,7 +8,10 @@ const fs = require('node:fs');
 const Redis = require('ioredis');
 
 async function main(node, command, user, item, count) {
-  const redis = new Redis(`redis://${node}/${command === 'setup' ? 0 : 10}`);
+  const options = { commandTimeout: 10_000, maxRetriesPerRequest: 0 };
+  const redis = new Redis(`redis://${node}/${command === 'setup' ? 0 : 10}`, options);
+  // Reconnect if SELECT fails. Otherwise ioredis would continue in database 0.
+  redis.on('error', (error) => error.command?.name === 'select' && redis.disconnect(true));
   if (command === 'setup') {
     await redis.function('LOAD', 'REPLACE', fs.readFileSync(`${__dirname}/cart.lua`));
     await redis.call('TOMBOLO', 'CREATE', 'carts', 'POLICY', 'lua(merge_carts)', 'INDEX', 10);
