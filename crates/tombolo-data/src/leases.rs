@@ -5,6 +5,7 @@
 //! hides the records of all others. A timeout is no write. [`Writer::upkeep`] only drives the steps
 //! in which this node frees its own copy of a lease that has timed out.
 
+use crate::absence::LeaseContacts;
 use crate::commit::Writer;
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT, WRITE};
@@ -194,6 +195,11 @@ impl<S: Store> Writer<'_, '_, S> {
             self.delete_grant(id);
             return true;
         }
-        self.table.free_leases(self.now, self.pressure > Pressure::None)
+        let has_more = self.table.free_leases(self.now, self.pressure > Pressure::None);
+        if !self.table.needs_lease_upkeep() {
+            // Nothing updates the contacts from now on, so they would be too old at the next lease.
+            self.keyspace.cleaner.lease_contacts = LeaseContacts::default();
+        }
+        has_more
     }
 }

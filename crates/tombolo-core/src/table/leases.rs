@@ -26,8 +26,14 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true while the table needs regular calls of [`Table::free_leases`].
+    ///
+    /// A table that allows leases also needs them while a member is down, even before its first
+    /// lease. Otherwise it would not know that the member cannot have received that lease.
     pub fn needs_lease_upkeep(&self) -> bool {
-        self.content.replica().remembers_leases()
+        let replica = self.content.replica();
+        let is_member_down = || self.members().iter().any(|member| replica.hides(*member));
+        replica.remembers_leases()
+            || replica.hides_owners() && (replica.has_absent_member() || is_member_down())
     }
 
     /// Returns the state of a lease, if this node knows the lease.

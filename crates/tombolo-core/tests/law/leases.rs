@@ -358,6 +358,7 @@ fn loss_notes_outlast_the_grace_period_only_if_an_absent_member_may_know_the_lea
         table.set_absent_members(Some(absent_since), Vec::new());
         clean(&mut table, LATER.plus(10_000));
         assert_eq!(count_notes(&table), notes);
+        table.set_absent_members(None, Vec::new());
         assert_eq!(table.needs_lease_upkeep(), notes > 0);
     }
 }

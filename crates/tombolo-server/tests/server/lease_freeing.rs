@@ -128,6 +128,22 @@ fn ended_leases_are_freed_beside_a_dead_node() {
 }
 
 #[apply(simulated)]
+fn the_first_lease_of_a_table_does_not_wait_for_a_node_that_died_earlier() {
+    for is_forgotten in [false, true] {
+        let mut fleet = cluster("");
+        fleet.isolate("n3");
+        fleet.stop("n3");
+        sleep(Duration::from_secs(10));
+        if is_forgotten {
+            ["n1", "n2"].iter().for_each(|name| forget(&fleet[*name], "n3"));
+        }
+        grant_and(&mut fleet.database("n1", 4), "mset a 1 b 2");
+        all_store(&fleet, 4);
+        all_store(&fleet, 0);
+    }
+}
+
+#[apply(simulated)]
 fn records_written_on_one_side_survive_renewals_on_the_other() {
     let fleet = cluster("");
     let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));

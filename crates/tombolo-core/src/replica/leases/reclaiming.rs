@@ -84,6 +84,11 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
+    /// Returns true if the last call of [`Replica::set_absent_members`] named an absence.
+    pub fn has_absent_member(&self) -> bool {
+        self.owners.leases.reclaiming.absent_since.is_some()
+    }
+
     /// Returns a lease that is revoked, and still has entries.
     pub fn next_revoked_lease(&self) -> Option<LeaseId> {
         self.owners.leases.first_due(LeasePhase::Revoked, u64::MAX)
