@@ -53,7 +53,7 @@ preview of the blocked merges on n1
 
 carts  policy=newest merge=manual
   PEER   FOR  PREVIEWED    ADD  UPDATE  DELETE  CONFLICT  NOTE
-  n2    10 s    4 s ago  1,000       2       0         1  conflicts: the newest value stays
+  n2    10 s    4 s ago  1,000       2       0         1  conflicts: the newest value wins
   n3     0 s          -      -       -       -         -  checking whether a merge is needed
   n2, added: k0, k1, k2, k3, k4, k5, k6, k7, …
   n2, in conflict: a?b

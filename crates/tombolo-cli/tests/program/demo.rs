@@ -77,7 +77,7 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
     let first = format!("127.0.0.1:{base_port}");
     let mut client = Client::connect(&first, crate::common::PATIENCE).unwrap();
     let info = format!("{:?}", client.call(&["INFO", "tombolo"]).unwrap());
-    assert!(info.contains("site1:name=eu,members=2,lag_ms=0"), "{info}");
+    assert!(info.contains("site1:name=eu,nodes=2,lag_ms=0"), "{info}");
     let status = format!("{:?}", client.call(&["TOMBOLO", "STATUS"]).unwrap());
     assert_eq!(status.matches("\"lag_ms\"").count(), 3, "{status}");
     demo.signal(Signal::INT);

@@ -192,7 +192,15 @@ fn a_cache_that_merges_evicts_no_part_of_a_hash() {
         each(&nodes[node], KEYS, &format!("HSET {side}# a $ b $ c $ d $ e $ f $ g $ h $"));
         each(&nodes[node], KEYS, &format!("EXPIRE {side}# 9000"));
     }
+    let evicted = || nodes.iter().filter_map(Node::status).map(|it| it.memory.evicted).sum::<u64>();
+    let before = evicted();
     heal(&nodes);
+    // The merge must evict about as many keys as one side has. On a busy machine, it takes longer
+    // than one wait allows, so the test waits for it in steps.
+    for quarters in 1..=3 {
+        let count = (KEYS.len() * quarters / 4) as u64;
+        wait_until("the merge evicts keys", || evicted() >= before + count);
+    }
     wait_until_whole(&nodes);
     wait_until_equal(&nodes);
     for side in ["left", "right"] {

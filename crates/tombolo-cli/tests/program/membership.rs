@@ -139,7 +139,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     assert_eq!((code, line.starts_with("healthy: all 3 nodes")), (0, true), "{line}");
 
     let unknown = nodes[0].request("POST", "/api/v1/fault-injection/cut?peer=n9");
-    assert_eq!((unknown.code, unknown.body.contains("Known: n2, n3")), (404, true));
+    assert_eq!((unknown.code, unknown.body.contains("nodes are: n2, n3")), (404, true));
     for (node, peer) in [(0, "n3"), (2, "n1")] {
         let path = format!("/api/v1/fault-injection/cut?peer={peer}");
         assert_eq!(nodes[node].request("POST", &path).code, 200);
@@ -168,7 +168,7 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     assert!(request(&nowhere, "GET", "/", PATIENCE).is_err());
 }
 
-const MERGING: &str = "two clusters that never met are merging";
+const MERGING: &str = "two separate clusters are merging";
 
 /// Starts a node that begins a cluster of its own, and later dials the addresses in `file`.
 fn lone(name: &str, file: &std::path::Path) -> Node {

@@ -168,11 +168,15 @@ fn a_held_table_is_previewed_before_it_merges() {
     });
     let shown = done(&nodes[0], &["preview"]);
     assert!(shown.contains("in conflict: both"), "{shown}");
-    assert!(shown.contains("conflicts: the newest value stays"), "{shown}");
+    assert!(shown.contains("conflicts: the newest value wins"), "{shown}");
     assert!(shown.contains(&format!("tombolo approve plans --http {}", nodes[0].http())));
     let (code, out, _) = run(&nodes[0], &["verify", "--table", "plans", "--within", "300ms"]);
     assert_eq!(code, 1, "{out}");
     assert!(out.contains("n1 is behind by ") && out.contains("the merge between n1 and"), "{out}");
+    let (code, out, _) = wait_for("check reports the blocked merge", || {
+        Some(run(&nodes[0], &["check"])).filter(|(_, out, _)| out.contains("a merge is blocked"))
+    });
+    assert!(code == 1 && out.contains("\nresult: 1 fault"), "{code}: {out}");
 
     done(&nodes[0], &["approve", "plans"]);
     wait_for_value(&nodes, "plans", "both", "right");
@@ -283,7 +287,7 @@ fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
     let tables = done(&node, &["tables"]);
     assert!(tables.starts_with("TABLE") && tables.contains("\npresence "), "{tables}");
     let members = done(&node, &["status"]);
-    assert!(members.contains("\nMEMBER") && members.contains("\nsolo *"), "{members}");
+    assert!(members.contains("\nNODE ") && members.contains("\nsolo *"), "{members}");
 }
 
 #[test]
@@ -372,7 +376,7 @@ fn leases_are_listed_and_revoked_from_the_command_line() {
         nodes.iter().all(|node| ask(node, "rooms", &["SCARD", "lobby"]) == Reply::Integer(0))
     });
     let (code, _, error) = run(&nodes[1], &["revoke", "rooms", &id]);
-    assert!(code == 1 && error.contains("has no lease"), "{error}");
+    assert!(code == 1 && error.contains("belong to no lease"), "{error}");
     assert!(refused(&nodes[1], &["revoke", "rooms", "x"]).contains("not a lease id"));
     assert!(refused(&nodes[1], &["leases", "default"]).contains("owner_down=hide"));
 }

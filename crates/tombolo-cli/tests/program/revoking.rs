@@ -80,7 +80,7 @@ fn a_node_saves_what_another_has_changed_and_names_the_settings_that_this_overru
     let flags = [&["--bootstrap", "--consistency", "eventual"][..], &policy].concat();
     let alone = machines[1].start("n2", &flags);
     assert!(!admits_ada(&alone));
-    alone.process.wait_for_output(r#"differ in ["eve"]"#);
+    alone.process.wait_for_output(r#"differ from the file in ["eve"]"#);
     alone.process.wait_for_output("--consistency eventual does not apply to database 0");
     alone.process.wait_for_output("evict=allkeys-lru");
     run(&alone, "CONFIG SET maxmemory-policy noeviction");

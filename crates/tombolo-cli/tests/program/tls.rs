@@ -154,7 +154,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
     };
     let certs = |words: &[&str]| output(tombolo().args(["certs", "--dir", &file("")]).args(words));
     certs(&["init"]);
-    assert!(certs(&["issue", "n1"]).starts_with("valid for 365 days"));
+    assert!(certs(&["issue", "n1"]).starts_with("issued a certificate, valid for 365 days"));
     let end = SystemTime::now() + Duration::from_secs(73 * 3_600);
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -164,7 +164,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
     for (from, to) in [(&authority, &authority), (&own, &chain)] {
         std::fs::write(to, std::fs::read_to_string(from).unwrap() + &ending).unwrap();
     }
-    assert!(certs(&["issue", "n2"]).starts_with("valid for 3 days"));
+    assert!(certs(&["issue", "n2"]).starts_with("issued a certificate, valid for 3 days"));
 
     let clients = ["--tls-cert", &chain, "--tls-key", &key];
     let nodes = ["--link-cert", &own, "--link-key", &key, "--link-ca", &authority];
@@ -185,7 +185,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
         let warning = format!("the {what} expires in 3 days: replace {file}");
         assert!(status.contains(&warning) && check.contains(&warning), "{status}{check}");
     }
-    assert!(!check.contains("certificate for nodes"), "{check}");
+    assert!(!check.contains("the certificate for nodes"), "{check}");
 }
 
 #[test]

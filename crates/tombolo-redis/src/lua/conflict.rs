@@ -120,8 +120,8 @@ mod tests {
     #[test]
     fn a_function_that_breaks_a_rule_says_which() {
         let cases = [
-            ("", "has returned nil"),
-            ("return redis.error_reply('NO way')", "has failed: NO way"),
+            ("", "returned nil"),
+            ("return redis.error_reply('NO way')", "failed: NO way"),
             ("return redis.call('get', 'k')", "cannot use redis.call"),
             ("return tostring(math.random())", "cannot use math.random"),
             ("return tostring(os.clock())", "cannot use os.clock"),

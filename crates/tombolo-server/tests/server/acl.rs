@@ -83,7 +83,8 @@ fn a_user_does_what_its_rules_allow() {
     app.ask("mget app:a other", keys);
     app.ask("publish news x", ":0|");
     app.refused("publish other x", &["NOPERM", "access a channel"]);
-    app.refused("tombolo range - +", &["NOPERM", "access all keys, which 'tombolo|range' needs"]);
+    let all_keys = "access all keys, which 'tombolo|range' requires";
+    app.refused("tombolo range - +", &["NOPERM", all_keys]);
     // A change of the rules counts at once, also for open connections.
     admin.ask("acl setuser app +acl|whoami resetkeys", "+OK|");
     app.ask("acl whoami", "$3|app|");

@@ -232,7 +232,7 @@ fn options_are_those_of_redis() {
     assert_eq!(all.call("client trackinginfo")["prefixes"], json!([""]));
     client.ask("client tracking off", "+OK|");
     let prefixes: String = (1_000..2_025).map(|number| format!(" prefix {number}")).collect();
-    client.refused(&format!("client tracking on bcast{prefixes}"), &["can track 1024 prefixes"]);
+    client.refused(&format!("client tracking on bcast{prefixes}"), &["at most 1024 prefixes"]);
     let info = json!({ "flags": ["off"], "redirect": -1, "prefixes": [] });
     assert_eq!(client.call("client trackinginfo"), info);
 }

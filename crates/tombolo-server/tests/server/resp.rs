@@ -456,13 +456,14 @@ fn numbered_databases_are_ordered_unless_declared_otherwise() {
     client.ask("tombolo create db7 policy newest consistency eventual", "+OK|");
     client.ask("select 7", "+OK|");
     client.ask("select 8", "+OK|");
-    let mut ordered = |name: &str| {
-        let tables = client.call("tombolo tables").to_string();
-        tables.contains(&format!(
-            r#""{name}","config","kind=set policy=newest owner_down=keep consistency=ordered""#
-        ))
-    };
-    assert_eq!(["default", "db7", "db8"].map(&mut ordered), [true, false, true]);
+    let tables = client.call("tombolo tables").to_string();
+    for (name, number, consistency) in
+        [("default", 0, " consistency=ordered"), ("db7", 7, ""), ("db8", 8, " consistency=ordered")]
+    {
+        let config = format!("kind=set policy=newest owner_down=keep{consistency}");
+        let entry = format!(r#""{name}","database",{number},"config","{config}""#);
+        assert!(tables.contains(&entry), "{entry} is not in {tables}");
+    }
     client.refused("tombolo create db8 policy newest", &["db8", "consistency=ordered"]);
     client.ask("tombolo alter db8 consistency eventual", "+OK|");
     client.ask("tombolo create db8 policy newest", "+OK|");

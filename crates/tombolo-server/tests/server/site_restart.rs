@@ -43,7 +43,8 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n2@eu");
     sleep(2 * BOOTSTRAP_TIMEOUT);
-    assert!(reasons(&fleet["n2"]).starts_with("1 of 4 expected"), "an empty node keeps waiting");
+    let waiting = "waiting for more nodes: 1 of 4 expected";
+    assert!(reasons(&fleet["n2"]).starts_with(waiting), "an empty node keeps waiting");
     fleet.start("n1@eu");
     assert!(reasons(&fleet["n1"]).contains("this site starts serving from its snapshots"));
     assert!(!reasons(&fleet["n1"]).contains("forget"));

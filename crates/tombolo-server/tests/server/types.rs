@@ -560,7 +560,7 @@ fn the_tables_of_the_server_cannot_be_dropped() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.ask("tombolo create locks index 7", "+OK|");
-    client.refused("tombolo drop tombolo:databases", &["reserved for the server"]);
+    client.refused("tombolo drop tombolo:databases", &["an internal table of the server"]);
 }
 
 #[test]

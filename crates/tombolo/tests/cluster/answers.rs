@@ -126,7 +126,7 @@ async fn ordered_tables_are_read_in_order_on_every_node() {
     let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     let one = nodes[0].raw_table_with("o", ordered.clone()).await.unwrap();
     let two = nodes[1].raw_table_with("o", ordered).await.unwrap();
-    assert!(sets[0].first(|_, _| ()).unwrap_err().to_string().contains("ordered_set"));
+    assert!(sets[0].first(|_, _| ()).unwrap_err().to_string().contains("`.sorted()`"));
     for number in (0..100u8).rev() {
         one.insert(&[number], &[number], None).unwrap();
     }

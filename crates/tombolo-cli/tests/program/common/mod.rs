@@ -204,13 +204,20 @@ pub fn trio(arguments: &[&str]) -> [Node; 3] {
 /// Waits until all nodes are linked to each other and all tables are complete.
 pub fn wait_until_whole(nodes: &[Node]) {
     let up = |view: &Status| view.nodes.iter().filter(|it| it.state == NodeState::Up).count();
+    let mut reported = None;
     wait_until("whole", || {
-        nodes.iter().all(|node| {
-            let view = node.status();
-            view.is_some_and(|it| {
-                it.ready && it.cluster_state == ClusterState::Healthy && up(&it) == nodes.len()
+        let unhealthy = nodes.iter().map(Node::status).find(|view| {
+            !view.as_ref().is_some_and(|it| {
+                it.ready && it.cluster_state == ClusterState::Healthy && up(it) == nodes.len()
             })
-        })
+        });
+        // The output of a failed test then shows what the cluster was waiting for.
+        let summary = unhealthy.iter().flatten().next().map(|it| it.summary.clone());
+        if let Some(summary) = summary.filter(|it| reported.as_ref() != Some(it)) {
+            eprintln!("{summary}");
+            reported = Some(summary);
+        }
+        unhealthy.is_none()
     });
 }
 

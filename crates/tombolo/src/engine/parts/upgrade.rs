@@ -246,7 +246,7 @@ mod tests {
         assert_eq!(finish(1, &[Some(2), Some(2)]), Ok(2));
         assert_eq!(finish(2, &[Some(2), None]), Ok(2), "there is nothing to finish");
         let refusal = finish(1, &[Some(1), Some(2), None]).unwrap_err();
-        let behind = "stays 1: n1 has release r1, the release of n3 is not known. Start";
+        let behind = "at version 1: n1 runs release r1, the release of n3 is not known. Make sure";
         assert!(refusal.contains(behind), "{refusal}");
     }
 }

@@ -116,6 +116,6 @@ async fn a_bag_with_a_resolver_is_refused() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(refused.contains("no resolver is called"), "{refused}");
+    assert!(refused.contains("calls no conflict function"), "{refused}");
     assert!(node.raw_table("bag").is_none());
 }
