@@ -233,6 +233,11 @@ pub struct SyncEnd {
 }
 
 impl SyncEnd {
+    /// Returns true if `dot` is known to have been live at the responder's capture.
+    pub(crate) fn is_live(&self, dot: Dot) -> bool {
+        self.live.iter().any(|theirs| theirs.origin == dot.origin && theirs.live.contains(dot.seq))
+    }
+
     /// Returns true if `dot` is known to be dead at the responder, which has `seen`.
     pub(crate) fn is_dead(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);

@@ -30,6 +30,7 @@ pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
 pub use write::Written;
 
+use crate::client_lease::LeaseId;
 use crate::clock::{Clock, Dot, Origins, VersionVector};
 use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
@@ -433,7 +434,9 @@ impl<S: Store> Replica<S> {
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
             self.origins.remember_removed(*dot);
-            self.reclaimed.remove(*dot);
+            if self.reclaimed.remove(*dot) && LeaseId::of_grant(key).is_some() {
+                self.owners.leases.revisit_waiting();
+            }
         }
         if let (Some(by), Some(event)) = (&beaten_by, put) {
             // The event that arrived is the older one, so rule 7 removes it at once.

@@ -82,19 +82,27 @@ impl Reclaimed {
         }
     }
 
-    pub(super) fn remove(&mut self, dot: Dot) {
-        self.change(dot.origin, |dots| _ = dots.remove(dot.seq));
+    /// Returns true if `dot` was reclaimed.
+    pub(super) fn remove(&mut self, dot: Dot) -> bool {
+        self.change(dot.origin, |dots| dots.remove(dot.seq))
     }
 
-    /// Calls `change` with each generation's dots of `origin`. It may only remove some.
-    pub(super) fn change(&mut self, origin: Incarnation, change: impl Fn(&mut DotSet)) {
+    /// Calls `change` with each generation's dots of `origin`. It may only remove some, and
+    /// returns true if it has. Returns true if any call did.
+    pub(super) fn change(
+        &mut self,
+        origin: Incarnation,
+        change: impl Fn(&mut DotSet) -> bool,
+    ) -> bool {
+        let mut has_removed = false;
         for all in [&mut self.fresh, &mut self.aging, &mut self.kept, &mut self.retiring] {
             let Some(dots) = all.get_mut(&origin) else { continue };
-            change(dots);
+            has_removed |= change(dots);
             if dots.is_empty() {
                 all.remove(&origin);
             }
         }
+        has_removed
     }
 
     /// Notes that a node which has no link may have all writes up to now.

@@ -107,19 +107,21 @@ impl<S: Store> Replica<S> {
     /// it has reclaimed, and those that are reclaimed here and dead there. Returns true if a
     /// reclaimed dot was new to this replica.
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) -> bool {
+        let mut has_dead = false;
         for theirs in &end.live {
             let reclaimed = end.reclaimed.get(&theirs.origin);
-            self.reclaimed.change(theirs.origin, |mine| {
+            has_dead |= self.reclaimed.change(theirs.origin, |mine| {
                 let mut dead = &*mine - &theirs.live;
                 dead.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
                 reclaimed.into_iter().for_each(|reclaimed| dead -= reclaimed);
-                *mine -= dead;
+                *mine -= &dead;
+                !dead.is_empty()
             });
         }
         let has_adopted = self.adopt_unknown(&end.reclaimed);
         for dot in Dot::each(&end.removed_ahead) {
             if !dot.is_in(&end.reclaimed) {
-                self.reclaimed.remove(dot);
+                has_dead |= self.reclaimed.remove(dot);
             }
             // A value that is still live was reclaimed there, and is kept here. A tombstone stays
             // too, but an asker that still has its value must learn of the removal.
@@ -128,6 +130,10 @@ impl<S: Store> Replica<S> {
             if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {
                 self.origins.remember_removed(dot);
             }
+        }
+        if has_dead {
+            // One of the dead dots may be the grant of a lease whose records wait.
+            self.owners.leases.revisit_waiting();
         }
         self.reclaimed.disturb();
         self.adopt_lease_notes(&end.leases);

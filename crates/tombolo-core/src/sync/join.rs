@@ -330,7 +330,13 @@ impl Join {
             }
             // The response has every record only if the responder had the grant throughout, and
             // if the request named all that this node has reclaimed.
-            let had_grant = seen.covers(grant.dot) && !grant.dot.is_in(&end.reclaimed);
+            let had_grant = if seen.covers(grant.dot) {
+                !grant.dot.is_in(&end.reclaimed)
+            } else {
+                // A grant stays beyond a gap for ever if an earlier write of its origin is lost.
+                // If the responder reclaims such a grant, a chunk names it instead of the end.
+                end.is_live(grant.dot) && !grant.dot.is_in(&self.reclaimed)
+            };
             if had_grant && !replica.may_have_reclaimed_since(id, self.lease_reclaims) {
                 content.restore_lease_entry(id, &id.records()[0], grant.as_ref());
             } else {

@@ -42,6 +42,8 @@ struct Response {
     ahead: VersionVector,
     /// The reclaimed dots of this table that chunks have named.
     named: Dots,
+    /// The dots beyond `seen` that were reclaimed since the capture. A last chunk names them.
+    reclaimed_beyond: Dots,
 }
 
 /// The causal context of the asker.
@@ -86,11 +88,18 @@ impl Responses {
     /// the member is restored or replaced behind the walk.
     pub fn note_reclaimed<S: Store>(&mut self, content: &mut Content<S>) {
         let news = content.replica_mut().reclaimed_mut().take_news();
-        for Response { done, seen, .. } in self.0.values_mut().filter(|_| !news.is_empty()) {
+        for response in self.0.values_mut().filter(|_| !news.is_empty()) {
+            let Response { done, seen, reclaimed_beyond, .. } = response;
             for LiveSet { origin, live } in &done.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // The asker admits a dot beyond `seen`, which would then be live and reclaimed.
-                since.remove_range(seen.reach(*origin).saturating_add(1)..);
+                // The asker admits a dot beyond `seen`, which would then be live and reclaimed. So
+                // only a chunk names such a dot, which does not make the asker note it.
+                let mut beyond = since.clone();
+                beyond.remove_range(..=seen.reach(*origin));
+                if !beyond.is_empty() {
+                    since -= &beyond;
+                    *reclaimed_beyond.entry(*origin).or_default() |= beyond;
+                }
                 if !since.is_empty() {
                     *done.reclaimed.entry(*origin).or_default() |= since;
                 }
@@ -163,6 +172,7 @@ impl Responses {
             todo: Vec::new(),
             ahead: replica.ahead(),
             named: Dots::new(),
+            reclaimed_beyond: Dots::new(),
         };
         self.0.insert(peer, response);
         let clock = replica.last_stamp();
@@ -198,14 +208,26 @@ impl Responses {
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
             Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
-            self.note_reclaimed(content);
-            let response = self.0.remove(&peer).expect("it was there above");
-            return Answered::Send(response.session, SyncBody::Done(response.done));
+            return self.end(content, peer);
         };
         match chunk {
             Some(chunk) => Answered::Send(response.session, SyncBody::Chunk(chunk)),
             None => Answered::Walked,
         }
+    }
+
+    /// Returns the end of the response to `peer`, or the last chunk that must precede the end.
+    fn end<S: Store>(&mut self, content: &mut Content<S>, peer: Incarnation) -> Answered {
+        self.note_reclaimed(content);
+        let mut response = self.0.remove(&peer).expect("a response is under way");
+        let session = response.session;
+        let reclaimed = mem::take(&mut response.reclaimed_beyond);
+        // Only a join restores the grant of a lease, and must know if this table has kept it.
+        if reclaimed.is_empty() || response.purpose != Purpose::Join {
+            return Answered::Send(session, SyncBody::Done(response.done));
+        }
+        self.0.insert(peer, response);
+        Answered::Send(session, SyncBody::Chunk(Chunk { reclaimed, ..Chunk::default() }))
     }
 }
 
@@ -495,9 +517,14 @@ mod tests {
             }
         }
         changes[2](content.replica_mut());
-        ASKERS.map(|peer| match responses.step(&mut content, peer, 1) {
-            Answered::Send(_, SyncBody::Done(end)) => DOT.is_in(&end.reclaimed),
-            other => panic!("no chunk has the member: {other:?}"),
+        ASKERS.map(|peer| {
+            loop {
+                match responses.step(&mut content, peer, 1) {
+                    Answered::Send(_, SyncBody::Done(end)) => break DOT.is_in(&end.reclaimed),
+                    Answered::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
+                    other => panic!("no chunk has the member: {other:?}"),
+                }
+            }
         })
     }
 

@@ -246,6 +246,64 @@ fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
     }
 }
 
+/// Node C grants a lease, and crashes before a sync with it has ended. So `seen` of the two other
+/// nodes never covers the grant. One of them renews the lease, and the other frees it.
+#[test]
+fn a_grant_beyond_a_gap_is_restored_unless_the_responder_frees_the_lease_meanwhile() {
+    let free = |replica: &mut Replica, time| {
+        let table = &mut replica.table;
+        while table.upkeep(time, time, Sweep::All) || table.free_leases(time, true) {}
+        assert!(table.is_empty());
+    };
+    for steps in 0.. {
+        let [mut live, mut freed, mut crashed] = [0, 1, 2].map(replica);
+        let id = fill(&mut crashed.table, None);
+        for asker in [&mut live, &mut freed] {
+            let mut answers = Answers::default();
+            answers.ask(asker, &mut crashed);
+            while answers.answer(asker, &mut crashed) || answers.arrive(asker, &crashed) {}
+            asker.table.abandon(crashed.id);
+            assert_eq!((asker.table.seen_of(crashed.id), phase(asker, id).is_some()), (0, true));
+        }
+        renew(&mut live.table, START, id, NEVER);
+        free(&mut freed, LATER);
+
+        let mut answers = Answers::default();
+        answers.ask(&mut freed, &mut live);
+        (0..steps).for_each(|_| _ = answers.answer(&freed, &mut live));
+        let is_complete = !live.table.is_answering(freed.id);
+        free(&mut live, NEVER.plus(2_000));
+        answers.run(&mut freed, &mut live);
+        assert_eq!(shown(&freed), if is_complete { KEYS } else { 0 }, "{steps}");
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[test]
+fn records_that_wait_for_an_absent_member_go_when_a_revocation_arrives() {
+    for is_by_sync in [false, true] {
+        let [mut revoking, mut waiting] = [0, 1].map(replica);
+        let id = fill(&mut revoking.table, None);
+        exchange(&mut waiting, &mut revoking, Aim::Join);
+        waiting.link(revoking.id, revoking.table.last_written());
+        waiting.table.set_members([ORIGINS[2]].into());
+        waiting.table.set_absent_members(Some(END), Vec::new());
+        clean(&mut waiting.table, LATER);
+        assert_eq!(phase(&waiting, id), Some(LeasePhase::Waiting));
+
+        let revocation = revoking.write(START, &id.records()[0], Change::Delete).unwrap();
+        if is_by_sync {
+            exchange(&mut waiting, &mut revoking, Aim::Join);
+        } else {
+            waiting.take_in(&revocation);
+        }
+        clean(&mut waiting.table, LATER);
+        assert!(!waiting.table.has_leases(), "by a sync: {is_by_sync}");
+    }
+}
+
 #[test]
 fn a_grant_is_not_restored_if_the_requester_frees_records_meanwhile() {
     let [mut live, mut freed] = [0, 1].map(replica);

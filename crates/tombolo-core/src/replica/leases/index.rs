@@ -176,6 +176,12 @@ impl LeaseIndex {
         }
     }
 
+    /// Makes all waiting leases due for a pass. This must follow the death of a reclaimed grant,
+    /// because such a revocation changes no stored entry of its lease.
+    pub(in crate::replica) fn revisit_waiting(&mut self) {
+        self.reclaiming.begin_generation();
+    }
+
     /// Puts a lease into the queue of `phase`. Returns true if the lease has turned: it has become
     /// live, or has stopped being live.
     pub(super) fn move_to(&mut self, id: LeaseId, phase: LeasePhase, order: u64) -> bool {

@@ -17,8 +17,8 @@ pub(super) struct LeaseReclaiming {
     pub(super) absent_since: Option<Millis>,
     /// The stable writes. Empty if no member is absent.
     pub(super) stable: VersionVector,
-    /// Number of the changes of `absent_since`, `stable` and `forgotten`. Each makes all waiting
-    /// leases due.
+    /// Number of the changes of `absent_since`, `stable` and `forgotten`, and of the possible
+    /// revocations of reclaimed grants. Each makes all waiting leases due.
     pub(super) generation: u64,
     pub(super) forgotten: Vec<ForgottenMember>,
     /// The last time at which a member was absent or forgotten.
@@ -49,6 +49,12 @@ pub(super) enum NoteAge {
 }
 
 impl LeaseReclaiming {
+    /// Makes all waiting leases due, also the one whose pass is under way.
+    pub(super) fn begin_generation(&mut self) {
+        self.generation += 1;
+        self.pass = None;
+    }
+
     pub(super) fn cancel_pass(&mut self, id: LeaseId) {
         self.pass.take_if(|(visited, _)| *visited == id);
     }

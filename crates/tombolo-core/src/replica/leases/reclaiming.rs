@@ -61,8 +61,7 @@ impl<S: Store> Replica<S> {
             || reclaiming.stable != stable
             || reclaiming.forgotten != forgotten
         {
-            reclaiming.generation += 1;
-            reclaiming.pass = None;
+            reclaiming.begin_generation();
         }
         if reclaiming.forgotten != forgotten {
             // Otherwise each member that is forgotten for good would leave its notes for ever.
