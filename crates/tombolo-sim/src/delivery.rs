@@ -260,6 +260,9 @@ impl World {
         if self.procs[process].node.members().awaited().len() < awaited {
             self.fault(Fault::Forgotten, &[self.procs[process].slot]);
         }
+        if let Some(reading) = self.procs[process].node.tables().before_planned.take() {
+            self.observe_reading(process, reading);
+        }
         for sent in self.procs[process].node.tables().take_done() {
             self.fault(Fault::WriteBetween, &[self.procs[process].slot]);
             self.send_ops(process, sent, Cause::Client, None);

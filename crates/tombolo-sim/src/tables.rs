@@ -1,5 +1,6 @@
 //! The tables of a process, each with everything that the library keeps under a table's lock.
 
+use crate::leases::TableReading;
 use crate::oracle::Cause;
 use crate::store::SimStore;
 use std::cell::{Cell, RefCell};
@@ -142,6 +143,9 @@ pub struct SimTables {
     /// the number of steps to wait.
     planned: RefCell<VecDeque<(usize, WantedWrite)>>,
     done: RefCell<Vec<Sent>>,
+    /// The table just before the last of those writes, if it had leases. A write may make room by
+    /// freeing a lease that an earlier step of the same tick has stored.
+    pub(crate) before_planned: Cell<Option<TableReading>>,
 }
 
 impl SimTables {
@@ -159,6 +163,7 @@ impl SimTables {
             limit: Cell::default(),
             planned: RefCell::default(),
             done: RefCell::default(),
+            before_planned: Cell::default(),
         }
     }
 
@@ -270,6 +275,8 @@ impl SimTables {
         if *steps > 0 {
             *steps -= 1;
         } else if wanted.table == id {
+            let reading = self.look(id, |t| t.has_leases().then(|| TableReading::of(t)));
+            self.before_planned.set(reading.flatten());
             let done = self.write(id, |writer| wanted.put(writer));
             self.done.borrow_mut().extend(done.into_iter().flat_map(|((), sent)| sent));
             planned.pop_front();

@@ -57,6 +57,9 @@ fn the_oracles_allow_what_the_rules_do() {
         (24_998_693_944_612, "the last two processes tell each other that they are superseded"),
         (52_118_860_790_752, "the lead of a shortened lifetime ties it with a later command"),
         (50_507_958_349_032, "a full node reclaims a lifetime while a member is on its way"),
+        (7_315_142, "one tick stores a lease that has timed out, and frees it to make room"),
+        (7_340_102, "a sync brings a new grant before a record that was freed without it"),
+        (7_340_838, "the same, and the term of that lease is running"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;
@@ -290,4 +293,16 @@ fn a_reset_stays_until_every_member_has_the_increments_that_it_cancels() {
 #[test]
 fn a_hidden_value_that_its_owner_lacks_is_not_reclaimed() {
     passes(7_046_406);
+}
+
+/// A node grants a lease and crashes, and one of its earlier writes has reached nobody.
+#[test]
+fn a_lease_comes_back_although_its_grant_stays_beyond_a_gap() {
+    passes(7_350_150);
+}
+
+/// A node has reclaimed a grant when the revocation arrives, and a record waits for a dead node.
+#[test]
+fn a_late_revocation_frees_the_records_that_wait() {
+    passes(7_368_646);
 }

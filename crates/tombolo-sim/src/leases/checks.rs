@@ -36,7 +36,7 @@ impl World {
                 let fail = |invariant, problem: Option<String>| {
                     self.filter.apply(self.lease_result(*process, *id, invariant, problem))
                 };
-                fail(Invariant::LeaseIsComplete, self.find_lost_record(lease, copy))?;
+                fail(Invariant::LeaseIsComplete, self.find_lost_record(*process, lease, copy))?;
                 fail(Invariant::LeaseIsComplete, self.find_shown_without_grant(*process, copy))?;
                 fail(Invariant::RenewedLeaseSurvives, self.find_early_end(*process, lease, copy))?;
                 fail(Invariant::RevokedStaysRevoked, self.find_revoked(*process, lease, copy))?;
@@ -77,12 +77,22 @@ impl World {
     }
 
     /// Looks for a record that a process has freed, although the process has the grant.
-    fn find_lost_record(&self, lease: &LeaseHistory, copy: &LeaseCopy) -> Option<String> {
+    fn find_lost_record(
+        &self,
+        process: usize,
+        lease: &LeaseHistory,
+        copy: &LeaseCopy,
+    ) -> Option<String> {
         // A sync that brings a revocation may remove the records before the grant.
         if !copy.stored.has_grant || !lease.revocations.is_empty() {
             return None;
         }
-        let mut gone = copy.had.difference(&copy.stored.records);
+        // A record can arrive long before its grant, and be freed. The sync that first brings the
+        // grant may then bring that record later, like a record that the process never had.
+        let is_catching_up =
+            || self.procs[process].look(self.lease_table(), |t| t.is_whole()) == Some(false);
+        let is_due = |dot: &&Dot| !(copy.freed_before_grant.contains(dot) && is_catching_up());
+        let mut gone = copy.had.difference(&copy.stored.records).filter(is_due);
         let lost = gone.find(|dot| !lease.missed.contains(dot) && self.is_current(**dot))?;
         Some(format!("has its grant, but has lost the record {lost:?}"))
     }

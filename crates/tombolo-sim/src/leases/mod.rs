@@ -18,4 +18,4 @@ mod model;
 mod scenes;
 
 pub(crate) use clients::LeaseClients;
-pub(crate) use model::{LeaseModel, lease_of};
+pub(crate) use model::{LeaseModel, TableReading, lease_of};

@@ -5,11 +5,11 @@
 //! writes again, and the *records* that its client has written with it.
 
 use crate::oracle::{Cause, Op};
-use crate::process::Process;
 use crate::sight::Sight;
+use crate::tables::SimTable;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Incarnation, LeaseId, Millis, TableId};
+use tombolo_core::{Dot, Incarnation, LeaseId, Millis};
 use tombolo_data::Pressure;
 
 /// All leases of a schedule.
@@ -49,6 +49,9 @@ pub(super) struct LeaseCopy {
     pub(super) stored: StoredEntries,
     /// All records that the process has ever stored.
     pub(super) had: BTreeSet<Dot>,
+    /// The records that the process has freed before it first had the grant. A record leaves this
+    /// set when it is stored again, and all do when the process loses the grant.
+    pub(super) freed_before_grant: BTreeSet<Dot>,
     /// True if the process has ever stored the grant.
     pub(super) had_grant: bool,
     /// The end of the latest term that the process has ever stored.
@@ -86,6 +89,36 @@ impl StoredEntries {
     /// Returns true if readers must see the records at `time`.
     pub(super) fn is_live(&self, time: Millis) -> bool {
         self.has_grant && self.term.is_some_and(|end| time < end)
+    }
+}
+
+/// What a table stores at one moment.
+#[derive(Default)]
+pub(crate) struct TableReading {
+    leases: BTreeMap<LeaseId, StoredEntries>,
+    /// All values, with their owners.
+    values: BTreeMap<Dot, Incarnation>,
+}
+
+impl TableReading {
+    pub(crate) fn of(table: &SimTable) -> TableReading {
+        let mut found = TableReading::default();
+        table.store().each(&mut |key, entry| {
+            let Some(value) = entry.value else { return };
+            found.values.insert(entry.dot, entry.owner());
+            let Some(id) = lease_of(entry.owner()) else { return };
+            let stored = found.leases.entry(id).or_default();
+            let [grant, term] = id.records();
+            if key == grant {
+                stored.has_grant = true;
+            } else if key == term {
+                let end = u64::from_be_bytes(value.try_into().expect("a term is a time"));
+                stored.term = stored.term.max(Some(Millis(end)));
+            } else {
+                stored.records.insert(entry.dot);
+            }
+        });
+        found
     }
 }
 
@@ -149,7 +182,8 @@ impl World {
             }
             if self.leases.read_at.insert(process, changes) != Some(changes) {
                 has_changed = true;
-                self.read_leases(process);
+                let reading = me.look(table, |t| TableReading::of(t)).unwrap_or_default();
+                self.read_leases(process, reading);
             }
             for lease in self.leases.leases.values_mut() {
                 lease.advance(process, time);
@@ -160,9 +194,18 @@ impl World {
         }
     }
 
-    fn read_leases(&mut self, process: usize) {
-        let mut found = stored_entries(&self.procs[process], self.lease_table());
-        self.note_reclaimed_values(process, &found);
+    /// Adds a state that `process` had in the middle of the present step.
+    pub(crate) fn observe_reading(&mut self, process: usize, reading: TableReading) {
+        let me = &self.procs[process];
+        let stamp = me.look(self.lease_table(), |t| t.last_stamp().millis());
+        let time = me.node.tables().wall().max(stamp.unwrap_or_default());
+        self.read_leases(process, reading);
+        self.leases.leases.values_mut().for_each(|lease| lease.advance(process, time));
+    }
+
+    fn read_leases(&mut self, process: usize, reading: TableReading) {
+        let TableReading { leases: mut found, values } = reading;
+        self.note_reclaimed_values(process, &found, values);
         for (id, lease) in &mut self.leases.leases {
             let stored = found.remove(id).unwrap_or_default();
             if stored.is_empty() && !lease.copies.contains_key(&process) {
@@ -173,8 +216,15 @@ impl World {
                 self.counts.sights.count(Sight::LeaseRestored);
             }
             if !stored.has_grant {
-                lease.removed.extend(copy.stored.records.difference(&stored.records));
+                let removed = copy.stored.records.difference(&stored.records);
+                lease.removed.extend(removed.clone());
+                if copy.had_grant {
+                    copy.freed_before_grant.clear();
+                } else {
+                    copy.freed_before_grant.extend(removed);
+                }
             }
+            copy.freed_before_grant.retain(|dot| !stored.records.contains(dot));
             copy.had.extend(&stored.records);
             copy.had_grant |= stored.has_grant;
             copy.latest_term = copy.latest_term.max(stored.term.unwrap_or_default());
@@ -182,17 +232,15 @@ impl World {
         }
     }
 
-    /// Adds to `freed` what `process` has reclaimed since the last call. `leases` has the entries
-    /// that the process stores now.
-    fn note_reclaimed_values(&mut self, process: usize, leases: &BTreeMap<LeaseId, StoredEntries>) {
-        let me = &self.procs[process];
-        let mut values = BTreeMap::new();
-        me.look(self.lease_table(), |t| {
-            t.store().each(&mut |_, entry| {
-                values.extend(entry.value.map(|_| (entry.dot, entry.owner())));
-            });
-        });
-        let up = me.node.liveness().up();
+    /// Adds to `freed` what `process` has reclaimed since the last call. `leases` and `values` are
+    /// what the process stores now.
+    fn note_reclaimed_values(
+        &mut self,
+        process: usize,
+        leases: &BTreeMap<LeaseId, StoredEntries>,
+        values: BTreeMap<Dot, Incarnation>,
+    ) {
+        let up = self.procs[process].node.liveness().up();
         let model = &mut self.leases;
         for (dot, owner) in model.values.remove(&process).unwrap_or_default() {
             let may_reclaim = match lease_of(owner) {
@@ -226,24 +274,4 @@ impl LeaseHistory {
             self.missed.extend(self.removed.difference(&copy.had));
         }
     }
-}
-
-fn stored_entries(process: &Process, table: TableId) -> BTreeMap<LeaseId, StoredEntries> {
-    let mut found: BTreeMap<LeaseId, StoredEntries> = BTreeMap::new();
-    process.look(table, |t| {
-        t.store().each(&mut |key, entry| {
-            let (Some(id), Some(value)) = (lease_of(entry.owner()), entry.value) else { return };
-            let stored = found.entry(id).or_default();
-            let [grant, term] = id.records();
-            if key == grant {
-                stored.has_grant = true;
-            } else if key == term {
-                let end = u64::from_be_bytes(value.try_into().expect("a term is a time"));
-                stored.term = stored.term.max(Some(Millis(end)));
-            } else {
-                stored.records.insert(entry.dot);
-            }
-        });
-    });
-    found
 }
