@@ -60,6 +60,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (7_315_142, "one tick stores a lease that has timed out, and frees it to make room"),
         (7_340_102, "a sync brings a new grant before a record that was freed without it"),
         (7_340_838, "the same, and the term of that lease is running"),
+        (7_411_366, "a sync brings a record of a revoked lease that the node has forgotten"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;

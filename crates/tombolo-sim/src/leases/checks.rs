@@ -187,10 +187,15 @@ impl World {
     /// Looks for entries of an ended lease that a process must have freed by now.
     fn find_unfreed(&self, process: usize, id: LeaseId, lease: &LeaseHistory) -> Option<String> {
         let copy = lease.copies.get(&process).filter(|copy| !copy.stored.is_empty())?;
+        // A node forgets a revoked lease after freeing it, and cannot recognise its late records.
+        let is_all_late = copy.stored.term.is_none()
+            && !copy.stored.has_grant
+            && copy.stored.records.is_subset(&copy.late);
+        let knows_revocation = copy.had_grant && self.known_revocation(process, lease).is_some();
         // A node that seems dead may be cut off and get the renewals. Then it needs our records.
         let may_be_renewed_elsewhere = self.alive().len() < self.config.nodes
             && self.lease_clients.last_lease != Some(id)
-            && !(copy.had_grant && self.known_revocation(process, lease).is_some());
+            && (!knows_revocation || is_all_late);
         (!may_be_renewed_elsewhere).then(|| format!("has ended, but {:?} is left", copy.stored))
     }
 
