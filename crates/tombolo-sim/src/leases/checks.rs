@@ -188,9 +188,7 @@ impl World {
     fn find_unfreed(&self, process: usize, id: LeaseId, lease: &LeaseHistory) -> Option<String> {
         let copy = lease.copies.get(&process).filter(|copy| !copy.stored.is_empty())?;
         // A node forgets a revoked lease after freeing it, and cannot recognise its late records.
-        let is_all_late = copy.stored.term.is_none()
-            && !copy.stored.has_grant
-            && copy.stored.records.is_subset(&copy.late);
+        let is_all_late = copy.was_emptied && copy.stored.term.is_none();
         let knows_revocation = copy.had_grant && self.known_revocation(process, lease).is_some();
         // A node that seems dead may be cut off and get the renewals. Then it needs our records.
         let may_be_renewed_elsewhere = self.alive().len() < self.config.nodes

@@ -52,8 +52,8 @@ pub(super) struct LeaseCopy {
     /// The records that the process has freed before it first had the grant. A record leaves this
     /// set when it is stored again, and all do when the process loses the grant.
     pub(super) freed_before_grant: BTreeSet<Dot>,
-    /// The records that have arrived without the grant, after the process had freed all entries.
-    pub(super) late: BTreeSet<Dot>,
+    /// True if the process has freed all entries since it last had the grant.
+    pub(super) was_emptied: bool,
     /// True if the process has ever stored the grant.
     pub(super) had_grant: bool,
     /// The end of the latest term that the process has ever stored.
@@ -226,12 +226,8 @@ impl World {
                     copy.freed_before_grant.extend(removed);
                 }
             }
-            if stored.has_grant {
-                copy.late.clear();
-            } else if copy.had_grant && copy.stored.records.is_subset(&copy.late) {
-                let was_freed = !copy.stored.has_grant && copy.stored.term.is_none();
-                copy.late.extend(stored.records.iter().filter(|_| was_freed));
-            }
+            copy.was_emptied |= copy.had_grant && stored.is_empty();
+            copy.was_emptied &= !stored.has_grant;
             copy.freed_before_grant.retain(|dot| !stored.records.contains(dot));
             copy.had.extend(&stored.records);
             copy.had_grant |= stored.has_grant;
