@@ -92,8 +92,9 @@ impl Responses {
             let Response { done, seen, reclaimed_beyond, .. } = response;
             for LiveSet { origin, live } in &done.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // The asker admits a dot beyond `seen`, which would then be live and reclaimed. So
-                // only a chunk names such a dot, which does not make the asker note it.
+                // The requester admits a dot beyond `seen`. If the end of the response named that
+                // dot, it would be both live and reclaimed there. So only a chunk names such a dot:
+                // the requester does not add a chunk's dots to its own reclaimed dots.
                 let mut beyond = since.clone();
                 beyond.remove_range(..=seen.reach(*origin));
                 if !beyond.is_empty() {
