@@ -307,3 +307,9 @@ fn a_lease_comes_back_although_its_grant_stays_beyond_a_gap() {
 fn a_late_revocation_frees_the_records_that_wait() {
     passes(7_368_646);
 }
+
+/// Two nodes adopt writes that are then lost, and catch up from a peer that lacks those writes.
+#[test]
+fn a_peer_is_no_rival_for_lacking_lost_writes() {
+    passes(7_423_974);
+}

@@ -149,24 +149,52 @@ impl<T: Tables> Holding<'_, T> {
         rivals
     }
 
-    /// Returns true if a closed table has lost its source for good: no member can return, and no
-    /// held peer can go on with the filling.
-    fn is_stranded(&self, id: TableId) -> bool {
+    /// Returns true if every other node has ended, or has been linked for long enough to report its
+    /// writes. No node can then return with writes that this node does not know of.
+    fn has_all_reports(&self) -> bool {
         let cx = &*self.cx;
         let long = 3 * cx.settings.sync_interval;
         // The reports on a new link may still be on their way.
         let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
+        let mut members = cx.members.others().map(|known| known.member.id.incarnation());
+        members.all(|member| is_met(member) || cx.liveness.has_ended(member))
+    }
+
+    /// Returns true if a closed table has lost its source, and no held peer can go on with the
+    /// initial sync. A node without a link may still be able to: see `has_all_reports`.
+    fn is_stranded(&self, id: TableId) -> bool {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();
             self.includes_adopted(id, &seen)
                 && self.holds.get(peer, id).is_none_or(|held| seen.includes(&held.mine))
         };
-        let mut members = cx.members.others().map(|known| known.member.id.incarnation());
-        !cx.catalog[id].writable
+        !self.cx.catalog[id].writable
             && !self.is_filling(id)
             && self.holds.peers(id).any(|peer| self.holds.is_apart(peer, id))
             && !self.holds.peers(id).any(fits)
-            && members.all(|member| is_met(member) || cx.liveness.has_ended(member))
+    }
+
+    /// Returns the part of the table's high-water mark that may still arrive.
+    ///
+    /// Adoption cannot simply wait until catching up drops the mark, because catching up may wait
+    /// for a peer that the adopted writes exclude. For example, node B adopts A.1 to A.4 from a
+    /// sync that breaks off, and A crashes. Node C has only A.1 to A.3, and writes of another
+    /// origin. B keeps catching up because C has A.1, but refuses C's syncs because C lacks A.4.
+    ///
+    /// So once all nodes have reported, a write counts only if a linked peer has it. Here B keeps
+    /// A.1 to A.3, and C is no longer a rival.
+    fn reachable_high_water_mark(&self, id: TableId) -> VersionVector {
+        let mark = self.cx.catalog.with(id, |table| table.ahead());
+        if !self.has_all_reports() {
+            return mark;
+        }
+        if self.is_stranded(id) {
+            return VersionVector::default();
+        }
+        let mut available = VersionVector::default();
+        let linked = self.replication[id].peers().chain(self.holds.peers(id));
+        linked.filter_map(|peer| self.reported(peer, id)).for_each(|seen| available.join(&seen));
+        mark.iter().map(|(origin, seq)| (origin, seq.min(available.reach(origin)))).collect()
     }
 
     /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
@@ -176,11 +204,8 @@ impl<T: Tables> Holding<'_, T> {
         if sources().any(|peer| self.cx.catalog.with(id, |table| table.asking(peer).is_some())) {
             return;
         }
-        let (seen, mut coming) = self.cx.catalog.with(id, |table| (table.seen(), table.ahead()));
-        // Catching up may wait for a held peer, so the hold must not wait for the horizon.
-        if self.is_stranded(id) {
-            coming = VersionVector::default();
-        }
+        let seen = self.cx.catalog.with(id, |table| table.seen());
+        let mut coming = self.reachable_high_water_mark(id);
         coming.join(&seen);
         sources().filter_map(|peer| self.reported(peer, id)).for_each(|it| coming.join(&it));
         let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.reach(origin))));
