@@ -271,8 +271,12 @@ impl<S: Store> Content<S> {
         self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
         self.note_foreign(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
+        let late_lease = self.replica.lease_of_late_grant(op.key, &op.entry);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
-        self.follow_event(op.key, &op.entry);
+        match late_lease.filter(|_| self.replica.origins().is_live(op.entry.dot)) {
+            Some(id) => self.reclaim_late_grant(id, op.key, op.entry.dot),
+            None => self.follow_event(op.key, &op.entry),
+        }
         self.replica.end_change();
     }
 

@@ -4,6 +4,10 @@
 //! it would bring the deleted value back. So each replica remembers which values were deleted,
 //! until every member has the deletes. A renewal of such a value is *overtaken*, and the replica
 //! deletes it by a write of its own. Forgetting a delete early loses no data: the renewal stays.
+//!
+//! A delete names the original of only one value, but in a bag it may remove many. For example, the
+//! leases A and B each have a copy of `ada`, and `SREM` removes both. A replica therefore also
+//! remembers each copy that it removes when it writes or applies the delete.
 
 use crate::clock::{Dot, VersionVector};
 use crate::entry::{EntryRef, Original};
@@ -57,23 +61,51 @@ pub struct Overtaken {
     pub dots: Vec<Dot>,
 }
 
+/// Returns the hash under which a deleted value of `key` is remembered.
+fn hash_of_value(key: &[u8], original: Original) -> u64 {
+    // Without `mix`, similar short keys with similar stamps would collide.
+    xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.stamp.0)))
+}
+
 impl Renewals {
     /// Notes an event of `key` that the replica has written or merged.
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
         let Some(original) = event.mark.original.filter(|_| !self.is_held) else { return };
-        // Without `mix`, similar short keys with similar stamps would collide.
-        let value = xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.stamp.0)));
-        let is_overtaken = match event.value {
-            Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
-            None => {
-                self.remember(value, event.dot);
-                !replica.delta().has_emptied() && Overtaken::find(replica, key, original).is_some()
-            }
-        };
-        if is_overtaken {
+        if event.value.is_none() {
+            return self.on_delete(key, event, original, replica);
+        }
+        let value = hash_of_value(key, original);
+        if self.newer.values.contains(&value) || self.older.values.contains(&value) {
             self.overtaken.insert((key.into(), original));
         }
+    }
+
+    /// Remembers the values that `delete` has removed, and notes their renewals that `key` still
+    /// has. `delete` must be the replica's last change, and `named` is the original in its mark.
+    fn on_delete<S: Store>(
+        &mut self,
+        key: &[u8],
+        delete: &EntryRef<'_>,
+        named: Original,
+        replica: &Replica<S>,
+    ) {
+        // A tombstone also removes values that its writer had not seen.
+        let removes_copies = replica.is_bag() && !replica.remembers_deletes_of(delete.mark.epoch);
+        let copies =
+            removes_copies.then(|| replica.delta().removed_originals(delete.stamp.millis()));
+        let deleted = copies.into_iter().flatten().filter(|it| *it != named).chain([named]);
+        for original in deleted.clone() {
+            self.remember(hash_of_value(key, original), delete.dot);
+        }
+        if replica.delta().has_emptied() {
+            return;
+        }
+        let originals: BTreeSet<Original> = deleted.collect();
+        replica.store().entries(key, &mut |entry| {
+            let renewed = entry.mark.original.filter(|it| originals.contains(it));
+            self.overtaken.extend(renewed.map(|original| (key.into(), original)));
+        });
     }
 
     /// Forgets all deletes, and remembers none while the table `is_held` apart from an island. That

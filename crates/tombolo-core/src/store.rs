@@ -231,8 +231,9 @@ pub trait Store {
     /// change takes effect at the commit.
     fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
 
-    /// Tells concurrent readers the number of keys whose values all belong to leases that are not
-    /// live. `None` while the table has not counted the keys of a lease that has ended or returned.
+    /// Tells concurrent readers the number of keys whose values all belong to hidden owners:
+    /// processes that are down, and leases that are not live. `None` while the table has not
+    /// counted the keys of a lease that has ended or returned.
     fn show_hidden_keys(&mut self, _count: Option<usize>) {}
 
     /// Tells concurrent readers if the table is catching up (rule 16).

@@ -32,9 +32,6 @@ const INDEX_UPDATE: u64 = 3 * WRITE;
 /// Number of writes that a transaction notes for its snapshot, however few it has made before.
 const MIN_NOTED_WRITES: usize = 1_024;
 
-/// Maximum number of copies that a delete withdraws one by one. The work grows with its square.
-const MAX_WITHDRAWALS: usize = 64;
-
 /// The snapshot of a bag's index that a transaction reads.
 pub(crate) struct TransactionBag {
     snapshot: Box<dyn BagSnapshot>,
@@ -326,20 +323,6 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Deletes all visible copies of an object.
-    ///
-    /// A delete names one original, so it beats a concurrent renewal of only one copy. Several
-    /// copies are therefore withdrawn one by one, if the owner of each is known.
-    fn delete_copies(&mut self, record: &[u8]) -> Done {
-        let has_copies = self.start.rules.keeps_copies && self.records.owners().is_some();
-        let copies = if has_copies { self.copies(record) } else { Vec::new() };
-        let owners: Option<BTreeSet<_>> = copies.iter().map(|copy| copy.owner).collect();
-        match owners.filter(|owners| (2..=MAX_WITHDRAWALS).contains(&owners.len())) {
-            Some(owners) => owners.into_iter().try_for_each(|it| self.withdraw_copy(record, it)),
-            None => self.write(record, Kind::Delete, &[], None),
-        }
-    }
-
     /// Charges for the write of one copy. Returns the earlier writes of the record, which the
     /// commit must make too.
     fn begin_copy_write(&self, record: &[u8]) -> Done<Vec<Write>> {
@@ -356,7 +339,7 @@ impl Transaction<'_> {
         let (record, value) = self.form().place(key, object);
         let Some(owner) = self.owner() else {
             if is_there {
-                self.delete_copies(&record)?;
+                self.write(&record, Kind::Delete, &[], None)?;
             }
             return Ok(is_there);
         };
@@ -371,7 +354,7 @@ impl Transaction<'_> {
     /// Removes all objects of a key. Returns true if there were any.
     pub(crate) fn remove_objects(&mut self, key: &[u8]) -> Done<bool> {
         let records = self.object_records(key);
-        records.iter().try_for_each(|record| self.delete_copies(record))?;
+        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))?;
         Ok(!records.is_empty())
     }
 
@@ -410,7 +393,7 @@ impl Transaction<'_> {
         self.for_each_key(|key| keys.push(key.to_vec()));
         let mut records = Vec::new();
         keys.iter().for_each(|key| self.collect_records(key, &mut records));
-        records.iter().try_for_each(|record| self.delete_copies(record))
+        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))
     }
 
     /// Gives all present objects of a key an expiry.

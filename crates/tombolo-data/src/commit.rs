@@ -280,7 +280,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             for (key, value) in strings {
                 match value {
                     Some(value) => transaction.put(key, value, shown)?,
-                    None => drop(transaction.delete(key)?),
+                    None => drop(transaction.delete_stored(key)?),
                 }
             }
             return Ok(self.commit(transaction.finish(), Order::Table));

@@ -78,7 +78,7 @@ impl Victim {
         let is_plain = |found: &Arc<dyn Collection>| found.remains().next().is_none();
         let has_lifetime =
             found.flatten().filter(is_plain).is_some_and(|it| it.lifetime().is_some());
-        let is_evicted = is_eligible && !is_used && transaction.delete(&self.key)?;
+        let is_evicted = is_eligible && !is_used && transaction.delete_stored(&self.key)?;
         if is_evicted && has_lifetime {
             transaction.delete_part(PartKey::lifetime(&self.key))?;
         }

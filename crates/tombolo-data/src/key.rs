@@ -23,16 +23,37 @@ impl Transaction<'_> {
         self.value(key, |value| !value.is_missing())
     }
 
-    /// Deletes a key, whatever it holds. Returns true if it held something. Costs one write for
-    /// each member of a small collection, and one in all for a large one.
+    /// Deletes a key, whatever it holds. Returns what [`Transaction::exists`] would have returned.
+    /// Costs one write for each member of a small collection, and one in all for a large one.
     ///
-    /// Never calls the table's conflict function, so concurrent values count as something even if
-    /// the function deletes them. [`Transaction::delete_owned`] tells the difference.
+    /// The siblings of a key that the conflict function has deleted are removed too, although the
+    /// result is false.
     ///
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn delete(&mut self, key: &[u8]) -> Done<bool> {
+        if !self.start.rules.function_may_delete || self.conflict(key).is_none() {
+            return self.delete_stored(key);
+        }
+        let was_unresolved = self.is_unresolved;
+        let existed = self.exists(key);
+        // If the function has failed, readers see the newest sibling, and a delete must still work.
+        // A transaction that may not call the function has to run again where it may.
+        if self.asks() {
+            self.is_unresolved = was_unresolved;
+        }
+        self.delete_stored(key).map(|_| existed)
+    }
+
+    /// Does [`Transaction::delete`], but never calls the table's conflict function. Returns true if
+    /// anything was stored, even siblings that the function deletes. Use it if no client sees the
+    /// result.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::ReadOnly`].
+    pub fn delete_stored(&mut self, key: &[u8]) -> Done<bool> {
         if self.is_reserved(key) {
             return Ok(false);
         }
@@ -50,14 +71,13 @@ impl Transaction<'_> {
 
     /// Inside [`Transaction::with_lease`], deletes only what the lease has written under `key`: its
     /// copies of the objects of a bag, or a string that belongs to it. Returns true if there was
-    /// any. Without a lease, does [`Transaction::delete`], and returns what [`Transaction::exists`]
-    /// would have returned.
+    /// any. Without a lease, does [`Transaction::delete`].
     ///
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn delete_owned(&mut self, key: &[u8]) -> Done<bool> {
-        let Some(lease) = self.owner() else { return self.delete_existing(key) };
+        let Some(lease) = self.owner() else { return self.delete(key) };
         if self.has_sets() {
             return self.withdraw_objects(key, lease);
         }
@@ -67,23 +87,7 @@ impl Transaction<'_> {
             Some(owner) => owner.flatten(),
             None => self.record(key, |entry| entry.map(|entry| entry.owner())),
         };
-        if owner == Some(lease) { self.delete(key) } else { Ok(false) }
-    }
-
-    /// Deletes a key, and returns true if readers saw it. The siblings of a key that the conflict
-    /// function has deleted are removed too, but do not count.
-    fn delete_existing(&mut self, key: &[u8]) -> Done<bool> {
-        if !self.start.rules.function_may_delete || self.conflict(key).is_none() {
-            return self.delete(key);
-        }
-        let was_unresolved = self.is_unresolved;
-        let existed = self.exists(key);
-        // If the function has failed, readers see the newest sibling, and a delete must still work.
-        // A transaction that may not call the function has to run again where it may.
-        if self.asks() {
-            self.is_unresolved = was_unresolved;
-        }
-        self.delete(key).map(|_| existed)
+        if owner == Some(lease) { self.delete_stored(key) } else { Ok(false) }
     }
 
     /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a
@@ -165,7 +169,7 @@ impl Transaction<'_> {
 
     fn set_deadline(&mut self, key: &[u8], deadline: Option<Millis>) -> Done {
         if self.is_reserved(key) || deadline.is_some_and(|at| at <= self.start.now) {
-            return self.delete(key).map(drop);
+            return self.delete_stored(key).map(drop);
         }
         if self.has_sets() {
             return self.renew_objects(key, deadline);
@@ -197,7 +201,7 @@ impl Transaction<'_> {
             return self.put(to, &bytes, expires).map(|()| true);
         }
         let Some(members) = members else { return Ok(false) };
-        self.delete(to)?;
+        self.delete_stored(to)?;
         let mut copy = Editor::open(self, to, members.of())?;
         if members.of() == CollectionType::List {
             copy.push(crate::list::End::Right, members.iter().map(Member::into_value))?;
@@ -228,7 +232,7 @@ impl Transaction<'_> {
     pub fn rename(&mut self, from: &[u8], to: &[u8]) -> Done<bool> {
         let copied = self.copy(from, to)?;
         if copied && from != to {
-            self.delete(from)?;
+            self.delete_stored(from)?;
         }
         Ok(copied)
     }

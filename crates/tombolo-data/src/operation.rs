@@ -239,7 +239,7 @@ impl Transaction<'_> {
                 }
                 return Ok(None);
             }
-            Edit::Delete => return self.delete(key).map(|_| None),
+            Edit::Delete => return self.delete_stored(key).map(|_| None),
             Edit::Append(bytes) => self.append(key, bytes)?.to_string(),
             Edit::Add(by) => self.add(key, *by)?.to_string(),
             Edit::AddFloat(by) => return self.add_float(key, *by).map(Some),

@@ -225,12 +225,12 @@ impl<'a> Piece<'a> {
     fn restore(&self, transaction: &mut Transaction<'_>) -> Result<(), TransactionError> {
         let key = self.key;
         let of = match self.content {
-            Content::Missing => return transaction.delete(key).map(drop),
+            Content::Missing => return transaction.delete_stored(key).map(drop),
             Content::String(value) => return transaction.put(key, value, time(self.expires)),
             Content::Members(of, _) => of,
         };
         if self.is_first {
-            transaction.delete(key)?;
+            transaction.delete_stored(key)?;
         }
         let now = transaction.cluster_millis();
         let mut items = self.items().iter().filter(|item| !has_passed(item.expires, now));

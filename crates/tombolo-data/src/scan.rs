@@ -197,7 +197,7 @@ impl<'a> Transaction<'a> {
         while cursor > 0 {
             cursor = self.scan_stored(cursor, STEP, |key| keys.push(key.into()));
         }
-        keys.into_iter().try_for_each(|key| self.delete(&key).map(drop))
+        keys.into_iter().try_for_each(|key| self.delete_stored(&key).map(drop))
     }
 
     /// Returns the number of keys. Among more than some thousand, one that has expired counts until
@@ -215,10 +215,10 @@ impl<'a> Transaction<'a> {
         index.applied_to(counted)
     }
 
-    /// Does [`Transaction::keys`], but never counts a key that a lease hides or that a conflict
-    /// function has deleted. This takes time in proportion to the size of the table while a
-    /// function may have deleted keys, for a moment after a lease with many keys has ended, and
-    /// after this transaction has revoked a lease.
+    /// Does [`Transaction::keys`], but never counts a key that is hidden with its owner or lease,
+    /// or that a conflict function has deleted. This takes time in proportion to the size of the
+    /// table while a function may have deleted keys, for a moment after a lease with many keys has
+    /// ended, and after this transaction has revoked a lease.
     pub fn shown_keys(&mut self) -> usize {
         let is_counted = self.records.hidden_keys().is_some()
             && !self.function_may_have_deleted()

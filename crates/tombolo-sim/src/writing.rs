@@ -68,7 +68,7 @@ impl World {
             for WantedWrite { key, value, expires, .. } in &wanted {
                 let done = match value {
                     Some(value) => transaction.put(key, value, expires.map(moment)),
-                    None => transaction.delete(key).map(drop),
+                    None => transaction.delete_stored(key).map(drop),
                 };
                 done.expect("the write is small");
             }
@@ -108,7 +108,7 @@ impl World {
         self.as_client(process, table, None, |writer| {
             let mut transaction = writer.begin();
             transaction.spare(|_| false);
-            transaction.delete(key).expect("the write is small");
+            transaction.delete_stored(key).expect("the write is small");
             let _ = writer.commit(transaction.finish(), Order::Table);
         })
     }

@@ -250,7 +250,8 @@ impl Cleaner {
             at.spare(move |key| {
                 found.get(key) != Some(&dots(&table.records().siblings(key, table.now())))
             });
-            orphans.keys().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
+            let deleted = orphans.keys().try_for_each(|key| at.delete_stored(key).map(drop));
+            deleted.map_err(WriteError::from)
         };
         let request = WriteRequest::closure(Order::Table, delete);
         self.raw.submit(request, Ack::Local, LOOK).await.map(drop)

@@ -71,6 +71,19 @@ impl<S: Store> Content<S> {
         self.follow(key);
     }
 
+    /// Reclaims the grant `dot` that an op has just stored, before the lease `id` can become live.
+    ///
+    /// Suppose that node A grants a lease, and its op to node C is late. C gets `ada` from node B,
+    /// finds no grant, and reclaims `ada`. With the grant, C would show the lease without `ada`.
+    /// So C treats the lease like any that it has freed: a sync restores it, the grant last.
+    #[cold]
+    pub(super) fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+        self.reclaim_lease_entry(id, key, dot);
+        // The lease may be live on the other nodes, so the dot must not die of age here.
+        self.replica.reclaimed_mut().disturb();
+        self.ask_for_reclaimed();
+    }
+
     /// Decides about an entry of the lease `id` that a peer has reclaimed.
     pub(super) fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         match self.replica.lease(id).map(|lease| lease.phase) {

@@ -1,8 +1,9 @@
 //! The effect of one change on one key.
 
 use crate::clock::Dot;
-use crate::entry::{Entry, EntryRef, fingerprint_of};
+use crate::entry::{Entry, EntryRef, Original, fingerprint_of};
 use crate::id::Incarnation;
+use crate::time::Millis;
 use alloc::vec::Vec;
 
 /// The effect of the last change of a key.
@@ -29,12 +30,20 @@ pub(super) struct Removed {
     pub(super) print: Option<u64>,
     /// Its owner, if that is not its origin.
     pub(super) owner: Option<Incarnation>,
+    pub(super) original: Original,
+    pub(super) expires: Option<Millis>,
 }
 
 impl Removed {
     #[inline]
     pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Removed {
-        Removed { dot: entry.dot, print: fingerprint_of(key, entry), owner: entry.mark.owner }
+        Removed {
+            dot: entry.dot,
+            print: fingerprint_of(key, entry),
+            owner: entry.mark.owner,
+            original: entry.original(),
+            expires: entry.expires,
+        }
     }
 }
 
@@ -74,6 +83,13 @@ impl Delta {
     /// The dots that the change superseded, as the op of a local write names them.
     pub fn removed(&self) -> &[Dot] {
         &self.removed
+    }
+
+    /// Returns the originals of the removed values, except for those that had expired by `time`.
+    pub(crate) fn removed_originals(&self, time: Millis) -> impl Iterator<Item = Original> + Clone {
+        let values = self.events.iter().filter(|event| event.print.is_some());
+        let unexpired = values.filter(move |event| event.expires.is_none_or(|at| time < at));
+        unexpired.map(|event| event.original)
     }
 
     /// Returns true if the key had, or has, more than one value.

@@ -125,7 +125,7 @@ impl<S: Store> Replica<S> {
         self.stirred = true;
         // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
         // value.
-        self.delta.remove(Removed { dot, print: Some(print), owner: tombstone.mark.owner });
+        self.delta.remove(Removed { print: Some(print), ..Removed::of(key, &tombstone.as_ref()) });
         self.record_values(key, None);
         self.store.replace(key, &[dot], Some(tombstone.as_ref()));
         debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");

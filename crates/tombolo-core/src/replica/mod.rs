@@ -9,6 +9,7 @@ mod basis;
 mod deferral;
 mod delta;
 mod expiry;
+mod hidden_keys;
 mod horizon;
 mod leases;
 mod owners;
@@ -24,6 +25,7 @@ use delta::Removed;
 pub use delta::{Delta, Discarded};
 use expiry::Expiring;
 pub use expiry::{End, Sweep};
+use hidden_keys::KeyGroups;
 use horizon::Horizon;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
 pub use reclaimed::Reclaimed;
@@ -54,6 +56,7 @@ pub struct Replica<S> {
     reclaimed: Reclaimed,
     tombstones: Tombstones,
     owners: Owners,
+    key_groups: KeyGroups,
     precedence: Precedence,
     /// False if no key has a special meaning, even if it looks like that of a clear marker.
     has_collections: bool,
@@ -92,6 +95,7 @@ impl<S: Store> Replica<S> {
             reclaimed: Reclaimed::default(),
             tombstones: Tombstones::default(),
             owners: Owners::default(),
+            key_groups: KeyGroups::default(),
             precedence: Precedence::new(declaration, epochs),
             has_collections: declaration.takes_collections(),
             is_bag: declaration.kind == Kind::Bag,
@@ -359,6 +363,11 @@ impl<S: Store> Replica<S> {
         entry.is_visible(time) && !self.owners.hides(entry.owner())
     }
 
+    /// Returns true if the table is a bag.
+    pub(crate) fn is_bag(&self) -> bool {
+        self.is_bag
+    }
+
     /// Returns true if deletes written now are kept until they are stable (rule 7).
     pub fn remembers_deletes(&self) -> bool {
         self.remembers_deletes_of(self.epoch())
@@ -470,7 +479,7 @@ impl<S: Store> Replica<S> {
     fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
         self.stirred = true;
         let mut before = kept;
-        for &Removed { dot, print, owner } in self.delta.removed_events() {
+        for &Removed { dot, print, owner, .. } in self.delta.removed_events() {
             self.owners.count(dot, owner, -1);
             // A hostile peer can forge a dot of this process, which then stands for two events.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
@@ -500,6 +509,7 @@ impl<S: Store> Replica<S> {
         }
         self.recount(before, after);
         self.index_leases(key, new);
+        self.regroup_key(key, kept, new);
         debug_assert_eq!(self.count_values(key), after, "the store holds what was counted");
     }
 

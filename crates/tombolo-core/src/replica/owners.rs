@@ -101,6 +101,7 @@ impl<S: Store> Replica<S> {
         let is_switched = self.owners.up.is_some() != up.is_some();
         self.owners.leases.visible.set_processes(up.iter().flatten().copied());
         self.owners.up = up;
+        self.sum_hidden_groups();
         // Watchers are told only about owners whose visibility changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
         let mut turned: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();

@@ -150,11 +150,6 @@ impl<S: Store> Table<S> {
         self.content.replica().records_of_absent_owners(up)
     }
 
-    /// Returns true if a process that is down has hidden records.
-    pub fn has_hidden_processes(&self) -> bool {
-        !self.content.replica().hidden_processes().is_empty()
-    }
-
     /// The owner of a copy of `entry`, when the value is written again unchanged: its present
     /// owner, if that owner's records are visible. `None` stands for this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Aim, BTreeStore, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs, ForgottenMember,
-    LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table, Takes,
+    Aim, BTreeStore, Budget, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs,
+    ForgottenMember, LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table, Takes,
 };
 
 const START: Millis = Millis(1_000);
@@ -364,6 +364,46 @@ fn a_renewal_that_is_late_on_an_unbroken_link_brings_the_lease_back() {
     assert_eq!(shown(&freed), KEYS);
 }
 
+/// Grants a lease that never ends, and delivers the ops of its grant and its term to `receivers`.
+fn send_grant(granter: &mut Replica, now: Millis, id: LeaseId, receivers: &mut [&mut Replica]) {
+    let lease = ClientLease { span: 1, user: 0, until: NEVER };
+    let grant = lease.grant();
+    let term = lease.term();
+    for (record, value) in id.records().iter().zip([grant.as_flattened(), &term[..]]) {
+        let change = Change::Put { value, expires: None, owner: Some(id.keeper()) };
+        let op = granter.write(now, record, change).unwrap();
+        receivers.iter_mut().for_each(|receiver| _ = receiver.take_in(&op));
+    }
+}
+
+#[test]
+fn a_grant_that_arrives_after_some_of_its_records_were_freed_shows_all_records_or_none() {
+    for (time, phase_before) in [(LATER, Some(LeasePhase::Freed)), (LATER.plus(5_000), None)] {
+        let [mut granter, mut writer, mut late] = [0, 1, 2].map(replica);
+        let id = LeaseId::new(7);
+        send_grant(&mut granter, START, id, &mut [&mut writer]);
+        let write = |number| writer.write(START, &key(number), put(Some(id), None)).unwrap();
+        let records: Vec<_> = (0..KEYS).map(write).collect();
+        let (freed, kept) = records.split_at(KEYS / 2);
+        freed.iter().for_each(|op| _ = late.take_in(op));
+        [LATER, time].into_iter().for_each(|time| clean(&mut late.table, time));
+        assert_eq!(phase(&late, id), phase_before);
+
+        let head = late.table.watch();
+        kept.iter().chain(&granter.told).for_each(|op| _ = late.take_in(op));
+        assert_eq!(shown(&late), 0);
+        assert_eq!(events(&late.table, head), BTreeMap::new());
+
+        let punctual = LeaseId::new(8);
+        send_grant(&mut granter, time, punctual, &mut [&mut writer, &mut late]);
+        assert_eq!(phase(&late, punctual), Some(LeasePhase::Live));
+
+        exchange(&mut writer, &mut late, Aim::Join);
+        exchange(&mut late, &mut writer, Aim::Join);
+        assert_eq!((shown(&writer), shown(&late)), (KEYS, KEYS));
+    }
+}
+
 #[test]
 fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
     for is_lost in [true, false] {
@@ -444,18 +484,33 @@ fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     assert_eq!(live.table.take_lease_with_lost_record(), Some(id));
 }
 
-#[test]
-fn loss_notes_are_limited_however_many_leases_end() {
+/// Frees `leases` leases of one unstable record each, under memory pressure and beside a member
+/// that has been absent since `absent_since`.
+fn free_many_leases(leases: usize, absent_since: Millis) -> Table<BTreeStore> {
     let mut table = replica(0).table;
-    for number in 0..165_000 {
+    for number in 0..leases {
         let id = LeaseId::new(number as u64 + 1);
         grant(&mut table, START, id, END);
         table.write(START, &key(number), put(Some(id), None));
     }
     table.set_members([ORIGINS[1]].into());
-    table.set_absent_members(Some(END), Vec::new());
+    table.set_absent_members(Some(absent_since), Vec::new());
     free_under_pressure(&mut table);
+    table
+}
+
+#[test]
+fn loss_notes_are_limited_however_many_leases_end() {
+    assert_eq!(count_notes(&free_many_leases(165_000, END)), 163_840);
+}
+
+#[test]
+fn each_record_beyond_the_limit_of_loss_notes_raises_the_alarm() {
+    // The absent member cannot know the leases, so a record that gets a note is no overrun.
+    let before_grants = Millis(1);
+    let table = free_many_leases(163_840 + 3, before_grants);
     assert_eq!(count_notes(&table), 163_840);
+    assert_eq!(table.overruns().of(Budget::Leftovers), 3);
 }
 
 #[test]

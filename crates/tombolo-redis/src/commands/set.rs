@@ -248,7 +248,7 @@ fn combine_and_store(
     let sets = sets(at, args.from(2))?;
     let members = operation.apply(at, &sets, usize::MAX);
     // The source sets are snapshots, so the destination may also be a source.
-    at.delete(key)?;
+    at.delete_stored(key)?;
     let mut set = at.set_mut(key)?;
     for member in &members {
         set.insert(member)?;

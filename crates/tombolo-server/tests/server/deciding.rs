@@ -4,6 +4,9 @@ use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, cut, heal, server, until, web, whole};
 use serde_json::{Value, json};
+use std::time::Duration;
+use tombolo::{Ack, Definition, Table, WriteError};
+use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
 /// Joins the letters of all values. Fails at a `!`, and deletes at a `-`.
@@ -110,7 +113,7 @@ fn a_worker_hears_of_each_of_many_conflicts_or_loses_its_connection() {
     }
     heal(&servers);
     whole(&servers);
-    tombolo_platform::task::sleep(std::time::Duration::from_secs(20));
+    tombolo_platform::task::sleep(Duration::from_secs(20));
     if clients[0].call("publish marks end") != 0 {
         let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
         assert_eq!(keys.take_while(|key| key != "end").count(), 5_000);
@@ -302,6 +305,30 @@ fn no_command_counts_a_key_that_the_function_deleted() {
         for key in ["gone1", "gone2", "gone3", "gone4", "kept", "bad"] {
             assert_eq!(client.call(&format!("tombolo siblings {key}")), json!([]), "{key}");
         }
+    }
+}
+
+#[apply(simulated)]
+fn len_does_not_count_a_key_that_the_function_deleted() {
+    let (fleet, mut clients) = keys_deleted_by_the_function("eventual", 3);
+    let definition = Definition::<Table<String, String>>::new("t").plain();
+    let table = block_on(fleet["n1"].node.open(definition)).unwrap();
+    assert_eq!(table.len(), 2);
+    assert_eq!(insist(&mut clients[0], "del kept bad"), 2);
+    assert_eq!(table.raw().len(), 3, "the siblings are still stored");
+    assert!(table.is_empty());
+}
+
+#[apply(simulated)]
+fn a_transaction_does_not_report_deleting_a_key_that_the_function_deleted() {
+    for node in ["n1", "n2"] {
+        let (fleet, _clients) = keys_deleted_by_the_function("eventual", 1);
+        let table = fleet[node].node.raw_table("t").unwrap();
+        let transaction = table.transaction(Ack::All, Duration::from_secs(60), |at| {
+            Ok::<_, WriteError>([at.delete(b"gone0")?, at.delete(b"kept")?, at.delete(b"bad")?])
+        });
+        assert_eq!(block_on(transaction).unwrap().1, [false, true, true]);
+        assert!(table.siblings(b"gone0").is_empty());
     }
 }
 

@@ -77,6 +77,21 @@ fn pipelined_revocations_travel_to_the_leader_in_batches() {
 }
 
 #[apply(simulated)]
+fn a_revocation_just_before_exec_breaks_the_watch_of_a_leased_key() {
+    for consistency in ["eventual", "ordered"] {
+        let (_servers, clients) = declared(&format!("{HIDES} consistency {consistency}"));
+        for mut client in clients {
+            let id = grant(&mut client, 600_000);
+            client.ask(&format!("tombolo with {id} set ada here"), "+OK|");
+            client.ask("watch ada", "+OK|");
+            let pipeline = format!("tombolo lease revoke {id}\r\nmulti\r\nset out 1\r\nexec");
+            client.ask(&pipeline, ":1|+OK|+QUEUED|*-1|");
+            client.ask("exists out", ":0|");
+        }
+    }
+}
+
+#[apply(simulated)]
 fn records_last_as_long_as_their_lease_and_leave_nothing() {
     for consistency in ["eventual", "ordered"] {
         let (servers, [mut one, mut two]) = declared(&format!("{HIDES} consistency {consistency}"));
@@ -374,6 +389,53 @@ fn a_delete_beats_a_concurrent_expire_of_a_member_with_several_copies() {
             assert_eq!(client.call("smembers lobby"), json!([]), "{delete}");
         }
     }
+}
+
+/// Adds `ada` to `lobby` with `copies` leases. During a partition, one node calls `remove` while
+/// the other executes `EXPIRE`. Checks that `ada` is gone after the heal.
+fn check_removal_beats_expire(copies: usize, remove: impl FnOnce(&Server, &mut Client)) {
+    let (servers, [mut one, mut two]) = declared(ROOMS);
+    for _ in 0..copies {
+        let id = grant(&mut one, 600_000);
+        assert!(one.call(&format!("tombolo with {id} sadd lobby ada")).is_i64());
+    }
+    one.ask("sadd lobby bob", ":1|");
+    shows(&mut two, "smembers lobby", json!(["ada", "bob"]));
+    cut(&servers);
+    remove(&servers[0], &mut one);
+    assert_eq!(one.call("sismember lobby ada"), 0);
+    assert_eq!(insist(&mut two, "expire lobby 500"), 1);
+    two.ask("sadd marker two", ":1|");
+    heal(&servers);
+    whole(&servers);
+    for client in [&mut one, &mut two] {
+        shows(client, "scard marker", json!(1));
+        shows(client, "sismember lobby ada", json!(0));
+    }
+}
+
+#[apply(simulated)]
+fn a_removal_in_rust_beats_a_concurrent_expire_of_a_member_with_several_copies() {
+    check_removal_beats_expire(3, |server, _| {
+        let bag = server.node.raw_table("t").unwrap();
+        bag.remove_object(b"lobby", b"ada").unwrap().unwrap();
+    });
+    check_removal_beats_expire(3, |server, _| {
+        server.node.raw_table("t").unwrap().remove(b"lobby").unwrap().unwrap();
+    });
+}
+
+#[apply(simulated)]
+fn srem_beats_a_concurrent_expire_of_a_member_with_a_hundred_copies() {
+    check_removal_beats_expire(100, |_, client| assert_eq!(insist(client, "srem lobby ada"), 1));
+}
+
+#[apply(simulated)]
+fn srem_beats_a_concurrent_expire_after_its_transaction_has_added_a_copy() {
+    let script = "redis.call('sadd', KEYS[1], 'ada') return redis.call('srem', KEYS[1], 'ada')";
+    check_removal_beats_expire(3, |_, client| {
+        assert_eq!(insist(client, &format!("eval \"{script}\" 1 lobby")), 1);
+    });
 }
 
 #[apply(simulated)]

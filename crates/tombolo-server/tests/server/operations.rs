@@ -280,6 +280,35 @@ fn freed_records_return_with_their_owner_after_an_alteration_to_keep() {
 }
 
 #[apply(simulated)]
+fn dbsize_of_a_large_table_leaves_out_the_keys_of_nodes_that_are_down() {
+    let fleet = cluster("policy newest owner_down hide");
+    let mut clients = ["n1", "n2", "n3"].map(|name| client(&fleet[name]));
+    // More than 4,096 keys, so that DBSIZE uses its counters.
+    for chunk in 0..5 {
+        let pairs: Vec<_> = (0..1_000).map(|key| format!("k{chunk}:{key} v")).collect();
+        insist(&mut clients[2], &format!("mset {}", pairs.join(" ")));
+    }
+    all_reply(&fleet, "dbsize", json!(5_000));
+    fleet.isolate("n3");
+    until("n3 is down", || clients[..2].iter_mut().all(|it| it.call("exists k0:0") == 0));
+    clients[0].ask("dbsize", ":0|");
+
+    // These writes do not replace the hidden values, so both keys get a second owner.
+    insist(&mut clients[0], "set k0:0 n1");
+    insist(&mut clients[1], "set k0:1 n2");
+    until("n1 has the write of n2", || clients[0].call("get k0:1") == "n2");
+    clients[0].ask("dbsize", ":2|");
+    fleet.isolate("n2");
+    until("n2 is down", || clients[0].call("exists k0:1") == 0);
+    clients[0].ask("dbsize", ":1|");
+    clients[0].ask("del k0:0", ":1|");
+    clients[0].ask("dbsize", ":0|");
+
+    fleet.heal();
+    all_reply(&fleet, "dbsize", json!(5_000));
+}
+
+#[apply(simulated)]
 fn a_hidden_value_makes_no_room_for_a_write_of_its_key() {
     let fleet = cluster("owner_down hide");
     client(&fleet["n3"]).ask(&format!("set k {}", kilobyte()), "+OK|");

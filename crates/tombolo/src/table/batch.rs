@@ -140,10 +140,10 @@ impl RawBatch {
                 }
                 Step::Delete { key } if table.kind() == Kind::Bag => {
                     for composite in &table.composites(key) {
-                        transaction.delete(composite)?;
+                        transaction.delete_stored(composite)?;
                     }
                 }
-                Step::Delete { key } => drop(transaction.delete(key)?),
+                Step::Delete { key } => drop(transaction.delete_stored(key)?),
                 Step::DeleteObject { key, object } => {
                     table.must_be_bag()?;
                     let (composite, value) = table.place(key, object);
@@ -151,7 +151,7 @@ impl RawBatch {
                     if transaction
                         .string(&composite, |held| held.map(|held| held.bytes()) == Some(value))?
                     {
-                        transaction.delete(&composite)?;
+                        transaction.delete_stored(&composite)?;
                     }
                 }
             }

@@ -143,18 +143,20 @@ impl RawTable {
         self.records().touch(keys);
     }
 
-    /// Does [`RawTable::len`], but leaves out hidden records, and the grants and terms of leases.
+    /// Does [`RawTable::len`], but leaves out hidden records, keys that the conflict function has
+    /// deleted, and the grants and terms of leases.
     pub(crate) fn shown_len(&self) -> usize {
         let records: &dyn tombolo_data::Records = self.records();
-        if records.owners().is_none() {
+        let may_have_deleted = self.rules().function_may_delete && records.has_siblings();
+        if records.owners().is_none() && !may_have_deleted {
             return self.len();
         }
         if let Some(bag) = records.bag(&mut |_| true) {
             return bag.count_all();
         }
-        // Only the keys that leases hide have a counter. The lock keeps both counters in step.
-        let counted = self.with(|table| {
-            let hidden = records.hidden_keys().filter(|_| !table.has_hidden_processes())?;
+        // Only a read finds the keys that a function deletes. The lock keeps the counters in step.
+        let counted = self.with(|_| {
+            let hidden = records.hidden_keys().filter(|_| !may_have_deleted)?;
             Some(records.keys().saturating_sub(hidden))
         });
         counted.unwrap_or_else(|| {

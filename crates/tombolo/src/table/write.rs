@@ -639,7 +639,7 @@ impl RawTable {
         let run = |transaction: &mut Transaction<'_>| {
             let done = strings.clone().try_for_each(|(key, value)| match value {
                 Some(value) => transaction.put(key, value, expires.map(moment)),
-                None => transaction.delete(key).map(drop),
+                None => transaction.delete_stored(key).map(drop),
             });
             done.map_err(WriteError::from)
         };

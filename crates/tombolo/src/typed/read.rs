@@ -193,10 +193,11 @@ where
 
     /// Returns the number of keys. An expired key still counts until it is removed, a few seconds
     /// later. A key that is hidden, because its [owner is down](crate::OwnerDown::Hide) or its
-    /// [lease](crate::Lease) has ended, does not count.
+    /// [lease](crate::Lease) has ended, does not count. Neither does a key that the table's
+    /// conflict function has deleted.
     ///
-    /// This normally takes constant time. It scans the table while a node that is down has hidden
-    /// records, and for a moment after a lease with many records has ended.
+    /// This normally takes constant time. It scans the table while a conflict function's result is
+    /// provisional, and for a moment after a lease with many records has ended.
     pub fn len(&self) -> usize {
         self.raw.shown_len()
     }

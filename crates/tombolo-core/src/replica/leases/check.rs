@@ -3,6 +3,7 @@
 use super::index::{LeasePhase, lease_of};
 use crate::client_lease::LeaseId;
 use crate::replica::Replica;
+use crate::replica::hidden_keys::{is_counted, is_process};
 use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,9 @@ impl<S: Store> Replica<S> {
             }
             let is_hidden = index.is_hidden_lease(entry.owner());
             hidden_values += usize::from(is_hidden);
-            *is_key_hidden.entry(key.into()).or_insert(true) &= is_hidden;
+            let is_down = is_process(entry.owner()) && self.hides(entry.owner());
+            *is_key_hidden.entry(key.into()).or_insert(true) &=
+                is_counted(key) && (is_hidden || is_down);
             let Some(id) = lease_of(key, entry.owner()) else { return };
             let is_record = entry.owner() == id.owner();
             counts.entry(id).or_default()[usize::from(!is_record)] += 1;
@@ -49,7 +52,7 @@ impl<S: Store> Replica<S> {
         compare("hidden values", index.hidden_values, hidden_values)?;
         if index.unsettled.is_empty() {
             let hidden_keys = is_key_hidden.values().filter(|is_hidden| **is_hidden).count();
-            compare("hidden keys", index.hidden_keys, hidden_keys)?;
+            compare("hidden keys", self.key_groups.hidden(), hidden_keys)?;
         }
         self.check_phases()
     }

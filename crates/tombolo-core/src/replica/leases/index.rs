@@ -81,9 +81,6 @@ pub(in crate::replica) struct LeaseIndex {
     pub(super) hidden_values: usize,
     /// Number of the records of the leases in the phase `Waiting`.
     pub(super) waiting_values: usize,
-    /// Number of the keys whose values all belong to leases that were not live when the key was
-    /// last settled.
-    pub(super) hidden_keys: usize,
     pub(super) reclaiming: LeaseReclaiming,
 }
 

@@ -52,16 +52,12 @@ impl<S: Store> Replica<S> {
     #[inline(never)]
     fn index_change(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
         let index = &mut self.owners.leases;
-        let had_hidden_values = index.hidden_values > 0;
         // Adding comes first, so that an overwrite keeps the key's item in the index.
         if let Some(entry) = &new {
             index.add(key, entry);
         }
         let values = self.delta.removed_events().iter().filter(|event| event.print.is_some());
         values.filter_map(|event| event.owner).for_each(|owner| index.remove(key, owner));
-        if had_hidden_values || index.hidden_values > 0 {
-            self.recount_hidden_key(key, new);
-        }
     }
 
     /// Returns true if the last change may have changed the phase of a lease.

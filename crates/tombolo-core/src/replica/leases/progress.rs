@@ -29,6 +29,9 @@ pub(super) struct LeaseReclaiming {
     pub(super) reclaims: u64,
     /// The highest `last_reclaim` of the leases that the index has dropped.
     pub(super) forgotten_reclaims: u64,
+    /// The latest time of writing among the records that were reclaimed before their grant arrived.
+    /// A record follows its grant, so no lease that was granted later has lost such a record.
+    pub(super) latest_record_without_grant: Millis,
     /// The loss notes: records that were reclaimed although another side may lack them.
     pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
     /// The live leases that have a loss note, each with the time since which that is known.

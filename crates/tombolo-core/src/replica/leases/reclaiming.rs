@@ -8,7 +8,8 @@
 //! 1. **Revoked leases go at once.** If the grant's dot is dead, each node removes the other
 //!    entries as dead.
 //! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after its term.
-//!    Without its grant the lease is neither shown nor renewed, whatever term arrives.
+//!    Without its grant the lease is neither shown nor renewed, whatever term arrives. A grant
+//!    whose op arrives after records of its lease were reclaimed is reclaimed at once.
 //! 3. **Records that only this side has wait.** An unstable record waits for a grace period, in
 //!    case a partition is not noticed yet. After that it waits only if the lease is *exposed*: it
 //!    was granted before the last contact with a member that is absent. Memory pressure ends both
@@ -25,6 +26,7 @@ use super::losses::may_be_missing;
 use super::progress::NoteAge;
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
+use crate::entry::EntryRef;
 use crate::id::Incarnation;
 use crate::lease_notes::ForgottenMember;
 use crate::replica::Replica;
@@ -265,6 +267,20 @@ impl<S: Store> Replica<S> {
         lease
     }
 
+    /// Returns the lease whose grant is the new `entry` of `key`, if this node may have reclaimed
+    /// records of that lease while the grant was on its way.
+    ///
+    /// The index may have dropped the lease since, so this compares times. It can therefore also
+    /// name a lease that is complete, but only one whose grant is as late as such a grant.
+    #[inline]
+    pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
+        let id = LeaseId::of_keeper(entry.mark.owner?)?;
+        let latest = self.owners.leases.reclaiming.latest_record_without_grant;
+        let is_late = entry.stamp.millis() <= latest && !self.reclaimed.is_empty();
+        let is_new = entry.value.is_some() && !self.origins.refuses(entry.dot);
+        LeaseId::of_grant(key).filter(|granted| *granted == id && is_late && is_new)
+    }
+
     /// Notes that the entry `dot` of a lease is about to be reclaimed.
     pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         let index = &mut self.owners.leases;
@@ -274,6 +290,16 @@ impl<S: Store> Replica<S> {
         debug_assert!(!is_record || state.granted.is_none(), "the grant is reclaimed first");
         reclaiming.reclaims += 1;
         state.last_reclaim = reclaiming.reclaims;
+        if is_record && state.grant.is_none() {
+            // The time of a wrong clock must not make all future grants seem late.
+            let now = self.time;
+            let latest = &mut reclaiming.latest_record_without_grant;
+            self.store.entries(key, &mut |entry| {
+                if entry.dot == dot {
+                    *latest = entry.stamp.millis().min(now).max(*latest);
+                }
+            });
+        }
         let is_exposed = reclaiming.absent_since.is_some_and(|since| state.is_exposed(since));
         let mut forgotten = reclaiming.forgotten.iter().filter(|it| state.is_exposed(it.since));
         if is_exposed || forgotten.clone().next().is_some() {

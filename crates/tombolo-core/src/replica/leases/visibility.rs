@@ -17,9 +17,9 @@
 
 use super::index::LeaseIndex;
 use crate::client_lease::LeaseId;
-use crate::entry::EntryRef;
 use crate::id::Incarnation;
 use crate::replica::Replica;
+use crate::replica::hidden_keys::is_counted;
 use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -31,13 +31,8 @@ pub type TurnedLeases = BTreeMap<Incarnation, bool>;
 
 impl LeaseIndex {
     /// Returns true if `owner` is a lease that is not live.
-    pub(super) fn is_hidden_lease(&self, owner: Incarnation) -> bool {
+    pub(in crate::replica) fn is_hidden_lease(&self, owner: Incarnation) -> bool {
         LeaseId::of_owner(owner).is_some() && !self.visible.contains(owner)
-    }
-
-    fn count_hidden_key(&mut self, was_hidden: bool, is_hidden: bool) {
-        self.hidden_keys += usize::from(is_hidden);
-        self.hidden_keys = self.hidden_keys.saturating_sub(usize::from(was_hidden));
     }
 }
 
@@ -54,33 +49,10 @@ impl<S: Store> Replica<S> {
     pub fn show_hidden_keys(&mut self) {
         let index = &self.owners.leases;
         let count = match self.owners.are_watched() {
-            true => index.unsettled.is_empty().then_some(index.hidden_keys),
+            true => index.unsettled.is_empty().then_some(self.key_groups.hidden()),
             false => Some(0),
         };
         self.store.show_hidden_keys(count);
-    }
-
-    /// Updates the number of hidden keys after the settled `key` has lost the values of the delta,
-    /// and has gained the value `new`.
-    pub(super) fn recount_hidden_key(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
-        let index = &mut self.owners.leases;
-        // Folds the owners of values into "all are hidden leases". `None` stands for no value.
-        let and_hidden = |all: Option<bool>, owner: Incarnation| {
-            Some(all.unwrap_or(true) && index.is_hidden_lease(owner))
-        };
-        let mut kept = None;
-        self.store.entries(key, &mut |entry| {
-            if entry.value.is_some() && new.is_none_or(|new| new.dot != entry.dot) {
-                kept = and_hidden(kept, entry.owner());
-            }
-        });
-        let removed = self.delta.removed_events().iter().filter(|event| event.print.is_some());
-        let before = removed.map(|it| it.owner.unwrap_or(it.dot.origin)).fold(kept, and_hidden);
-        let after = new.map_or(kept, |entry| and_hidden(kept, entry.owner()));
-        if before != after {
-            index.count_hidden_key(before == Some(true), after == Some(true));
-            self.show_hidden_keys();
-        }
     }
 
     /// Returns true if a key may be unsettled.
@@ -131,13 +103,9 @@ impl<S: Store> Replica<S> {
                 indexed.settled_turns = state.turns;
             }
         }
-        if !turned.is_empty() {
-            let was_hidden = owners.iter().all(|owner| match turned.get(owner) {
-                Some(was_live) => !was_live,
-                None => index.is_hidden_lease(*owner),
-            });
-            let is_hidden = owners.iter().all(|owner| index.is_hidden_lease(*owner));
-            index.count_hidden_key(was_hidden, is_hidden);
+        if !turned.is_empty() && is_counted(key) {
+            self.count_in_group(&owners, &turned, -1);
+            self.count_in_group(&owners, &TurnedLeases::new(), 1);
         }
         turned
     }

@@ -228,7 +228,7 @@ pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         result.iter_mut().zip(value).for_each(|(rest, source)| *rest = operation(source, *rest));
     }
     result.iter_mut().zip(several).for_each(|(byte, several)| *byte &= !several);
-    at.delete(args.at(2))?;
+    at.delete_stored(args.at(2))?;
     if !result.is_empty() {
         at.put(args.at(2), &result, None)?;
     }

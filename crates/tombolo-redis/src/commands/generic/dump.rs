@@ -34,7 +34,7 @@ pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         return Err(Failure::other("BUSYKEY Target key name already exists."));
     }
     let expires = options.expiry(args.at(2), at.now())?;
-    at.delete(key)?;
+    at.delete_stored(key)?;
     write(at, key, args.at(3))?;
     if expires.is_some() {
         at.set_expiry(key, expires)?;

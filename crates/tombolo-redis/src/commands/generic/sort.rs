@@ -209,7 +209,7 @@ pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         return Ok(());
     };
     // Delete the old value first, because it may have another type.
-    at.delete(destination)?;
+    at.delete_stored(destination)?;
     let elements = found.iter().map(|it| it.as_deref().unwrap_or_default());
     at.list_mut(destination)?.push(End::Right, elements)?;
     at.announce(b'o', "overwritten", destination);

@@ -172,7 +172,7 @@ pub(crate) fn store<'a>(
     event: &str,
     members: impl Iterator<Item = (&'a [u8], f64)>,
 ) -> Done {
-    at.delete(key)?;
+    at.delete_stored(key)?;
     let mut set = at.sorted_set_mut(key)?;
     for (name, score) in members {
         set.insert(name, score)?;

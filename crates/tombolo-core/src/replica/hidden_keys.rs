@@ -1,0 +1,146 @@
+//! Counts the keys that readers do not see in a table with `owner_down=hide`.
+//!
+//! `DBSIZE` must leave these keys out, and must not scan the table. A count of the values of each
+//! owner is not enough: if nodes A and B have written `x` concurrently, `x` is one key, and is
+//! hidden only while both nodes are down.
+//!
+//! So the keys are counted in groups, by the set of processes that own their values: `x` is in the
+//! group {A, B}. A group is hidden while all of its processes are. When a node goes down or
+//! returns, the table adds up the hidden groups, and visits no key. Every table counts its groups,
+//! because it can be altered to `owner_down=hide` at any time.
+//!
+//! Leases are too many to form groups. A key with a value of a live lease is in no group, and the
+//! values of other leases are ignored. So a key that only ended leases have written is in the empty
+//! group, which is always hidden. When a lease ends or returns, `leases/visibility.rs` moves its
+//! keys one by one.
+
+use super::Replica;
+use crate::client_lease::LeaseId;
+use crate::entry::EntryRef;
+use crate::id::Incarnation;
+use crate::store::Store;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// The number of keys in each group, and in all hidden groups together.
+#[derive(Default, Debug)]
+pub(super) struct KeyGroups {
+    /// By the processes of the group, in ascending order. Empty counts are left out.
+    counts: BTreeMap<Vec<Incarnation>, usize>,
+    /// Invariant: `hidden` is the sum of the `counts` whose processes are all hidden.
+    hidden: usize,
+}
+
+impl KeyGroups {
+    /// Returns the number of hidden keys. A lease counts as it was when its key was last settled.
+    pub(super) fn hidden(&self) -> usize {
+        self.hidden
+    }
+
+    fn add(&mut self, processes: &[Incarnation], is_hidden: bool, by: isize) {
+        match self.counts.get_mut(processes) {
+            Some(count) if count.saturating_add_signed(by) > 0 => {
+                *count = count.saturating_add_signed(by);
+            }
+            Some(_) => _ = self.counts.remove(processes),
+            None => {
+                debug_assert_eq!(by, 1, "a key that leaves a group was counted in that group");
+                self.counts.insert(processes.to_vec(), 1);
+            }
+        }
+        if is_hidden {
+            self.hidden = self.hidden.saturating_add_signed(by);
+        }
+    }
+}
+
+/// Returns false if `owner` stands for a lease, or for the grant and the term of a lease.
+pub(super) fn is_process(owner: Incarnation) -> bool {
+    LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_none()
+}
+
+/// Returns false for an internal record, such as an element of a collection, which is no key for
+/// readers. All internal records share the first three bytes of their keys with those of leases.
+#[inline]
+pub(super) fn is_counted(key: &[u8]) -> bool {
+    !key.starts_with(&LeaseId::RECORDS[..3])
+}
+
+impl<S: Store> Replica<S> {
+    /// Moves the settled `key` to its new group, after the store has removed the events of the
+    /// delta and has added `new`. `kept` is the number of the key's values that have stayed.
+    #[inline]
+    pub(super) fn regroup_key(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
+        if !is_counted(key) {
+            return;
+        }
+        let added = new.filter(|entry| entry.value.is_some());
+        let values = self.delta.removed_events().iter().filter(|event| event.print.is_some());
+        let mut removed = values.map(|event| event.owner.unwrap_or(event.dot.origin));
+        // Most keys have one value, and need neither a lookup nor an allocation.
+        if kept == 0 && removed.clone().count() <= 1 {
+            let before = removed.next();
+            let after = added.map(|entry| entry.owner());
+            return self.move_key(before.as_slice(), after.as_slice());
+        }
+        let mut before: Vec<Incarnation> = removed.collect();
+        let mut after = Vec::new();
+        self.store.entries(key, &mut |entry| {
+            if entry.value.is_some() {
+                after.push(entry.owner());
+                if added.is_none_or(|added| added.dot != entry.dot) {
+                    before.push(entry.owner());
+                }
+            }
+        });
+        self.move_key(&before, &after);
+    }
+
+    /// Counts a key whose values belonged to the owners `before`, and now belong to `after`.
+    fn move_key(&mut self, before: &[Incarnation], after: &[Incarnation]) {
+        if before == after {
+            return;
+        }
+        let hidden_before = self.key_groups.hidden;
+        self.count_in_group(before, &BTreeMap::new(), -1);
+        self.count_in_group(after, &BTreeMap::new(), 1);
+        if self.key_groups.hidden != hidden_before {
+            self.show_hidden_keys();
+        }
+    }
+
+    /// Adds a key whose values belong to `owners` to its group (`by` is 1), or removes the key
+    /// (`by` is -1). `was_live` overrides the present state of the leases that it lists.
+    pub(super) fn count_in_group(
+        &mut self,
+        owners: &[Incarnation],
+        was_live: &BTreeMap<Incarnation, bool>,
+        by: isize,
+    ) {
+        let leases = &self.owners.leases;
+        let is_live = |lease: Incarnation| match was_live.get(&lease) {
+            Some(was_live) => *was_live,
+            None => !leases.is_hidden_lease(lease),
+        };
+        if owners.is_empty() || owners.iter().any(|it| !is_process(*it) && is_live(*it)) {
+            return;
+        }
+        let processes: Cow<'_, [Incarnation]> = match owners {
+            [only] if is_process(*only) => Cow::Borrowed(owners),
+            _ => {
+                let distinct: BTreeSet<Incarnation> = owners.iter().copied().collect();
+                Cow::Owned(distinct.into_iter().filter(|it| is_process(*it)).collect())
+            }
+        };
+        let is_hidden = processes.iter().all(|process| self.owners.hides(*process));
+        self.key_groups.add(&processes, is_hidden, by);
+    }
+
+    /// Adds up the hidden groups again. This must follow each change of the visible processes.
+    pub(super) fn sum_hidden_groups(&mut self) {
+        let groups = self.key_groups.counts.iter();
+        let hidden = groups.filter(|(group, _)| group.iter().all(|it| self.owners.hides(*it)));
+        self.key_groups.hidden = hidden.map(|(_, count)| count).sum();
+    }
+}
