@@ -4,11 +4,11 @@
 use crate::load::{key, value};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Arrival, Change, Dot, EntryRef, Epochs, Incarnation, Limits, Message, Millis, OpRef, Table,
+    Arrival, Change, EntryRef, Epochs, Incarnation, Limits, Message, Millis, OpRef, Table,
     TableConfig, TableId,
 };
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
-use tombolo_wire::{Frame, MAX_FRAME};
+use tombolo_wire::{Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD};
 
 /// Largest number of ops that a link applies while it holds a table's lock.
 pub const BATCH: usize = 64;
@@ -19,6 +19,7 @@ const TABLE: TableId = TableId(7);
 pub struct TableCopy {
     table: Table<ConcurrentStore>,
     reader: Reader,
+    encoder: OpsEncoder,
 }
 
 impl TableCopy {
@@ -27,7 +28,8 @@ impl TableCopy {
         let (store, reader) = Records::open(Order::Hashed, 1);
         let declared = TableConfig::last_writer_wins();
         let limits = Limits::default();
-        TableCopy { table: Table::new(me, store, limits, &declared, Epochs::default()), reader }
+        let table = Table::new(me, store, limits, &declared, Epochs::default());
+        TableCopy { table, reader, encoder: OpsEncoder::new(TABLE) }
     }
 
     /// Returns the process of this copy.
@@ -57,18 +59,20 @@ impl TableCopy {
         let mark = written.mark;
         let entry = EntryRef { dot, stamp, mark, expires: None, value: Some(&value) };
         let op = OpRef { key: &key, entry, replaces: written.replaces, after: &[], request: None };
-        tombolo_wire::encode_op(out, TABLE, &op);
+        self.encoder.add(&op);
+        out.extend_from_slice(&self.encoder.finish()[PACKET_HEAD..]);
     }
 
     /// Applies the ops of `from` in the same way as a link, and appends the acknowledgement.
     pub fn take_in(&mut self, from: Incarnation, ops: &[u8], out: &mut Vec<u8>) {
-        // As in a node's read task, the records of a whole batch are fetched first.
-        let keys = frames(ops).filter_map(tombolo_wire::op_key);
-        self.reader.touch(keys.map(|(_, key)| key));
-        self.table.set_wall(now());
-        decoded(ops, from, |op| {
-            // Links in memory lose nothing, so there is never a gap.
-            assert_eq!(self.table.take_in(from, op), Arrival::InOrder);
+        decoded(ops, from, |records| {
+            // As in a node's read task, the records of a whole batch are fetched first.
+            self.reader.touch(records.iter().map(|record| record.key));
+            self.table.set_wall(now());
+            for record in records {
+                // Links in memory lose nothing, so there is never a gap.
+                assert_eq!(self.table.take_in(from, record), Arrival::InOrder);
+            }
         });
         // One acknowledgement for the whole batch.
         let seq = self.table.ack_for(from).expect("the two are linked");
@@ -78,7 +82,7 @@ impl TableCopy {
     /// Applies acknowledgements of `from`.
     pub fn on_acks(&mut self, from: Incarnation, acks: &[u8]) {
         for frame in frames(acks) {
-            match tombolo_wire::decode_frame(frame, from, &mut Vec::new()) {
+            match tombolo_wire::decode_frame(frame) {
                 Ok(Frame::Message(Message::Ack { seq, .. })) => self.table.on_ack(from, seq),
                 other => panic!("an acknowledgement was encoded: {other:?}"),
             }
@@ -106,12 +110,11 @@ fn frames(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Decodes ops of `from`, and calls `see` with each.
-pub fn decoded(ops: &[u8], from: Incarnation, mut see: impl FnMut(&OpRef<'_>)) {
-    let mut replaces: Vec<Dot> = Vec::new();
-    for frame in frames(ops) {
-        let decoded = tombolo_wire::decode_op(frame, from, &mut replaces);
-        let (_, op) = decoded.expect("an op was encoded");
-        see(&op);
-    }
+/// Decodes frames of ops of `from`, and calls `see` with all their records.
+pub fn decoded(ops: &[u8], from: Incarnation, see: impl FnOnce(&[OpRef<'_>])) {
+    let parse = |frame| OpsFrame::parse(frame).ok().flatten().expect("ops were encoded");
+    let parsed: Vec<OpsFrame<'_>> = frames(ops).map(parse).collect();
+    let mut buffer = OpsBuffer::default();
+    let decoded = tombolo_wire::decode_ops(&parsed, from, usize::MAX, &mut buffer);
+    see(decoded.expect("the ops are valid").records());
 }

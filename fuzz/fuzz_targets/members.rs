@@ -11,12 +11,11 @@ use tombolo_core::{
     Answer, Change, Effect, Epochs, Event, JoinState, Message, Millis, Node, Policy, Request,
     Settings, TableConfig, TableId, Tables,
 };
-use tombolo_wire::{Frame, decode_frame};
+use tombolo_wire::{Frame, OpsBuffer, decode_frame, decode_ops};
 
 const TABLE: &str = "t";
-/// Messages that begin with the table that they are about, and the ops.
-const ABOUT_A_TABLE: [u8; 6] = [3, 4, 5, 6, 11, 13];
-const OP: u8 = 1;
+/// Frames that begin with the table that they are about.
+const ABOUT_A_TABLE: [u8; 8] = [1, 3, 4, 5, 6, 11, 13, 24];
 
 // The first byte chooses the policy. Before each frame, the input has its length.
 fuzz_target!(|input: &[u8]| {
@@ -74,7 +73,6 @@ impl Victim {
 
     fn take_in(&mut self, mut frame: Vec<u8>) {
         let at = match frame.first() {
-            Some(&OP) => 10,
             Some(kind) if ABOUT_A_TABLE.contains(kind) => 1,
             _ => frame.len(),
         };
@@ -83,15 +81,20 @@ impl Victim {
             id.copy_from_slice(&self.table.0.to_le_bytes());
         }
         let from = peer().incarnation();
-        let mut replaces = Vec::new();
         let tables = self.node.tables();
         let knows = |id| tables.tables.borrow().contains_key(&id);
-        match decode_frame(&frame, from, &mut replaces) {
-            Ok(Frame::Op { table, op }) if knows(table) => {
-                tables.with(table, |table| table.take_in(from, &op));
-            }
-            Ok(Frame::Batch { table, ops }) if knows(table) => {
-                tables.with(table, |table| table.take_in_batch(from, &ops));
+        match decode_frame(&frame) {
+            // A node ignores writes that claim to be its own.
+            Ok(Frame::Ops(ops)) if ops.relayed_for() == Some(me().incarnation()) => {}
+            Ok(Frame::Ops(ops)) if knows(ops.table()) => {
+                let mut buffer = OpsBuffer::default();
+                let Ok(decoded) = decode_ops(&[ops], from, usize::MAX, &mut buffer) else { return };
+                for records in decoded.transactions() {
+                    tables.with(ops.table(), |table| match records {
+                        [record] => table.take_in(from, record),
+                        _ => table.take_in_batch(from, records),
+                    });
+                }
             }
             Ok(Frame::Message(message)) => self.hear(message),
             _ => {}

@@ -96,13 +96,19 @@ fn batches(writer: &mut TableCopy, count: u64, keys: u64, salt: u64) -> Vec<Vec<
 
 /// Measures the time to encode the ops of a batch.
 fn encode(batch: &[u8]) -> Duration {
-    // With enough room from the start, growing the buffer is not measured.
-    let mut again = Vec::with_capacity(batch.len());
+    let mut encoder = tombolo_wire::OpsEncoder::new(TableId(0));
     let mut took = Duration::ZERO;
-    decoded(batch, ORIGIN, |op| {
-        let start = Instant::now();
-        tombolo_wire::encode_op(&mut again, TableId(0), op);
-        took += start.elapsed();
+    decoded(batch, ORIGIN, |records| {
+        // The first round makes the buffer grow. Only the second one counts.
+        for _ in 0..2 {
+            let start = Instant::now();
+            for record in records {
+                encoder.add(record);
+                encoder.end_commit(false);
+            }
+            std::hint::black_box(encoder.finish());
+            took = start.elapsed();
+        }
     });
     took
 }
@@ -119,10 +125,12 @@ impl Default for Bare {
 impl Bare {
     fn insert(&self, batch: &[u8]) {
         let guard = self.0.guard();
-        decoded(batch, ORIGIN, |op| {
-            let key = op.key.try_into().expect("every key of the load has 16 bytes");
-            let value = op.entry.value.expect("the load only puts");
-            self.0.insert(key, value.into(), &guard);
+        decoded(batch, ORIGIN, |records| {
+            for record in records {
+                let key = record.key.try_into().expect("every key of the load has 16 bytes");
+                let value = record.entry.value.expect("the load only puts");
+                self.0.insert(key, value.into(), &guard);
+            }
         });
     }
 }

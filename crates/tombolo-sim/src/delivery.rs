@@ -13,7 +13,7 @@ use std::rc::Rc;
 use tombolo_core::{
     Answer, Arrival, Dot, Event, Incarnation, LinkSample, Message, OpRef, TableId, Tables,
 };
-use tombolo_wire::{Frame, decode_frame, frames, split_packet};
+use tombolo_wire::{Frame, OpsBuffer, OpsEncoder, decode_frame, decode_ops, frames, split_packet};
 
 /// Effect of one delivered frame.
 enum Delivered {
@@ -104,23 +104,15 @@ impl World {
         assert_eq!(used, bytes.len(), "one packet at a time");
         let mut found = Vec::new();
         frames(packet, |frame| found.push(frame)).expect("frames of ours");
-        let (origin, body) = match found[..] {
-            [body] => (from, body),
-            [announcement, body] => match decode_frame(announcement, from, &mut Vec::new()) {
-                Ok(Frame::Relayed { origin, frames: 1 }) => (origin, body),
-                other => panic!("{other:?} announces no frame"),
-            },
-            _ => panic!("one frame a packet"),
-        };
-        let mut replaces = Vec::new();
-        match decode_frame(body, origin, &mut replaces).expect("a frame of ours") {
-            Frame::Op { table, op } => {
-                self.arrive_ops(channel, table, &[op], body);
-                Delivered::Op(table)
-            }
-            Frame::Batch { table, ops } => {
-                self.arrive_ops(channel, table, &ops, body);
-                Delivered::Op(table)
+        let [body] = found[..] else { panic!("one frame a packet") };
+        match decode_frame(body).expect("a frame of ours") {
+            Frame::Ops(ops) => {
+                let mut buffer = OpsBuffer::default();
+                let decoded = decode_ops(&[ops], from, usize::MAX, &mut buffer);
+                for records in decoded.expect("ops of ours").transactions() {
+                    self.arrive_ops(channel, ops.table(), records);
+                }
+                Delivered::Op(ops.table())
             }
             Frame::Message(message) => {
                 let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
@@ -141,7 +133,6 @@ impl World {
             | Frame::Memory { .. }
             | Frame::Functions(_)
             | Frame::Strict(_)
-            | Frame::Relayed { .. }
             | Frame::Taken { .. }
             | Frame::Used { .. }
             | Frame::DumpAsk(_)
@@ -151,24 +142,27 @@ impl World {
         }
     }
 
-    /// Passes a frame of ops on to the nodes that follow its receiver.
+    /// Passes a transaction on to the nodes that follow its receiver.
     fn pass_on(
         &mut self,
         channel: Channel,
         children: &[Incarnation],
-        origin: Incarnation,
-        frame: &[u8],
+        table: TableId,
+        ops: &[OpRef<'_>],
     ) {
         for child in children {
             let onward = Channel { from: channel.to, to: self.by_incarnation[child], ..channel };
             if !self.is_suspended(onward.from, onward.to) {
-                self.network.push(onward, tombolo_wire::relayed_ops(origin, &[frame]).into());
+                let mut relayed = OpsEncoder::relaying(table);
+                ops.iter().for_each(|op| relayed.add(op));
+                relayed.end_commit(true);
+                self.network.push(onward, relayed.finish().into());
             }
         }
     }
 
-    /// Applies the ops of one frame.
-    fn arrive_ops(&mut self, channel: Channel, table: TableId, ops: &[OpRef<'_>], frame: &[u8]) {
+    /// Applies the records of one transaction.
+    fn arrive_ops(&mut self, channel: Channel, table: TableId, ops: &[OpRef<'_>]) {
         let from = self.procs[channel.from].incarnation;
         let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
         self.trace.say(self.now, &slots, || format!("gets {ops:?}"));
@@ -187,7 +181,7 @@ impl World {
         if !children.is_empty() && self.are_far(channel.to, self.by_incarnation[&origin]) {
             self.sight(Sight::FarOpPassedOn);
         }
-        self.pass_on(channel, &children, origin, frame);
+        self.pass_on(channel, &children, table, ops);
         if arrival == Arrival::Paused {
             self.sight(Sight::HeldBack);
         } else if attached {

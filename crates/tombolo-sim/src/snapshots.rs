@@ -6,9 +6,7 @@ use crate::tables::SimTable;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{
-    ChunkKey, DeclareError, Dropped, Incarnation, Message, Replayed, SyncBody, TableId,
-};
+use tombolo_core::{ChunkKey, DeclareError, Dropped, Message, Replayed, SyncBody, TableId};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// Number of snapshots that are kept for each table of a node. The older ones stand for a disk that
@@ -184,7 +182,7 @@ fn encode(table: TableId, body: SyncBody) -> Vec<u8> {
 fn decode(bytes: &[u8]) -> SyncBody {
     let frame = tombolo_wire::split(bytes, MAX_FRAME);
     let (frame, _) = frame.ok().flatten().expect("it was encoded as one frame");
-    match tombolo_wire::decode_frame(frame, Incarnation::NOBODY, &mut Vec::new()) {
+    match tombolo_wire::decode_frame(frame) {
         Ok(Frame::Message(Message::Sync { body, .. })) => body,
         other => panic!("what was encoded reads {other:?}"),
     }

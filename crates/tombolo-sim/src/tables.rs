@@ -60,10 +60,11 @@ pub(crate) struct Sent {
     pub(crate) leader_had: Option<VersionVector>,
 }
 
-/// An outbox that keeps the packets for the simulated network.
+/// An outbox that keeps the packets for the simulated network. Each commit gets a packet of its
+/// own, so that faults can come between any two commits.
 struct Gathered {
     table: TableId,
-    encoder: tombolo_wire::Ops,
+    encoder: tombolo_wire::OpsEncoder,
     ops: Vec<DoneWrite>,
     sent: Vec<Sent>,
     leader_had: Option<VersionVector>,
@@ -71,7 +72,7 @@ struct Gathered {
 
 impl Outbox for Gathered {
     fn add(&mut self, op: &OpRef<'_>) {
-        self.encoder.add(self.table, op);
+        self.encoder.add(op);
         self.ops.push(DoneWrite {
             table: self.table,
             key: op.key.into(),
@@ -88,7 +89,8 @@ impl Outbox for Gathered {
 
     fn send(&mut self, seq: u64, is_batch: bool) {
         assert_eq!(self.ops.last().map(|op| op.dot.seq), Some(seq), "a packet names its last op");
-        let packet = self.encoder.finish(is_batch).into();
+        self.encoder.end_commit(is_batch);
+        let packet = self.encoder.finish().into();
         let ops = std::mem::take(&mut self.ops);
         let leader_had = self.leader_had.clone();
         self.sent.push(Sent { table: self.table, packet, ops, is_batch, leader_had });
@@ -185,7 +187,7 @@ impl SimTables {
         let Hosted { table, keyspace, reader } = tables.get_mut(&id)?;
         let now = self.wall.get();
         table.set_wall(now);
-        let encoder = tombolo_wire::Ops::default();
+        let encoder = tombolo_wire::OpsEncoder::new(id);
         let leader_had = table.leads().then(|| table.seen());
         let mut outbox =
             Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };

@@ -1,6 +1,6 @@
 //! Encoding of atomic operations: leases, requests and replies.
 
-use crate::op::{Answered, read_answered, write_answered};
+use crate::answered::{Answered, read_answered, write_answered};
 use crate::parts::{
     LEAST_DOT, read_dot, read_name, read_option, write_dot, write_names, write_option,
 };

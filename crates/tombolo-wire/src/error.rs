@@ -68,6 +68,15 @@ pub enum Problem {
     /// Items that are not in ascending order.
     #[error("its items are not in ascending order")]
     Order,
+    /// A field that a shorter encoding of the same content would not have.
+    #[error("it is not in its shortest form")]
+    Redundant,
+    /// A frame of ops whose records take more memory than the receiver allows.
+    #[error("they take at least {size} bytes, more than the receiver allows")]
+    Expands {
+        /// Size of the records up to the one that exceeds the limit.
+        size: usize,
+    },
     /// Surplus bytes after the last field, with their count.
     #[error("{0} bytes are left over")]
     Trailing(usize),

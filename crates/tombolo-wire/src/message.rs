@@ -1,26 +1,22 @@
 //! Encoding of the frames on a link other than ops, and the decoder for all frames.
 
 use crate::atomic::{read_atomic, write_atomic};
-use crate::batch::{BATCH, decode_batch};
 use crate::declaration::{DECLARE, Layout, read_declare, write_declare};
 use crate::dump::{self, DUMP_ASK, DUMP_PART, DumpAsk, DumpPart};
 use crate::frame::framed;
-use crate::op::{OP, decode_op, op_key};
+use crate::ops::{OPS, OpsFrame, RELAYED_OPS};
 use crate::parts::{
     read_members, read_name, read_seq, read_table, read_table_name, read_vector, write_members,
     write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::releases::{RELEASES, Releases, read_releases};
-use crate::route::RELAYED;
 use crate::strict::STRICT;
 use crate::sync::{read_body, write_body};
 use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers, USED};
 use crate::write::Tags;
 use crate::{DecodeError, write};
-use tombolo_core::{
-    Dot, Dropped, Incarnation, JoinState, Message, Millis, OpRef, TableId, is_table_name,
-};
+use tombolo_core::{Dropped, Incarnation, JoinState, Message, Millis, TableId, is_table_name};
 
 const ATTACH: u8 = 3;
 const ACK: u8 = 4;
@@ -50,27 +46,8 @@ const LEAST_DROPPED: usize = 2;
 /// A frame received from a linked peer.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Frame<'a> {
-    /// An op, borrowed from the frame.
-    Op {
-        /// The table.
-        table: TableId,
-        /// The decoded op.
-        op: OpRef<'a>,
-    },
-    /// Ops that must be applied together, borrowed from the frame.
-    Batch {
-        /// The table.
-        table: TableId,
-        /// The ops, with consecutive dots.
-        ops: Vec<OpRef<'a>>,
-    },
-    /// Announces that the next frames of the packet are ops of a leader, which the peer passes on.
-    Relayed {
-        /// The leader, which is the origin of these ops.
-        origin: Incarnation,
-        /// Number of frames.
-        frames: u64,
-    },
+    /// Writes to a table, which [`decode_ops`](crate::decode_ops) has yet to validate.
+    Ops(OpsFrame<'a>),
     /// A message for the core.
     Message(Message),
     /// A ping, to be returned at once as a pong. Measures the round-trip time.
@@ -126,26 +103,11 @@ pub enum Frame<'a> {
     Releases(Releases),
 }
 
-/// Decodes a frame from the peer `from`, beginning with its kind. `replaces` is a buffer for the
-/// dots of ops. Pass the same list every time, so that decoding an op needs no allocation.
-pub fn decode_frame<'a>(
-    frame: &'a [u8],
-    from: Incarnation,
-    replaces: &'a mut Vec<Dot>,
-) -> Result<Frame<'a>, DecodeError> {
-    // Ops are by far the most frequent frames, so they are tested first.
-    if frame.first() == Some(&OP) {
-        let (table, op) = decode_op(frame, from, replaces)?;
-        return Ok(Frame::Op { table, op });
+/// Decodes a frame of a linked peer, beginning with its kind.
+pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
+    if let Some(ops) = OpsFrame::parse(frame)? {
+        return Ok(Frame::Ops(ops));
     }
-    if frame.first() == Some(&BATCH) {
-        let (table, ops) = decode_batch(frame, from, replaces)?;
-        return Ok(Frame::Batch { table, ops });
-    }
-    decode_slow(frame)
-}
-
-fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
     // Errors name the kind of the frame, which is not known yet. Each match arm sets the name.
     let mut reader = Reader::new("unknown kind", frame);
     let kind = reader.u8("kind")?;
@@ -158,11 +120,6 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
             limit: Some(reader.u64("limit")?).filter(|limit| *limit != u64::MAX),
         },
         FUNCTIONS => Frame::Functions(reader.rename("functions").list("tables", 8, read_table)?),
-        RELAYED => {
-            reader.rename("relayed");
-            let origin = Incarnation(reader.u64("origin")?);
-            Frame::Relayed { origin, frames: reader.varint("frames")? }
-        }
         TAKEN => Frame::Taken { bytes: reader.rename("taken").u64("bytes")? },
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
@@ -320,11 +277,6 @@ fn read_dropped(reader: &mut Reader<'_>) -> Read<Dropped> {
     Ok(Dropped { name, generations: reader.narrow("generations")? })
 }
 
-/// Returns true if a frame is a batch of ops.
-pub fn is_batch(frame: &[u8]) -> bool {
-    frame.first() == Some(&BATCH)
-}
-
 /// The earlier frames of the data lane that a frame must not overtake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Follows {
@@ -341,14 +293,13 @@ pub enum Follows {
 impl Follows {
     /// Looks at the beginning of a frame. A damaged one follows everything.
     pub fn of(frame: &[u8]) -> Follows {
-        let of_op = |op| Some(op_key(op)?.0);
         let table = match frame {
             [PING | MEMORY | TAKEN | STRICT, ..] => return Follows::Nothing,
             [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
-            [ACK | ATOMIC | SYNC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
-            // The first op comes after the count and its own length.
-            [BATCH, rest @ ..] => rest.get(8 + 4..).and_then(of_op),
-            op => of_op(op),
+            [OPS | RELAYED_OPS | ACK | ATOMIC | SYNC, rest @ ..] => {
+                read_table(&mut Reader::new("table", rest)).ok()
+            }
+            _ => None,
         };
         table.map_or(Follows::Everything, Follows::Table)
     }

@@ -22,21 +22,20 @@ pub(crate) const LAST_SEQ: u64 = u64::MAX >> 3;
 /// Maximum number of members in a message. A node accepts even fewer members from gossip.
 const MAX_MEMBERS: usize = 4_096;
 
-/// Flag for an op or entry that has a value, which may be empty. Without this flag, the event is a
-/// delete.
-pub(crate) const HAS_VALUE: u8 = 1;
+/// Flag for an entry that has a value, which may be empty. Without this flag, it is a delete.
+const HAS_VALUE: u8 = 1;
 
-/// Flag for an op or entry that has an expiry time.
-pub(crate) const EXPIRES: u8 = 2;
+/// Flag for an entry that has an expiry time.
+const EXPIRES: u8 = 2;
 
-/// Flag for an op or entry that is the outcome of a conflict.
-pub(crate) const OUTCOME: u8 = 4;
+/// Flag for an entry that is the outcome of a conflict.
+const OUTCOME: u8 = 4;
 
-/// Flag for an op or entry whose owner is not the origin of its dot.
-pub(crate) const OWNER: u8 = 16;
+/// Flag for an entry whose owner is not the origin of its dot.
+const OWNER: u8 = 16;
 
-/// Flag for an op or entry that names the write whose value it renews or deletes.
-pub(crate) const ORIGINAL: u8 = 32;
+/// Flag for an entry that names the write whose value it renews or deletes.
+const ORIGINAL: u8 = 32;
 
 /// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
 const EPOCH: u8 = 8;
@@ -88,9 +87,9 @@ pub(crate) fn read_start(reader: &mut Reader<'_>, field: &'static str) -> Read<u
     }
 }
 
-/// The flags that ops and entries have in common.
+/// Returns the flags of an entry, except that of the epoch.
 #[inline]
-pub(crate) fn flags_of(entry: &EntryRef<'_>) -> u8 {
+fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let has_value = u8::from(entry.value.is_some()) * HAS_VALUE;
     let expires = u8::from(entry.expires.is_some()) * EXPIRES;
     let outcome = u8::from(entry.mark.outcome) * OUTCOME;

@@ -36,6 +36,12 @@ impl<'a> Reader<'a> {
         if count > limit { Err(self.error(field, Problem::Many { count, limit })) } else { Ok(()) }
     }
 
+    /// Returns the number of unread bytes.
+    pub(crate) fn left(&self) -> usize {
+        self.rest.len()
+    }
+
+    #[inline]
     pub(crate) fn take(&mut self, field: &'static str, length: usize) -> Read<&'a [u8]> {
         let Some((taken, rest)) = self.rest.split_at_checked(length) else {
             return Err(self.error(field, Problem::Ends));
@@ -56,6 +62,7 @@ impl<'a> Reader<'a> {
         self.chunk(field).copied()
     }
 
+    #[inline]
     pub(crate) fn u8(&mut self, field: &'static str) -> Read<u8> {
         self.array::<1>(field).map(|[byte]| byte)
     }
@@ -68,12 +75,14 @@ impl<'a> Reader<'a> {
         self.array(field).map(u32::from_le_bytes)
     }
 
+    #[inline]
     pub(crate) fn u64(&mut self, field: &'static str) -> Read<u64> {
         self.array(field).map(u64::from_le_bytes)
     }
 
     /// Reads a variable-length number: groups of seven bits, lowest first (LEB128). Accepts only
     /// the shortest form.
+    #[inline]
     pub(crate) fn varint(&mut self, field: &'static str) -> Read<u64> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
@@ -106,6 +115,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length and that number of bytes.
+    #[inline]
     pub(crate) fn bytes(&mut self, field: &'static str) -> Read<&'a [u8]> {
         let length = self.varint(field)?;
         // A length beyond `usize` fails like any other length that exceeds the frame.

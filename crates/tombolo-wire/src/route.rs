@@ -1,34 +1,12 @@
-//! Encoding of the routes to a leader, and of the ops that travel along them.
+//! Encoding of the routes to a leader.
 
-use crate::frame::{framed, length_of};
-use crate::packet::packet;
 use crate::parts::{read_name, read_option, read_start, write_node, write_option};
 use crate::read::{Read, Reader};
 use crate::write::{self, Tags};
 use tombolo_core::{Following, Incarnation, NodeId, Route, Standing};
 
-/// Frame kind of the announcement of relayed ops.
-pub(crate) const RELAYED: u8 = 24;
-
 const STANDINGS: Tags<Standing> =
     &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
-
-/// Returns the packet that passes on ops of the leader `origin`. `frames` are as they arrived:
-/// single ops, or one batch.
-pub fn relayed_ops(origin: Incarnation, frames: &[&[u8]]) -> Vec<u8> {
-    let mut out = Vec::new();
-    packet(&mut out, |out| {
-        framed(out, RELAYED, |out| {
-            write::u64(out, origin.0);
-            write::count(out, frames.len());
-        });
-        for frame in frames {
-            out.extend_from_slice(&length_of(frame.len()));
-            out.extend_from_slice(frame);
-        }
-    });
-    out
-}
 
 pub(crate) fn write_following(out: &mut Vec<u8>, following: &Following) {
     write_option(out, following.route.as_ref(), write_route);

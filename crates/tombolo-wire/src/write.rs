@@ -4,6 +4,7 @@
 pub(crate) type Tags<T> = &'static [(u8, T)];
 
 /// Writes a variable-length number: groups of seven bits, lowest first (LEB128).
+#[inline]
 pub(crate) fn varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         // The highest bit says that another group follows.
@@ -13,6 +14,7 @@ pub(crate) fn varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
+#[inline]
 pub(crate) fn count(out: &mut Vec<u8>, count: usize) {
     varint(out, count as u64);
 }
@@ -25,11 +27,13 @@ pub(crate) fn u32(out: &mut Vec<u8>, number: u32) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
+#[inline]
 pub(crate) fn u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
 /// Writes a length and the bytes.
+#[inline]
 pub(crate) fn bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     count(out, bytes.len());
     out.extend_from_slice(bytes);

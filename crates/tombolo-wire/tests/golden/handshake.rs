@@ -139,6 +139,5 @@ fn the_level_and_the_releases() {
     let mut out = Vec::new();
     encode_releases(&mut out, &releases);
     assert_bytes(&out, "14000000 1d 0f00 01 0700000000000000 03 312e30 0f00 1000");
-    let mut dots = Vec::new();
-    assert_eq!(decode_frame(&out[4..], Incarnation(7), &mut dots), Ok(Frame::Releases(releases)));
+    assert_eq!(decode_frame(&out[4..]), Ok(Frame::Releases(releases)));
 }

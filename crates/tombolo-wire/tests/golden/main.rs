@@ -5,22 +5,22 @@
 //! `CONTRIBUTING.md`.
 
 mod handshake;
+mod ops;
 mod reclaiming;
 mod topics;
 
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Done, Dot, DotSet, Dots, Dropped, Entry, EntryRef,
-    Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge, Message,
-    Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request,
-    RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId,
-    VersionVector, Versioned,
+    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Done, Dot, DotSet, Dots, Dropped, Entry, Epochs,
+    Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge, Message, Millis,
+    NodeId, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply, Request, RequestId,
+    Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
+    Versioned,
 };
 use tombolo_wire::{
-    DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
-    encode_dump_part, encode_message, encode_op, encode_ping, encode_pong, encode_taken, split,
-    split_packet,
+    DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, decode_frame, encode_dump_ask,
+    encode_dump_part, encode_message, encode_ping, encode_pong, encode_taken, split,
 };
 
 const TABLE: TableId = TableId(0xa1);
@@ -49,8 +49,7 @@ fn check(message: Message, golden: &str) {
     encode_message(&mut out, &message);
     assert_bytes(&out, golden);
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    let mut scratch = Vec::new();
-    assert_eq!(decode_frame(frame, SENDER, &mut scratch), Ok(Frame::Message(message)));
+    assert_eq!(decode_frame(frame), Ok(Frame::Message(message)));
 }
 
 fn vector() -> VersionVector {
@@ -70,54 +69,6 @@ fn member() -> Member {
 
 const MEMBER: &str = "02 6e31 0201000000000000 03 683a31 00 03 01 5200000000000000";
 
-#[test]
-fn an_op_with_everything() {
-    let replaces = [Dot { origin: OTHER, seq: 300 }];
-    let entry = EntryRef {
-        dot: Dot { origin: SENDER, seq: 9 },
-        stamp: Stamp(0x0003_0001),
-        mark: Mark { epoch: 0xe1, outcome: true, owner: Some(OTHER), original: Some(ORIGINAL) },
-        expires: Some(Millis(0x0405)),
-        value: Some(b"value"),
-    };
-    let id = RequestId { origin: OTHER, number: 4 };
-    let request = Some(RequestRef { id, floor: 3, told: Some(b"was"), lost: false });
-    let after = [Dot { origin: OTHER, seq: 7 }];
-    let op = OpRef { key: b"key", entry, replaces: &replaces, after: &after, request };
-    let mut out = Vec::new();
-    encode_op(&mut out, TABLE, &op);
-    assert_bytes(
-        &out,
-        "8c000000 01 7f 02000000 03000000 a100000000000000 0900000000000000 0100030000000000 \
-         0504000000000000 e1 5200000000000000 0700000000000000 \
-         5200000000000000 2c01000000000000 01000000 5200000000000000 \
-         6300000000000000 6400000000000000 5200000000000000 0400000000000000 0300000000000000 \
-         0300 776173 6b6579 76616c7565",
-    );
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    let mut scratch = Vec::new();
-    let decoded = decode_frame(frame, SENDER, &mut scratch);
-    assert_eq!(decoded, Ok(Frame::Op { table: TABLE, op }));
-}
-
-#[test]
-fn an_op_that_deletes() {
-    let dot = Dot { origin: SENDER, seq: 9 };
-    let mark = Mark::default();
-    let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: None };
-    let mut out = Vec::new();
-    encode_op(
-        &mut out,
-        TABLE,
-        &OpRef { key: b"k", entry, replaces: &[], after: &[], request: None },
-    );
-    assert_bytes(
-        &out,
-        "2c000000 01 00 00000000 01000000 a100000000000000 0900000000000000 0100000000000000 \
-         0000000000000000 00 6b",
-    );
-}
-
 fn remembered() -> Remembered {
     let id = RequestId { origin: OTHER, number: 4 };
     Remembered {
@@ -128,39 +79,6 @@ fn remembered() -> Remembered {
         lost: true,
         old: true,
     }
-}
-
-#[test]
-fn a_batch_of_two() {
-    let entry = |seq, value| EntryRef {
-        dot: Dot { origin: SENDER, seq },
-        stamp: Stamp(seq),
-        mark: Mark::default(),
-        expires: None,
-        value,
-    };
-    let replaces = [Dot { origin: OTHER, seq: 3 }];
-    let ops = vec![
-        OpRef { key: b"a", entry: entry(9, Some(b"v")), replaces: &[], after: &[], request: None },
-        OpRef { key: b"b", entry: entry(10, None), replaces: &replaces, after: &[], request: None },
-    ];
-    let mut batch = Ops::default();
-    ops.iter().for_each(|op| batch.add(TABLE, op));
-    let packet = batch.finish(true);
-    assert_bytes(&packet[..12], "7e00000000000000 81ffffff");
-    let out = split_packet(&packet).unwrap().unwrap().0.to_vec();
-    assert_bytes(
-        &out,
-        "7a000000 0c 0200000000000000 \
-         2d000000 01 01 00000000 01000000 a100000000000000 0900000000000000 0900000000000000 \
-         0000000000000000 00 61 76 \
-         3c000000 01 00 01000000 01000000 a100000000000000 0a00000000000000 0a00000000000000 \
-         0000000000000000 00 5200000000000000 0300000000000000 62",
-    );
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    let mut scratch = Vec::new();
-    let decoded = decode_frame(frame, SENDER, &mut scratch);
-    assert_eq!(decoded, Ok(Frame::Batch { table: TABLE, ops }));
 }
 
 fn declare(declaration: TableConfig, past: Vec<Past>) -> Message {
@@ -431,10 +349,9 @@ fn ping_and_pong() {
     encode_pong(&mut out, 0x0102);
     assert_bytes(&out, "09000000 09 0201000000000000 09000000 0a 0201000000000000");
     let (frame, consumed) = split(&out, MAX_FRAME).unwrap().unwrap();
-    let mut scratch = Vec::new();
-    assert_eq!(decode_frame(frame, SENDER, &mut scratch), Ok(Frame::Ping { sent: 0x0102 }));
+    assert_eq!(decode_frame(frame), Ok(Frame::Ping { sent: 0x0102 }));
     let frame = split(&out[consumed..], MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_frame(frame, SENDER, &mut scratch), Ok(Frame::Pong { sent: 0x0102 }));
+    assert_eq!(decode_frame(frame), Ok(Frame::Pong { sent: 0x0102 }));
 }
 
 #[test]
@@ -443,7 +360,7 @@ fn taken() {
     encode_taken(&mut out, 0x0102);
     assert_bytes(&out, "09000000 10 0201000000000000");
     let (frame, _) = split(&out, MAX_FRAME).unwrap().unwrap();
-    assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(Frame::Taken { bytes: 0x0102 }));
+    assert_eq!(decode_frame(frame), Ok(Frame::Taken { bytes: 0x0102 }));
 }
 
 #[test]
@@ -453,7 +370,7 @@ fn memory() {
         tombolo_wire::encode_memory(&mut out, 0x0102, limit);
         assert_bytes(&out, &format!("11000000 1e 0201000000000000 {bytes}"));
         let memory = Frame::Memory { used: 0x0102, limit };
-        assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(memory));
+        assert_eq!(decode_frame(&out[4..]), Ok(memory));
     }
 }
 
@@ -463,7 +380,7 @@ fn functions() {
     let mut out = Vec::new();
     tombolo_wire::encode_functions(&mut out, &tables);
     assert_bytes(&out, "12000000 27 02 0201000000000000 0300000000000000");
-    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(Frame::Functions(tables)));
+    assert_eq!(decode_frame(&out[4..]), Ok(Frame::Functions(tables)));
 }
 
 #[test]
@@ -471,7 +388,7 @@ fn busy() {
     let mut out = Vec::new();
     tombolo_wire::encode_busy(&mut out);
     assert_bytes(&out, "01000000 17");
-    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(Frame::Busy));
+    assert_eq!(decode_frame(&out[4..]), Ok(Frame::Busy));
 }
 
 #[test]
@@ -480,7 +397,7 @@ fn used() {
     tombolo_wire::encode_used(&mut out, TABLE, &[0x0126]);
     assert_bytes(&out, "12000000 1b a100000000000000 01 2601000000000000");
     let used = Frame::Used { table: TABLE, uses: vec![0x0126] };
-    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(used));
+    assert_eq!(decode_frame(&out[4..]), Ok(used));
 }
 
 #[test]
@@ -490,7 +407,7 @@ fn dumps() {
     encode_dump_ask(&mut out, &ask);
     assert_bytes(&out, "0c000000 0e a100000000000000 ac02 07");
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(Frame::DumpAsk(ask)));
+    assert_eq!(decode_frame(frame), Ok(Frame::DumpAsk(ask)));
 
     let record =
         |key: &[u8], expires| DumpRecord { key: key.into(), value: b"v"[..].into(), expires };
@@ -501,7 +418,7 @@ fn dumps() {
     let golden = "1a000000 0f a100000000000000 01 01 08 02 01 6b 01 76 00 02 6b65 01 76 01 ac02";
     assert_bytes(&out, golden);
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(Frame::DumpPart(part)));
+    assert_eq!(decode_frame(frame), Ok(Frame::DumpPart(part)));
 
     let unknown = DumpPart { table: TABLE, call: 1, page: None };
     out.clear();
@@ -534,15 +451,6 @@ fn lease_messages() {
         serial(AtomicMessage::Relayed { path: vec![OTHER], serial: 5, body: probe.into() }),
         "17000000 0d a100000000000000 05 01 5200000000000000 05 03 ac02",
     );
-}
-
-#[test]
-fn relayed_ops_follow_their_announcement() {
-    let packet = tombolo_wire::relayed_ops(OTHER, &[b"op"]);
-    let frames = &packet[tombolo_wire::PACKET_HEAD..];
-    assert_bytes(frames, "0a000000 18 5200000000000000 01 02000000 6f70");
-    let announced = Frame::Relayed { origin: OTHER, frames: 1 };
-    assert_eq!(decode_frame(&frames[4..14], SENDER, &mut Vec::new()), Ok(announced));
 }
 
 #[test]

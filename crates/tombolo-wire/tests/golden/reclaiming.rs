@@ -1,36 +1,13 @@
 //! The frames that reclaim expired collections (rule 18) and make room for a sync (rule 19).
 
-use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes, check, sync};
-use tombolo_core::{
-    Ask, Chunk, Dot, DotSet, Dots, EntryRef, Incarnation, LiveSet, Mark, Millis, OpRef, Stamp,
-    SyncBody, SyncEnd,
-};
-use tombolo_wire::{Frame, decode_frame, encode_op};
+use super::{OTHER, SENDER, check, sync};
+use tombolo_core::{Ask, Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd};
 
 /// A set of one small number, without that number.
 const SET: &str = "0100000000000000 00000000 3a300000 01000000 0000 0000 10000000";
 
 fn dots(origin: Incarnation, seq: u64) -> Dots {
     Dots::from([(origin, DotSet::from_iter([seq]))])
-}
-
-#[test]
-fn an_op_that_reclaims() {
-    let dot = Dot { origin: SENDER, seq: 9 };
-    let mark = Mark { original: Some(ORIGINAL), ..Mark::default() };
-    let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: Some(Millis(2)), value: None };
-    let replaces = [Dot { origin: OTHER, seq: 3 }];
-    let op = OpRef { key: b"k", entry, replaces: &replaces, after: &[], request: None };
-    let mut out = Vec::new();
-    encode_op(&mut out, TABLE, &op);
-    assert_bytes(
-        &out,
-        "4c000000 01 22 01000000 01000000 a100000000000000 0900000000000000 0100000000000000 \
-         0200000000000000 00 5200000000000000 0300000000000000 \
-         6300000000000000 6400000000000000 6b",
-    );
-    let mut scratch = Vec::new();
-    assert_eq!(decode_frame(&out[4..], SENDER, &mut scratch), Ok(Frame::Op { table: TABLE, op }));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Frames of the topics lane.
 
-use crate::{SENDER, assert_bytes};
+use crate::assert_bytes;
 use tombolo_wire::{
     Frame, MAX_FRAME, Subscribers, decode_frame, encode_published, encode_subscribers, split,
 };
@@ -12,7 +12,7 @@ fn published() {
     assert_bytes(&out, "09000000 14 04 6e657773 02 6869");
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
     let expected = Frame::Published { topic: b"news", message: b"hi" };
-    assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(expected));
+    assert_eq!(decode_frame(frame), Ok(expected));
 }
 
 #[test]
@@ -23,5 +23,5 @@ fn subscribers() {
     assert_bytes(&out, "07000000 15 01 02 6e2a ac02");
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
     let expected = Frame::Subscribers(subscribers);
-    assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(expected));
+    assert_eq!(decode_frame(frame), Ok(expected));
 }

@@ -3,8 +3,8 @@
 use tombolo_core::{Ask, Epochs, Incarnation, Message, Purpose, SyncBody, TableConfig};
 use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
-    Frame, MAX_FRAME, Ops, PACKET_HEAD, decode_frame, encode_dump_ask, encode_dump_part,
-    encode_message, encode_op, encode_published, encode_subscribers, op_key, split,
+    Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops,
+    encode_dump_ask, encode_dump_part, encode_message, encode_published, encode_subscribers, split,
 };
 
 /// Passes `bytes` to every decoder. Checks that whatever is accepted has only one encoding, except
@@ -20,19 +20,9 @@ pub fn decode_all(bytes: &[u8]) {
 
 /// Passes the content of a frame to every decoder.
 pub fn decode_frames(frame: &[u8]) {
-    let key = op_key(frame);
     let mut again = Vec::new();
-    match decode_frame(frame, Incarnation::NOBODY, &mut Vec::new()) {
-        Ok(Frame::Op { table, op }) => {
-            assert_eq!(key, Some((table, op.key)));
-            encode_op(&mut again, table, &op);
-            assert_eq!(&again[4..], frame);
-        }
-        Ok(Frame::Batch { table, ops }) => {
-            let mut batch = Ops::default();
-            ops.iter().for_each(|op| batch.add(table, op));
-            assert_eq!(&batch.finish(true)[PACKET_HEAD + 4..], frame);
-        }
+    match decode_frame(frame) {
+        Ok(Frame::Ops(ops)) => decode_records(ops, frame),
         Ok(Frame::Message(message)) => {
             encode_message(&mut again, &message);
             assert_sense(&message);
@@ -43,7 +33,6 @@ pub fn decode_frames(frame: &[u8]) {
         Ok(Frame::Ping { .. } | Frame::Pong { .. } | Frame::Taken { .. }) => {
             assert_eq!(frame.len(), 9)
         }
-        Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
         Ok(Frame::Memory { .. }) => assert_eq!(frame.len(), 17),
         Ok(Frame::Functions(tables)) => {
             tombolo_wire::encode_functions(&mut again, &tables);
@@ -82,6 +71,26 @@ pub fn decode_frames(frame: &[u8]) {
         encode_handshake(&mut again, &handshake);
         assert_eq!(&again[4..], frame);
     }
+}
+
+/// Decodes the records of `frame`, whose header is `ops`.
+fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
+    let mut buffer = OpsBuffer::default();
+    let decoded = match decode_ops(&[ops], Incarnation::NOBODY, usize::MAX, &mut buffer) {
+        Ok(decoded) => decoded,
+        Err(error) => return assert!(error.to_string().contains(error.field)),
+    };
+    let key_bytes: usize = decoded.records().iter().map(|record| record.key.len()).sum();
+    assert!(key_bytes <= 32 * frame.len(), "{} bytes have become {key_bytes}", frame.len());
+    let mut encoder = match ops.relayed_for() {
+        Some(_) => OpsEncoder::relaying(ops.table()),
+        None => OpsEncoder::new(ops.table()),
+    };
+    for commit in decoded.commits() {
+        commit.records.iter().for_each(|record| encoder.add(record));
+        encoder.end_commit(commit.is_atomic);
+    }
+    assert_eq!(&encoder.finish()[PACKET_HEAD + 4..], frame);
 }
 
 /// Checks what the core relies on in every message.

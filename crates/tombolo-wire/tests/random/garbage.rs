@@ -2,16 +2,14 @@
 //! memory.
 
 use crate::decoders::{decode_all, decode_frames};
-use crate::strategies::{SENDER, batch, bytes, dump_ask, dump_part, handshake, message, op};
+use crate::strategies::{SENDER, bytes, dump_ask, dump_part, handshake, message, sent_ops};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{
-    Dot, EntryRef, Epochs, Mark, Message, OpRef, Policy, Stamp, TableConfig, TableId, Versioned,
-};
+use tombolo_core::{Epochs, Message, Policy, TableConfig, Versioned};
 use tombolo_wire::hello::{Handshake, PROTOCOLS, decode_handshake, encode_handshake};
 use tombolo_wire::{
-    DecodeError, Problem, Subscribers, decode_frame, encode_dump_ask, encode_dump_part,
-    encode_message, encode_op, encode_published, encode_subscribers, op_key,
+    DecodeError, Frame, OpsBuffer, Problem, Subscribers, decode_frame, decode_ops, encode_dump_ask,
+    encode_dump_part, encode_message, encode_published, encode_subscribers,
 };
 
 /// Policies with unchecked words. Most of them are valid.
@@ -27,12 +25,7 @@ fn unchecked_policy() -> impl Strategy<Value = Policy> {
 
 /// A valid frame of any kind.
 fn sent() -> impl Strategy<Value = Vec<u8>> {
-    let op = op().prop_map(|op| {
-        let mut out = Vec::new();
-        let borrowed = op.as_ref();
-        encode_op(&mut out, op.table, &borrowed);
-        out
-    });
+    let ops = sent_ops().prop_map(|ops| ops.bytes);
     let message = message().prop_map(|message| {
         let mut out = Vec::new();
         encode_message(&mut out, &message);
@@ -50,7 +43,6 @@ fn sent() -> impl Strategy<Value = Vec<u8>> {
         encode_dump_part(&mut answered, &part);
         prop_oneof![Just(asked), Just(answered)]
     });
-    let batch = batch().prop_map(|(_, frame)| frame);
     let topics = (bytes(), any::<bool>(), any::<u64>()).prop_flat_map(|(name, pattern, count)| {
         let mut published = Vec::new();
         let mut told = Vec::new();
@@ -58,7 +50,7 @@ fn sent() -> impl Strategy<Value = Vec<u8>> {
         encode_subscribers(&mut told, Subscribers { name: &name, pattern, count });
         prop_oneof![Just(published), Just(told)]
     });
-    prop_oneof![1 => op, 1 => batch, 3 => message, 1 => handshake, 1 => dump, 1 => topics]
+    prop_oneof![2 => ops, 3 => message, 1 => handshake, 1 => dump, 1 => topics]
 }
 
 /// Bytes that are often 0 or 1, because these are valid counts and flags.
@@ -66,14 +58,20 @@ fn likely_byte() -> impl Strategy<Value = u8> {
     prop_oneof![3 => Just(0), 1 => Just(1), 1 => Just(0xff), 3 => any::<u8>()]
 }
 
-fn refusal_of(frame: &[u8]) -> DecodeError {
-    decode_frame(frame, SENDER, &mut Vec::new()).unwrap_err()
+/// Decodes a frame, with its records if it has ops.
+pub fn validate(frame: &[u8]) -> Result<(), DecodeError> {
+    let Frame::Ops(ops) = decode_frame(frame)? else { return Ok(()) };
+    decode_ops(&[ops], SENDER, usize::MAX, &mut OpsBuffer::default()).map(drop)
 }
 
-/// True for frames that end with any number of bytes: the value of an op, and the encrypted part of
-/// a handshake. All others are refused if they lack a byte or have one too many.
+fn refusal_of(frame: &[u8]) -> DecodeError {
+    validate(frame).unwrap_err()
+}
+
+/// True for the encrypted part of a handshake, which ends with any number of bytes. All other
+/// frames are refused if they lack a byte or have one too many.
 fn reaches_to_the_end(frame: &[u8]) -> bool {
-    matches!(frame.first(), Some(1 | 38))
+    frame.first() == Some(&38)
 }
 
 proptest! {
@@ -119,7 +117,7 @@ proptest! {
         let part = &whole[..cut.index(whole.len())];
         decode_frames(part);
         if !reaches_to_the_end(part) {
-            prop_assert!(decode_frame(part, SENDER, &mut Vec::new()).is_err());
+            prop_assert!(validate(part).is_err());
             prop_assert!(decode_handshake(part, &PROTOCOLS).is_err());
         }
     }
@@ -132,7 +130,7 @@ proptest! {
         let epochs = Epochs::default();
         let mut out = Vec::new();
         encode_message(&mut out, &Message::Declare { name, declaration, epochs });
-        prop_assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()).is_ok(), good);
+        prop_assert_eq!(decode_frame(&out[4..]).is_ok(), good);
     }
 
     #[test]
@@ -140,7 +138,7 @@ proptest! {
         let mut longer = frame[4..].to_vec();
         longer.resize(longer.len() + more, 0);
         if !reaches_to_the_end(&longer) {
-            prop_assert!(decode_frame(&longer, SENDER, &mut Vec::new()).is_err());
+            prop_assert!(validate(&longer).is_err());
             prop_assert!(decode_handshake(&longer, &PROTOCOLS).is_err());
         }
     }
@@ -154,7 +152,7 @@ fn an_error_names_the_kind_the_field_and_the_problem() {
     let cases: [(&[u8], &str); 6] = [
         (b"", "cannot read a frame (unknown kind): kind: the frame ends too early"),
         (&out[4..], "cannot read a frame (unknown kind): kind: the value 37 is unknown"),
-        (b"\x01abc", "cannot read a frame (op): fixed fields: the frame ends too early"),
+        (b"\x01abc", "cannot read a frame (ops): table: the frame ends too early"),
         (
             b"\x04\0\0\0\0\0\0\0\0\x80\0",
             "cannot read a frame (ack): seq: it is not a number of at \
@@ -166,34 +164,6 @@ fn an_error_names_the_kind_the_field_and_the_problem() {
     for (frame, text) in cases {
         assert_eq!(refusal_of(frame).to_string(), text);
     }
-}
-
-#[test]
-fn an_op_with_unknown_flags_or_fields_is_refused() {
-    let mut frame = vec![0; 43];
-    frame[0] = 1;
-    assert!(decode_frame(&frame, SENDER, &mut Vec::new()).is_ok());
-    let mut flags = frame.clone();
-    flags[1] = 128;
-    assert_eq!(refusal_of(&flags).problem, Problem::Unknown(128));
-    flags[1] = 64;
-    assert_eq!(refusal_of(&flags).field, "after");
-    flags[1] = 8;
-    assert_eq!(refusal_of(&flags).field, "asker");
-    let mut expires = frame.clone();
-    expires[34] = 5;
-    assert_eq!(refusal_of(&expires).field, "expires");
-    let mut value = frame.clone();
-    value.push(b'v');
-    assert_eq!(refusal_of(&value).problem, Problem::Trailing(1));
-    let mut replaces = frame.clone();
-    replaces[2..6].copy_from_slice(&[0xff; 4]);
-    assert_eq!(refusal_of(&replaces).field, "replaces");
-    assert_eq!(op_key(&replaces), None);
-    let mut key = frame;
-    key[6..10].copy_from_slice(&[0xff; 4]);
-    assert_eq!(refusal_of(&key).field, "key");
-    assert_eq!(op_key(&key), None);
 }
 
 #[test]
@@ -214,7 +184,7 @@ fn sets_with_empty_or_duplicate_parts_are_refused() {
         done(&set)
     };
     let good = set(&[part(0, one), part(1, one)]);
-    assert!(decode_frame(&good, SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(&good).is_ok());
     let problem = |frame: &[u8]| {
         let error = refusal_of(frame);
         assert_eq!((error.frame, error.field), ("sync done", "live"));
@@ -243,7 +213,7 @@ fn declaration_refused(declaration: &[u8]) -> (&'static str, Problem) {
 #[test]
 fn unknown_values_in_a_declaration_are_refused() {
     let good = b"\x02\x01t\x01\x01\x01\x01\0\0\0\0\0\0\x01";
-    assert!(decode_frame(good, SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(good).is_ok());
     let cases: [(&[u8], &str); 5] = [
         (b"\x01\x01\x01\x01\0\0\0\0\x03", "encoding"),
         (b"\x04\x01\x01\x01\0\0\0", "kind of table"),
@@ -277,7 +247,7 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
     let long = "x".repeat(200);
     for declaration in [resolve(&long), version(&long, &long)] {
         let frame = [b"\x02\x01t", &declaration[..]].concat();
-        assert!(decode_frame(&frame, SENDER, &mut Vec::new()).is_ok());
+        assert!(decode_frame(&frame).is_ok());
     }
     let longer = "x".repeat(201);
     let problem = Problem::Length { length: 201, limit: 200 };
@@ -302,7 +272,7 @@ fn a_table_with_too_many_alterations_is_refused() {
         [declaration, &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
     };
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
-    assert!(decode_frame(&most, SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(&most).is_ok());
     let problem = Problem::Many { count: 256, limit: 255 };
     assert_eq!(declaration_refused(&altered(256)), ("epochs", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
@@ -316,7 +286,7 @@ fn an_invalid_part_of_a_sync_is_refused() {
     let ask = |purpose: &[u8]| [b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0", purpose].concat();
     let fill =
         |index: u32, of: u32| ask(&[&[2], &index.to_le_bytes()[..], &of.to_le_bytes()].concat());
-    assert!(decode_frame(&fill(1, 2), SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(&fill(1, 2)).is_ok());
     let cases = [
         (fill(0, 0), "parts", 0),
         (fill(7, 0), "parts", 0),
@@ -342,7 +312,7 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
         [&head[..], &[0; 17], flags, &[0]].concat()
     };
     for good in [&[0][..], &[4], &[8, 1], &[12, 255]] {
-        assert!(decode_frame(&chunk(good), SENDER, &mut Vec::new()).is_ok());
+        assert!(decode_frame(&chunk(good)).is_ok());
     }
     let refused = |flags: &[u8]| {
         let error = refusal_of(&chunk(flags));
@@ -362,7 +332,7 @@ fn the_beginning_of_a_sync_may_have_the_number_0_but_no_duplicate_origin() {
         let parts = origins.iter().flat_map(|origin| [*origin, 0, 0, 0, 0, 0, 0, 0, 0]);
         [&head[..], &parts.collect::<Vec<u8>>(), &[0; 17]].concat()
     };
-    assert!(decode_frame(&begin(&[1, 2]), SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(&begin(&[1, 2])).is_ok());
     for origins in [[2, 2], [2, 1]] {
         let error = refusal_of(&begin(&origins));
         assert_eq!(
@@ -378,44 +348,8 @@ fn a_name_above_the_limit_is_refused_in_apart() {
         let head = b"\x0b\0\0\0\0\0\0\0\0\x01\0\0\0";
         [&head[..], &number(length), &vec![b'n'; length], &[0]].concat()
     };
-    assert!(decode_frame(&apart(512), SENDER, &mut Vec::new()).is_ok());
+    assert!(decode_frame(&apart(512)).is_ok());
     let error = refusal_of(&apart(513));
     assert_eq!((error.frame, error.field), ("apart", "lowest name"));
     assert_eq!(error.problem, Problem::Length { length: 513, limit: 512 });
-}
-
-/// Encodes a batch with ops of these tables and sequence numbers, and `count` as their announced
-/// number.
-fn batch_of(count: u64, ops: &[(u64, u64)]) -> Vec<u8> {
-    let mut frames = [&[12][..], &count.to_le_bytes()].concat();
-    for (table, seq) in ops {
-        let dot = Dot { origin: SENDER, seq: *seq };
-        let mark = Mark::default();
-        let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: None };
-        let op = OpRef { key: b"k", entry, replaces: &[], after: &[], request: None };
-        encode_op(&mut frames, TableId(*table), &op);
-    }
-    frames
-}
-
-#[test]
-fn an_invalid_batch_is_refused() {
-    let refused = |count, ops: &[(u64, u64)]| {
-        let error = refusal_of(&batch_of(count, ops));
-        (error.field, error.problem)
-    };
-    let valid = batch_of(2, &[(1, 7), (1, 8)]);
-    assert!(decode_frame(&valid, SENDER, &mut Vec::new()).is_ok());
-    assert_eq!(refused(1, &[(1, 7)]), ("count", Problem::Unknown(1)));
-    assert_eq!(refused(0, &[]), ("count", Problem::Unknown(0)));
-    for count in [3, u64::MAX] {
-        assert_eq!(refused(count, &[(1, 7), (1, 8)]), ("length of an op", Problem::Ends));
-    }
-    assert_eq!(refused(2, &[(1, 7), (2, 8)]), ("table of an op", Problem::Unknown(2)));
-    for second in [6, 7, 9] {
-        let ops = [(1, 7), (1, second)];
-        assert_eq!(refused(2, &ops), ("sequence numbers", Problem::Order));
-    }
-    let nested = [&batch_of(2, &[])[..], &(valid.len() as u32).to_le_bytes(), &valid].concat();
-    assert_eq!(refusal_of(&nested).problem, Problem::Unknown(12));
 }

@@ -2,5 +2,6 @@
 
 mod decoders;
 mod garbage;
+mod ops;
 mod round_trip;
 mod strategies;

@@ -13,12 +13,11 @@ use tombolo_core::{
     Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
-use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
+use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, OpsEncoder, PACKET_HEAD};
 
-/// An op that owns the data of its `OpRef`.
+/// A record that owns the data of its `OpRef`.
 #[derive(Clone, Debug)]
 pub struct Op {
-    pub table: TableId,
     pub key: Vec<u8>,
     pub entry: Entry,
     pub replaces: Vec<Dot>,
@@ -209,13 +208,26 @@ pub fn dump_part() -> impl Strategy<Value = DumpPart> {
     })
 }
 
-pub fn op() -> impl Strategy<Value = Op> {
+/// Keys of records. Many belong to the same few collections, or almost look as if they did.
+fn record_key() -> impl Strategy<Value = Vec<u8>> {
+    let key = || select(vec![vec![], vec![b'h'], vec![7; 254], vec![7; 255], vec![7; 3_000]]);
+    let part = (0u8..3, key(), any::<bool>(), bytes()).prop_map(|(role, key, is_long, name)| {
+        let length = match u8::try_from(key.len()) {
+            Ok(short) if !is_long => vec![short],
+            _ => [&[0xff][..], &(key.len() as u32).to_be_bytes()].concat(),
+        };
+        [&b"\xffT\xff"[..], &[role], &length, &key, &name].concat()
+    });
+    let reserved = bytes().prop_map(|rest| [&b"\xffT\xff"[..], &rest].concat());
+    prop_oneof![4 => part, 1 => key(), 1 => reserved, 1 => bytes()]
+}
+
+fn op() -> impl Strategy<Value = Op> {
     let request = option::of(remembered());
-    (number(), bytes(), entry(), vec(dot(), 0..5), vec(dot(), 0..3), request).prop_map(
-        |(table, key, entry, replaces, after, request)| {
-            let table = TableId(table);
-            Op { table, key, entry, replaces, after, request }
-        },
+    let own = (0u64..40).prop_map(|seq| Dot { origin: SENDER, seq });
+    let replaces = vec(prop_oneof![dot(), own], 0..5);
+    (record_key(), entry(), replaces, vec(dot(), 0..3), request).prop_map(
+        |(key, entry, replaces, after, request)| Op { key, entry, replaces, after, request },
     )
 }
 
@@ -252,17 +264,36 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     })
 }
 
-/// Ops of one table with consecutive dots, as a batch contains them, and their encoding.
-pub fn batch() -> impl Strategy<Value = (Vec<Op>, Vec<u8>)> {
-    (number(), seq(), vec(op(), 2..6)).prop_map(|(table, first, mut ops)| {
-        let mut batch = Ops::default();
-        let first = first / 2;
-        for (op, seq) in ops.iter_mut().zip(first..) {
-            op.table = TableId(table);
-            op.entry.dot = Dot { origin: SENDER, seq };
-            batch.add(op.table, &op.as_ref());
+/// The content of a frame of ops, and that frame with its length.
+#[derive(Clone, Debug)]
+pub struct SentOps {
+    pub table: TableId,
+    pub is_relayed: bool,
+    /// The records of each commit, and true if it is to be atomic. Their origin is [`SENDER`].
+    pub commits: Vec<(Vec<Op>, bool)>,
+    pub bytes: Vec<u8>,
+}
+
+pub fn sent_ops() -> impl Strategy<Value = SentOps> {
+    let commits = vec((vec(op(), 1..5), any::<bool>()), 1..4);
+    let first = prop_oneof![0u64..40, seq().prop_map(|seq| seq / 2)];
+    let parts = (number(), first, commits, any::<bool>(), any::<bool>());
+    parts.prop_map(|(table, mut seq, mut commits, is_relayed, has_usual_stamps)| {
+        let table = TableId(table);
+        let mut encoder =
+            if is_relayed { OpsEncoder::relaying(table) } else { OpsEncoder::new(table) };
+        for (records, is_atomic) in &mut commits {
+            for record in records {
+                record.entry.dot = Dot { origin: SENDER, seq };
+                if has_usual_stamps {
+                    record.entry.stamp = Stamp(seq);
+                }
+                encoder.add(&record.as_ref());
+                seq += 1;
+            }
+            encoder.end_commit(*is_atomic);
         }
-        (ops, batch.finish(true)[PACKET_HEAD..].to_vec())
+        SentOps { table, is_relayed, commits, bytes: encoder.finish()[PACKET_HEAD..].to_vec() }
     })
 }
 

@@ -209,8 +209,8 @@ impl Lane {
         length
     }
 
-    /// Queues a packet of `count` encoded ops of a table. If there is no room, the table with the
-    /// longest backlog loses all ops that wait.
+    /// Queues a packet of ops with `count` records of a table. If there is no room, the table with
+    /// the longest backlog loses all ops that wait.
     pub(crate) fn push_ops(&self, table: TableId, packet: &Packet<'_>, count: u64) {
         let mut queue = self.queue.lock();
         queue.packets.push_ops(table, packet, count);

@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 use tombolo_core::{Incarnation, Millis, TableId};
 use tombolo_platform::net::{Keepalive, Stream};
 use tombolo_platform::timer;
-use tombolo_wire::Ops;
+use tombolo_wire::OpsEncoder;
 
 /// Longest time for which a writer with `Ack::Local` is held up.
 const PACE: Duration = Duration::from_millis(5);
@@ -52,13 +52,13 @@ pub(crate) fn tune(stream: &Stream, silence: Duration) {
     let _ = stream.set_timeout(Some(silence));
 }
 
-/// Finishes the packet of `ops`, and queues it on each of `links`. With `as_batch`, the peers show
-/// all its ops at once.
-pub(crate) fn send_ops(table: TableId, ops: &mut Ops, as_batch: bool, links: &[Arc<Link>]) {
-    let count = ops.count();
-    if count > 0 {
-        let packet = Packet::from(ops.finish(as_batch));
-        links.iter().for_each(|link| link.data.push_ops(table, &packet, count));
+/// Finishes the frame of `ops`, unless it is empty, and queues it on each of `links`.
+pub(crate) fn send_ops<'l>(ops: &mut OpsEncoder, links: impl IntoIterator<Item = &'l Arc<Link>>) {
+    let table = ops.table();
+    let records = ops.records();
+    if records > 0 {
+        let packet = Packet::from(ops.finish());
+        links.into_iter().for_each(|link| link.data.push_ops(table, &packet, records));
     }
 }
 
@@ -185,8 +185,13 @@ impl Mesh {
     /// written in this tick shares a system call. If enough waits for a system call of its own, it
     /// flushes at once, so that the peers work at the same time as the writers.
     pub(crate) fn schedule_flush(&self) {
+        let links = self.links.load();
+        // A single node would otherwise wake the flusher after each write.
+        if links.is_empty() {
+            return;
+        }
         let half = self.batching.half();
-        if self.links.load().iter().any(|link| link.is_due(half)) {
+        if links.iter().any(|link| link.is_due(half)) {
             self.flush();
             return;
         }

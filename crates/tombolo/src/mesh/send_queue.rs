@@ -80,7 +80,7 @@ pub(crate) enum FlowId {
 /// Statistics of the ops that were queued.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Tally {
-    /// Number of ops that were queued, including dropped ones.
+    /// Number of records that were queued, including dropped ones.
     pub(crate) queued: u64,
     /// Number of overflows.
     pub(crate) overflows: u64,
@@ -212,7 +212,7 @@ impl SendQueue {
         Some(frame_length)
     }
 
-    /// Queues a packet with `count` ops of a table, or with a request or a reply.
+    /// Queues a packet with the ops of `count` records of a table, or with a request or a reply.
     pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
         self.tally.queued += count;
         let flow = self.open_flow(FlowId::Ops(table));

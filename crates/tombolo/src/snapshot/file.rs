@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use tombolo_core::{Epochs, Incarnation, Member, Message, SyncBody, TableConfig, TableId};
+use tombolo_core::{Epochs, Member, Message, SyncBody, TableConfig, TableId};
 use tombolo_platform::disk::{NewFile, disk};
 use tombolo_wire::{Frame, MAX_FRAME};
 
@@ -206,8 +206,7 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> 
     let cut = || Damage::Content("a message extends beyond its block".to_owned());
     let (frame, length) =
         tombolo_wire::split(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
-    // Only ops are decoded relative to their sender, and a snapshot has none.
-    match tombolo_wire::decode_frame(frame, Incarnation::NOBODY, &mut Vec::new()) {
+    match tombolo_wire::decode_frame(frame) {
         Ok(Frame::Message(message)) => Ok(Some((message, &bytes[length..]))),
         Ok(_) => Err(Damage::Content("a frame does not contain a valid message".to_owned())),
         Err(error) => Err(content(error)),

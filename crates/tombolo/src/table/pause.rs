@@ -94,6 +94,7 @@ impl RawTable {
 
     /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
     /// pause have not all written yet. It costs one load of an atomic.
+    #[inline]
     pub fn is_paused(&self) -> bool {
         !self.turnstile().is_free()
     }

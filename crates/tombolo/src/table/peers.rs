@@ -5,46 +5,63 @@ use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use std::sync::Arc;
 use tombolo_core::{Arrival, Incarnation, Message, OpRef};
-use tombolo_wire::DecodeError;
 
 impl RawTable {
-    /// Takes in the `ops` of a batch that came in `frame` from the peer `from`, and passes it on if
-    /// that is due. Readers see all of it or nothing.
-    pub(crate) fn take_in_batch(
-        &self,
-        (origin, from): (Incarnation, Incarnation),
-        ops: &[OpRef<'_>],
-        frame: &[u8],
-    ) -> Arrival {
-        let mut machine = self.state.machine.lock();
-        self.set_clock(machine.table_mut());
-        let (arrival, is_passed) = machine.take_in(from, ops, true);
-        if is_passed {
-            machine.pass_on((origin, from), &[frame]);
-            self.mesh().schedule_flush();
-        }
-        arrival
-    }
+    /// Number of a peer's records that are applied under one hold of the lock. Only a single
+    /// transaction may have more.
+    pub(crate) const RECORDS_PER_HOLD: usize = 64;
 
-    /// Does the same for frames of single ops, under one hold of the lock. Returns
-    /// [`Arrival::InOrder`] only if every op followed the one before it.
+    /// Applies `transactions` of `origin` that the peer `from` has sent, and passes them on if that
+    /// is due. Readers see all of a transaction or nothing. Returns [`Arrival::InOrder`] only if
+    /// every transaction followed the one before it.
+    ///
+    /// All of that happens under one hold of the lock, so the caller passes at most
+    /// [`Self::RECORDS_PER_HOLD`] records, or one transaction.
     pub(crate) fn take_in(
         &self,
         (origin, from): (Incarnation, Incarnation),
-        frames: &[&[u8]],
-    ) -> Result<Arrival, DecodeError> {
+        transactions: &[&[OpRef<'_>]],
+    ) -> Arrival {
+        // Load the records into the CPU cache first, all at once and without the lock. This makes
+        // the time under the lock a third shorter. More records would displace each other.
+        let records = transactions.iter().copied().flatten();
+        self.records().touch(records.take(Self::RECORDS_PER_HOLD).map(|record| record.key));
+        let mut writes = 0;
+        let mut bytes = 0;
+        for record in transactions.iter().filter(|records| records.len() > 1).copied().flatten() {
+            writes += 1;
+            bytes += record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
+        }
+        self.hold(writes, bytes, || {
+            // Within the hold, or the node machine would wait for these steps with its lock held.
+            if writes > 0 && !self.records().collections().is_empty() {
+                let make_room = |done: usize| {
+                    self.peek(|table| {
+                        table.make_room_for(Self::RECORDS_PER_HOLD.min(writes - done))
+                    })
+                };
+                _ = (0..writes).step_by(Self::RECORDS_PER_HOLD).all(make_room);
+            }
+            self.lock_and_apply((origin, from), transactions)
+        })
+    }
+
+    fn lock_and_apply(
+        &self,
+        (origin, from): (Incarnation, Incarnation),
+        transactions: &[&[OpRef<'_>]],
+    ) -> Arrival {
         let mut machine = self.state.machine.lock();
         self.set_clock(machine.table_mut());
         let mut worst = Arrival::InOrder;
         let mut passed = Vec::new();
-        let mut replaces = Vec::new();
-        for frame in frames {
-            let (_, op) = tombolo_wire::decode_op(frame, origin, &mut replaces)?;
-            if op.entry.mark.outcome {
+        for records in transactions {
+            // The resolution of a conflict is a commit of its own.
+            if records[0].entry.mark.outcome {
                 self.state.declared.judging().yield_to_peer();
             }
-            let (arrival, is_passed) = machine.take_in(from, std::slice::from_ref(&op), false);
-            passed.extend(is_passed.then_some(*frame));
+            let (arrival, is_passed) = machine.take_in((origin, from), records);
+            passed.extend(is_passed.then_some(*records));
             if arrival != Arrival::InOrder {
                 worst = arrival;
             }
@@ -53,7 +70,7 @@ impl RawTable {
             machine.pass_on((origin, from), &passed);
             self.mesh().schedule_flush();
         }
-        Ok(worst)
+        worst
     }
 
     /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they

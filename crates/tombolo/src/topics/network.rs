@@ -132,9 +132,7 @@ impl Topics {
     fn on_item(&self, peer: &Peer, kind: Kind, bytes: &[u8]) -> Option<()> {
         match kind {
             Kind::Message | Kind::Control => {
-                let from = Incarnation(peer.process);
-                let mut dots = Vec::new();
-                let frame = tombolo_wire::decode_frame(bytes.get(LENGTH_BYTES..)?, from, &mut dots);
+                let frame = tombolo_wire::decode_frame(bytes.get(LENGTH_BYTES..)?);
                 self.on_item_frame(peer, &frame.ok()?)?;
             }
             Kind::Gap { pattern } => self.interrupt_one(pattern, bytes),

@@ -13,10 +13,13 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::TableId;
 use tombolo_platform::task;
 use tombolo_platform::task::TaskSet;
-use tombolo_wire::{Follows, is_batch};
+use tombolo_wire::{Follows, OpsFrame};
 
-/// Size of a batch from which it may take long to apply.
-const LARGE: usize = 32 << 10;
+/// Size in bytes from which a frame with several records may take long to apply.
+const LARGE_BYTES: usize = 32 << 10;
+
+/// Number of records from which a frame may take long to apply, however small they are.
+const LARGE_RECORDS: usize = 512;
 
 /// Number of bytes from which no further frame is set aside. The whole lane waits then.
 const MOST: usize = 16 << 20;
@@ -140,7 +143,9 @@ impl<'a> Backlog<'a> {
 }
 
 fn is_large(frame: &[u8]) -> bool {
-    frame.len() >= LARGE && is_batch(frame)
+    // An invalid frame is refused when it is processed.
+    let records = OpsFrame::parse(frame).ok().flatten().map_or(0, |ops| ops.records());
+    records >= LARGE_RECORDS || records > 1 && frame.len() >= LARGE_BYTES
 }
 
 fn ended<T>(task: Result<Result<T, LaneError>, JoinError>) -> Result<T, LaneError> {

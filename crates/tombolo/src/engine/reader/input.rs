@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::AsyncReadExt;
 use tombolo_platform::net::Stream;
-use tombolo_wire::{DecodeError, MAX_FRAME, PacketError, packet_size};
+use tombolo_wire::{DecodeError, MAX_FRAME, PacketError, Problem, packet_size};
 
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
 const READ: usize = 64 * 1024;
@@ -45,7 +45,10 @@ pub(crate) enum LaneError {
 
 impl From<DecodeError> for LaneError {
     fn from(error: DecodeError) -> LaneError {
-        LaneError::Unreadable(error.to_string())
+        match error.problem {
+            Problem::Expands { size } => LaneError::TooLarge(size),
+            _ => LaneError::Unreadable(error.to_string()),
+        }
     }
 }
 
@@ -57,9 +60,16 @@ impl LaneError {
     }
 }
 
+/// Returns the size in bytes of the largest packet that this node takes. The same limit applies to
+/// the decoded records of a frame of ops.
+pub(super) fn max_packet_size(memory: &Memory) -> usize {
+    let limit = memory.limit().and_then(|limit| usize::try_from(limit).ok());
+    limit.unwrap_or(usize::MAX).max(ALWAYS_TAKEN)
+}
+
 /// Fails if a packet of `size` bytes is too large for the memory limit of this node.
 pub(super) fn check_packet_size(size: usize, memory: &Memory) -> Result<(), LaneError> {
-    if size > ALWAYS_TAKEN && size as u64 > memory.limit().unwrap_or(u64::MAX) {
+    if size > max_packet_size(memory) {
         return Err(LaneError::TooLarge(size));
     }
     Ok(())

@@ -10,23 +10,21 @@ use crate::mesh::link::{Link, ReadingEnd};
 use crate::patience::give_way;
 use crate::table::RawTable;
 use backlog::Backlog;
-use input::{Input, LaneError};
+use input::{Input, LaneError, max_packet_size};
 use reassembly::Reassembly;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
-use tombolo_core::{
-    Arrival, AtomicMessage, Dot, Event, Incarnation, Message, OpRef, SyncBody, TableId,
-};
-use tombolo_wire::{Frame, LENGTH_BYTES};
+use tombolo_core::{Arrival, AtomicMessage, Event, Message, OpRef, SyncBody};
+use tombolo_wire::{Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
 
-/// Largest number of ops that are applied under one hold of a table's lock.
-const BATCH: usize = 64;
+/// Number of frames for which the list of one read has room from the start.
+const USUAL_FRAMES: usize = 64;
 
 /// Returns the frames of all complete packets at the front of `bytes`, and the length of these
 /// packets.
 fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
-    let mut frames = Vec::with_capacity(BATCH);
+    let mut frames = Vec::with_capacity(USUAL_FRAMES);
     let mut consumed = 0;
     while let Some((packet, length)) = tombolo_wire::split_packet(&bytes[consumed..])? {
         tombolo_wire::frames(packet, |frame| frames.push(frame))?;
@@ -116,50 +114,31 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
     let began = Instant::now();
     let mut touched: Vec<RawTable> = Vec::new();
     let mut answers = false;
+    let mut buffer = OpsBuffer::default();
     let mut rest = frames;
-    // The leader whose ops the peer passes on, and the number of their frames that are left.
-    let mut relayed = (link.incarnation, 0);
-    while let Some(first) = rest.first() {
-        let (origin, most) = if relayed.1 > 0 { relayed } else { (link.incarnation, u64::MAX) };
-        let table_of = |frame: &[u8]| tombolo_wire::op_key(frame).map(|(table, _)| table);
-        let same = |table: TableId| {
-            let ops = rest.iter().take(most.min(BATCH as u64) as usize);
-            ops.take_while(|frame| table_of(frame) == Some(table)).count()
-        };
-        let count = table_of(first).map_or(0, same);
-        // A frame that is not an op is processed on its own.
-        let (ops, after) = rest.split_at(count.max(1));
-        rest = after;
-        relayed.1 = relayed.1.saturating_sub(ops.len() as u64);
-        let taken = if count > 0 {
-            take_in_ops(engine, link, origin, ops)?
-        } else {
-            let mut replaces = Vec::new();
-            match tombolo_wire::decode_frame(first, origin, &mut replaces)? {
-                Frame::Batch { table, ops } => {
-                    take_in_batch(engine, link, (table, origin), &ops, first)
+    while let Some((first, later)) = rest.split_first() {
+        rest = later;
+        let taken = match decode_frame(first)? {
+            Frame::Ops(ops) => {
+                let similar = gather_ops(ops, &mut rest);
+                take_in_ops(engine, link, &similar, &mut buffer)?
+            }
+            Frame::Ping { sent } => {
+                // A peer that has paused serves clients once it has the answer. So writers must
+                // wait for it again by then.
+                if engine.may_answer_ping(link) {
+                    link.data.push_pong(sent);
+                    answers = true;
                 }
-                Frame::Relayed { origin, frames } if origin != engine.me().incarnation() => {
-                    relayed = (origin, frames);
-                    continue;
-                }
-                Frame::Ping { sent } => {
-                    // A peer that has paused serves clients once it has the answer. So writers
-                    // must wait for it again by then.
-                    if engine.may_answer_ping(link) {
-                        link.data.push_pong(sent);
-                        answers = true;
-                    }
-                    continue;
-                }
-                Frame::Pong { sent } => {
-                    link.on_fresh(sent);
-                    continue;
-                }
-                other => {
-                    on_frame(engine, link, other, first.len())?;
-                    continue;
-                }
+                continue;
+            }
+            Frame::Pong { sent } => {
+                link.on_fresh(sent);
+                continue;
+            }
+            other => {
+                on_frame(engine, link, other, first.len())?;
+                continue;
             }
         };
         let Some(table) = taken else { continue };
@@ -182,49 +161,57 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
     Ok(())
 }
 
-/// Takes in ops of one table under one hold of its lock.
+/// Returns `first`, and the frames at the front of `rest` that can share a hold of the lock with
+/// it. Removes those from `rest`. Clients that do not pipeline cause a frame for each command.
+fn gather_ops<'f>(first: OpsFrame<'f>, rest: &mut &[&'f [u8]]) -> Vec<OpsFrame<'f>> {
+    let mut gathered = Vec::with_capacity(RawTable::RECORDS_PER_HOLD.min(1 + rest.len()));
+    gathered.push(first);
+    let mut records = first.records();
+    while let Some((frame, later)) = rest.split_first()
+        && let Ok(Some(next)) = OpsFrame::parse(frame)
+        && (next.table(), next.relayed_for()) == (first.table(), first.relayed_for())
+        && records + next.records() <= RawTable::RECORDS_PER_HOLD
+    {
+        records += next.records();
+        gathered.push(next);
+        *rest = later;
+    }
+    gathered
+}
+
+/// Validates and applies `frames`, which have the same table and origin. Returns that table.
 fn take_in_ops(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
-    origin: Incarnation,
-    frames: &[&[u8]],
+    frames: &[OpsFrame<'_>],
+    buffer: &mut OpsBuffer,
 ) -> Result<Option<RawTable>, LaneError> {
-    let Some((id, _)) = tombolo_wire::op_key(frames[0]) else { return Ok(None) };
+    let origin = frames[0].relayed_for().unwrap_or(link.incarnation);
+    // This node has all of its own writes, so a peer cannot teach it any.
+    if origin == engine.me().incarnation() {
+        return Ok(None);
+    }
     // The table was dropped here while the ops were on their way.
-    let Some(table) = engine.table(id) else { return Ok(None) };
-    link.counters.ops_in.fetch_add(frames.len() as u64, Relaxed);
-    // Load the keys' records into the CPU cache first, all at once and without the lock. This makes
-    // the time under the lock a third shorter.
-    let keys = frames.iter().filter_map(|frame| tombolo_wire::op_key(frame));
-    table.records().touch(keys.map(|(_, key)| key));
-    let arrival = table.take_in((origin, link.incarnation), frames)?;
-    arrived(engine, link, &table, arrival);
-    Ok(Some(table))
-}
-
-/// Takes in a batch: ops that readers see together.
-fn take_in_batch(
-    engine: &Arc<Engine>,
-    link: &Arc<Link>,
-    (table, origin): (TableId, Incarnation),
-    ops: &[OpRef<'_>],
-    frame: &[u8],
-) -> Option<RawTable> {
-    let table = engine.table(table)?;
-    link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
-    // More records would displace each other from the cache before they are used.
-    table.records().touch(ops.iter().take(BATCH).map(|op| op.key));
-    let bytes = ops.iter().map(|op| op.key.len() + op.entry.value.map_or(0, <[u8]>::len)).sum();
-    let arrival = table.hold(ops.len(), bytes, || {
-        // Within the hold, or the node machine would wait for these steps with its lock held.
-        if !table.records().collections().is_empty() {
-            let make_room = |some: &[_]| table.peek(|machine| machine.make_room_for(some.len()));
-            _ = ops.chunks(BATCH).all(make_room);
+    let Some(table) = engine.table(frames[0].table()) else { return Ok(None) };
+    let limit = max_packet_size(engine.tables.memory());
+    let decoded = decode_ops(frames, link.incarnation, limit, buffer)?;
+    link.counters.ops_in.fetch_add(decoded.records().len() as u64, Relaxed);
+    let apply = |transactions: &[&[OpRef<'_>]]| {
+        arrived(engine, link, &table, table.take_in((origin, link.incarnation), transactions));
+    };
+    let mut pending = Vec::with_capacity(RawTable::RECORDS_PER_HOLD.min(decoded.records().len()));
+    let mut pending_records = 0;
+    for records in decoded.transactions() {
+        if pending_records > 0 && pending_records + records.len() > RawTable::RECORDS_PER_HOLD {
+            apply(&pending);
+            pending.clear();
+            pending_records = 0;
         }
-        table.take_in_batch((origin, link.incarnation), ops, frame)
-    });
-    arrived(engine, link, &table, arrival);
-    Some(table)
+        pending.push(records);
+        pending_records += records.len();
+    }
+    apply(&pending);
+    Ok(Some(table))
 }
 
 /// Requests a sync if ops of this link are missing.
@@ -235,14 +222,6 @@ fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: Ar
         // The ops that a paused table did not take are fetched by a sync after the pause.
         Arrival::Paused => {}
     }
-}
-
-fn decode<'a>(
-    link: &Link,
-    frame: &'a [u8],
-    replaces: &'a mut Vec<Dot>,
-) -> Result<Frame<'a>, LaneError> {
-    Ok(tombolo_wire::decode_frame(frame, link.incarnation, replaces)?)
 }
 
 /// Handles a frame of `length` bytes that is not an op.
@@ -257,9 +236,8 @@ fn on_frame(
         tracing::trace!(peer = link.peer.name, table, "receive: {message}");
     }
     match decoded {
-        // The data lane handles ops and batches earlier, and no node sends them on the control
-        // lane.
-        Frame::Op { .. } | Frame::Batch { .. } | Frame::Relayed { .. } => {}
+        // The data lane handles ops earlier, and no node sends them on the control lane.
+        Frame::Ops(_) => {}
         // These frames belong on the lane for topics.
         Frame::Published { .. } | Frame::Subscribers(_) | Frame::Used { .. } => {}
         Frame::Ping { sent } => link.pong(sent),
@@ -311,7 +289,7 @@ fn is_piece(message: &Message) -> bool {
     matches!(body, SyncBody::Chunk(_) | SyncBody::Done(_))
 }
 
-/// Loads the records of a sync piece's keys into the CPU cache, as [`take_in_ops`] does for ops.
+/// Loads the records of a sync piece's keys into the CPU cache, as a table does for ops.
 fn touch(engine: &Arc<Engine>, message: &Message) {
     if let Message::Sync { table, body: SyncBody::Chunk(chunk), .. } = message
         && let Some(table) = engine.table(*table)
@@ -326,7 +304,7 @@ pub(super) async fn run_control(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    let take_in = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
+    let take_in = |frame: &[u8]| match decode_frame(frame)? {
         // The envelope has an early copy of an item. The item itself comes on the topics lane.
         envelope @ Frame::Published { .. } => {
             engine.links.topics().on_frame(link, &envelope);
@@ -343,7 +321,7 @@ pub(super) async fn run_topics(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    let on_frame = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
+    let on_frame = |frame: &[u8]| match decode_frame(frame)? {
         Frame::Used { table, uses } => {
             engine.table(table).iter().for_each(|table| table.records().add_uses(&uses));
             Ok(())

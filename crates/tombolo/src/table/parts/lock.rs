@@ -10,6 +10,9 @@ use tokio::sync::Notify;
 
 /// Mutex that notifies a waiting task when it is unlocked and its contents have changes to report.
 /// So no code path that writes a table can forget the watchers.
+///
+/// The check for changes runs before each release of the lock, also during a panic. A table uses
+/// the check to queue the ops that its writer has left behind.
 pub(crate) struct BellLock<T> {
     inner: PatientMutex<T>,
     has_news: fn(&mut T) -> bool,

@@ -2,10 +2,8 @@
 
 use super::lines::Lines;
 use crate::mesh::link::Link;
-use crate::mesh::packets::Packet;
 use crate::mesh::send_ops;
 use crate::table::lists::{Entrance, Lists};
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{
@@ -13,7 +11,7 @@ use tombolo_core::{
 };
 use tombolo_data::{Keyspace, Outbox, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
-use tombolo_wire::Ops;
+use tombolo_wire::OpsEncoder;
 
 /// The core's table with its keyspace, and the links that its ops go to.
 pub(in crate::table) struct Machine {
@@ -32,29 +30,42 @@ pub(in crate::table) struct Machine {
     unkept: Entrance,
 }
 
-/// The attached peers of a table. It encodes each op once, and queues it on every link.
+/// The attached peers of a table, and the ops on their way to them.
+///
+/// Queueing a packet takes a checksum, and a lock for each link. So the commits of one writer, such
+/// as those of 32 pipelined commands, are encoded into one frame. [`Peers::take_last`] queues that
+/// frame when the writer has finished, and [`Machine::before_unlock`] does so after a panic.
+/// Without receivers, nothing is encoded.
 pub(in crate::table) struct Peers {
-    table: TableId,
     links: Vec<Arc<Link>>,
     /// The links that get this node's ops: all but those to the followers in other sites.
     receivers: Vec<Arc<Link>>,
     /// The sorted names of all peers, shared because each fully acknowledged write returns them.
     names: Arc<[String]>,
     /// Ops that are not queued yet.
-    outgoing: Ops,
+    ///
+    /// Invariant: `outgoing` is empty while the table is unlocked, and when `receivers` changes. So
+    /// whatever is queued later on a link, such as the reply to a request, follows these ops.
+    outgoing: OpsEncoder,
     /// Sequence number of the last op since [`Peers::take_last`].
     last: Option<u64>,
 }
 
 impl Outbox for Peers {
+    #[inline]
     fn add(&mut self, op: &OpRef<'_>) {
-        if !self.receivers.is_empty() {
-            self.outgoing.add(self.table, op);
+        if self.receivers.is_empty() {
+            return;
         }
+        if !self.outgoing.has_room_for(op) {
+            self.queue_ops();
+        }
+        self.outgoing.add(op);
     }
 
+    #[inline]
     fn send(&mut self, seq: u64, is_batch: bool) {
-        send_ops(self.table, &mut self.outgoing, is_batch, &self.receivers);
+        self.outgoing.end_commit(is_batch);
         self.last = Some(seq);
     }
 }
@@ -69,18 +80,26 @@ impl Peers {
         Arc::clone(&self.names)
     }
 
-    /// Returns the sequence number of the last op, if there was any since the last call.
+    /// Queues the collected ops on the links. Returns the sequence number of the last op, if there
+    /// was any since the last call.
     #[inline]
     pub(in crate::table) fn take_last(&mut self) -> Option<u64> {
+        self.queue_ops();
         self.last.take()
+    }
+
+    #[inline]
+    fn queue_ops(&mut self) {
+        if self.outgoing.records() > 0 {
+            send_ops(&mut self.outgoing, &self.receivers);
+        }
     }
 
     /// Frees the buffer in which ops are encoded. It has the size of the largest packet so far, up
     /// to 1 MiB.
     fn free_encoder(&mut self) {
-        if self.outgoing.count() == 0 {
-            self.outgoing = Ops::default();
-        }
+        self.queue_ops();
+        self.outgoing = OpsEncoder::new(self.outgoing.table());
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Vec<Arc<Link>>)) {
@@ -103,16 +122,14 @@ impl Machine {
         let unkept = lists.unkept.entrance(id);
         // A first round of upkeep gives the table the time base for remembering atomic operations.
         unkept.enter();
-        let outgoing = Ops::default();
         Machine {
             table,
             keyspace: Keyspace::new(rules).seeded(tombolo_platform::random()),
             peers: Peers {
-                table: id,
                 links: Vec::new(),
                 receivers: Vec::new(),
                 names: Arc::default(),
-                outgoing,
+                outgoing: OpsEncoder::new(id),
                 last: None,
             },
             lines: Lines::default(),
@@ -158,8 +175,10 @@ impl Machine {
         (&mut self.table, &mut self.lines)
     }
 
-    /// Runs before each release of the lock. Returns true if there are changes for watchers.
-    pub(in crate::table) fn note_changes(&mut self) -> bool {
+    /// Runs before each release of the lock, also during a panic. Returns true if there are changes
+    /// for watchers.
+    pub(in crate::table) fn before_unlock(&mut self) -> bool {
+        self.peers.queue_ops();
         if self.leads.load(Ordering::Relaxed) != self.table.leads() {
             self.leads.store(self.table.leads(), Ordering::Release);
         }
@@ -207,42 +226,48 @@ impl Machine {
     }
 
     fn choose_receivers(&mut self) {
-        let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation));
-        self.peers.receivers = chosen.cloned().collect();
         // A dropped table loses its receivers and gets no more garbage collection, but clients may
         // hold it.
         self.peers.free_encoder();
+        let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation));
+        self.peers.receivers = chosen.cloned().collect();
     }
 
-    /// Takes in the ops of one frame of the peer `from`. Returns true if the frame is to be
-    /// [passed on](Machine::pass_on).
+    /// Applies the records of one transaction of `origin`, which the peer `from` has sent. Returns
+    /// true if the transaction is to be [passed on](Machine::pass_on).
     #[inline]
     pub(in crate::table) fn take_in(
         &mut self,
-        from: Incarnation,
-        ops: &[OpRef<'_>],
-        is_batch: bool,
+        (origin, from): (Incarnation, Incarnation),
+        records: &[OpRef<'_>],
     ) -> (Arrival, bool) {
-        let Some(first) = ops.first() else { return (Arrival::InOrder, false) };
-        let arrival = match is_batch {
-            true => self.table.take_in_batch(from, ops),
-            false => self.table.take_in(from, first),
+        let arrival = match records {
+            [record] => self.table.take_in(from, record),
+            _ => self.table.take_in_batch(from, records),
         };
-        (arrival, !self.table.relays(first.entry.dot.origin, from, arrival).is_empty())
+        (arrival, !self.table.relays(origin, from, arrival).is_empty())
     }
 
-    /// Queues frames of ops for the peers that follow the leader through this node. That needs the
+    /// Queues transactions for the peers that follow the leader through this node. That needs the
     /// lock, so that they stay ahead of this node's next op.
+    ///
+    /// The transactions are encoded again, because they may be only some of those of their frames.
     pub(in crate::table) fn pass_on(
         &self,
         (origin, from): (Incarnation, Incarnation),
-        frames: &[&[u8]],
+        transactions: &[&[OpRef<'_>]],
     ) {
         let children = self.table.relays(origin, from, Arrival::InOrder);
-        let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
-        for link in self.peers.links.iter().filter(|link| children.contains(&link.incarnation)) {
-            link.data.push_ops(self.peers.table, &packet, frames.len() as u64);
+        let links = || self.peers.links.iter().filter(|link| children.contains(&link.incarnation));
+        let mut relayed = OpsEncoder::relaying(self.peers.outgoing.table());
+        for records in transactions {
+            if !relayed.has_room_for(&records[0]) {
+                send_ops(&mut relayed, links());
+            }
+            records.iter().for_each(|record| relayed.add(record));
+            relayed.end_commit(true);
         }
+        send_ops(&mut relayed, links());
     }
 
     /// Checks if this node may evict in the table. Returns the answer if it has changed.

@@ -1,4 +1,7 @@
 //! Nodes beside an insider: a peer that knows the secret, and sends what no node sends.
+//! The insider also shows which frames a node sends to its peers.
+
+mod ops;
 
 use crate::mesh::handshake::{HandshakeError, Local, Peer};
 use crate::mesh::security::{self, Connection};
@@ -12,7 +15,7 @@ use tombolo_core::{
 };
 use tombolo_status::ClusterState;
 use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
-use tombolo_wire::{encode_message, encode_op};
+use tombolo_wire::{OpsEncoder, PACKET_HEAD, encode_message};
 
 pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
     let start = Instant::now();
@@ -117,6 +120,8 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         ("late", Lane::Control, made_up(1, u64::MAX)),
         ("later", Lane::Control, made_up(1, u64::MAX / 2)),
         ("far", Lane::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
+        // A frame of ops whose only record continues an op that has not begun.
+        ("ops", Lane::Data, ops::frame(TableId::of("t"), 1, &[0])),
         (
             "names",
             Lane::Data,
@@ -228,7 +233,9 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let write = |out: &mut Vec<u8>| {
         encode_message(out, &declare);
         encode_message(out, &Message::Attach { table: id, seq: 0 });
-        encode_op(out, id, &op);
+        let mut ops = OpsEncoder::new(id);
+        ops.add(&op);
+        out.extend_from_slice(&ops.finish()[PACKET_HEAD..]);
     };
     insider.send(Lane::Data, write).await;
     until("the record came", || table.get(key).is_some()).await;

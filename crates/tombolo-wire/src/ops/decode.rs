@@ -1,0 +1,398 @@
+//! Validates frames of ops, and expands them to the records that the core applies.
+//!
+//! Values and the keys of strings are borrowed from the frames. The keys of the records of
+//! collections, and the lists of dots, are built in an [`OpsBuffer`].
+
+use super::layout::{
+    AFTER, ALL_RARE, BEGINS, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,
+    ORIGINAL, OUTCOME, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, SAME_OP, STAMP, distance,
+    may_continue_op,
+};
+use super::record_key::{PartName, RecordKey};
+use crate::answered::read_answered;
+use crate::error::{DecodeError, Problem};
+use crate::frame::MAX_FRAME;
+use crate::parts::{LAST_SEQ, read_dot, read_original, read_table};
+use crate::read::{Read, Reader};
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
+
+/// Bytes that each record counts for the limit of [`decode_ops`], besides its key, value and dots.
+const RECORD_BYTES: usize = 48;
+
+/// Largest number of records for which memory is reserved because a frame announces them.
+const MAX_RESERVED: usize = 256;
+
+/// A frame of ops whose header is valid. [`decode_ops`] checks the rest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OpsFrame<'a> {
+    table: TableId,
+    /// Invariant: `1 <= records <= body.len()`, and the last record's number is a valid one.
+    records: usize,
+    first_seq: u64,
+    relayed_for: Option<Incarnation>,
+    body: &'a [u8],
+}
+
+impl<'a> OpsFrame<'a> {
+    /// Reads the header of a frame, beginning with its kind. `None` if the frame has no ops.
+    ///
+    /// # Errors
+    ///
+    /// [`DecodeError`] if the frame is of a kind for ops, but its header is invalid.
+    #[inline]
+    pub fn parse(frame: &'a [u8]) -> Result<Option<OpsFrame<'a>>, DecodeError> {
+        let [kind @ (OPS | RELAYED_OPS), rest @ ..] = frame else { return Ok(None) };
+        let mut reader = Reader::new("ops", rest);
+        let table = read_table(&mut reader)?;
+        let count = reader.u64("records")?;
+        let first_seq = reader.u64("sequence numbers")?;
+        let relayed_for = match *kind {
+            RELAYED_OPS => Some(Incarnation(reader.u64("origin")?)),
+            _ => None,
+        };
+        let body = reader.remainder();
+        if count == 0 {
+            return Err(reader.unknown("records", count));
+        }
+        if count > body.len() as u64 {
+            return Err(reader.error("records", Problem::Count { count }));
+        }
+        let last_seq = first_seq.saturating_add(count - 1);
+        if last_seq > LAST_SEQ {
+            return Err(reader.error("sequence numbers", Problem::Beyond(last_seq)));
+        }
+        Ok(Some(OpsFrame { table, records: count as usize, first_seq, relayed_for, body }))
+    }
+
+    /// Returns the table of the ops.
+    pub fn table(&self) -> TableId {
+        self.table
+    }
+
+    /// Returns the number of records, which is at least 1.
+    pub fn records(&self) -> usize {
+        self.records
+    }
+
+    /// Returns the node that has made the writes, if the sender only passes them on.
+    pub fn relayed_for(&self) -> Option<Incarnation> {
+        self.relayed_for
+    }
+}
+
+/// The memory that decoded records borrow, besides their frames. It can be used again.
+#[derive(Default, Debug)]
+pub struct OpsBuffer {
+    keys: Vec<u8>,
+    dots: Vec<Dot>,
+    extents: Vec<RecordExtent>,
+}
+
+/// Where the parts of a record end in an [`OpsBuffer`]. They begin where those of the previous
+/// record end.
+#[derive(Debug)]
+struct RecordExtent {
+    /// A record whose key is borrowed from the frame has no bytes in [`OpsBuffer::keys`].
+    key_end: usize,
+    after_end: usize,
+    replaces_end: usize,
+    /// The [`BEGINS`] bits of the record's flags.
+    begins: u8,
+}
+
+/// The records of some frames, in their order.
+#[derive(Debug)]
+pub struct DecodedOps<'a> {
+    records: Vec<OpRef<'a>>,
+    /// Invariant: there is one extent for each record, and the first begins a commit.
+    extents: &'a [RecordExtent],
+}
+
+/// The records that a writer has committed together.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Commit<'a> {
+    /// At least one record. Their dots are consecutive.
+    pub records: &'a [OpRef<'a>],
+    /// True if there are several records, and readers must see all of them at once.
+    pub is_atomic: bool,
+}
+
+impl DecodedOps<'_> {
+    /// Returns all records.
+    pub fn records(&self) -> &[OpRef<'_>] {
+        &self.records
+    }
+
+    /// Returns the number of ops, each of which has one or more records of one key.
+    pub fn count_ops(&self) -> usize {
+        self.extents.iter().filter(|extent| extent.begins != SAME_OP).count()
+    }
+
+    /// Returns the records in the groups in which they were committed.
+    pub fn commits(&self) -> impl Iterator<Item = Commit<'_>> {
+        let mut rest = self.records();
+        self.extents.chunk_by(|_, next| next.begins < NEW_COMMIT).map(move |extents| {
+            let (records, later) = rest.split_at(extents.len());
+            rest = later;
+            Commit { records, is_atomic: extents[0].begins == NEW_ATOMIC_COMMIT }
+        })
+    }
+
+    /// Returns the smallest groups of records that a receiver may apply: each atomic commit, and
+    /// each other record by itself.
+    pub fn transactions(&self) -> impl Iterator<Item = &[OpRef<'_>]> {
+        self.commits().flat_map(|Commit { records, is_atomic }| {
+            records.chunks(if is_atomic { records.len() } else { 1 })
+        })
+    }
+}
+
+/// Decodes `frames` of the peer `from`.
+///
+/// A frame may expand to `limit` bytes. Each record counts with its key, its value, 16 bytes for
+/// each dot that it names, and 48 bytes for its other fields.
+///
+/// # Errors
+///
+/// [`DecodeError`] if any frame is invalid, with [`Problem::Expands`] if it exceeds the limit.
+pub fn decode_ops<'a>(
+    frames: &[OpsFrame<'a>],
+    from: Incarnation,
+    limit: usize,
+    buffer: &'a mut OpsBuffer,
+) -> Result<DecodedOps<'a>, DecodeError> {
+    buffer.keys.clear();
+    buffer.dots.clear();
+    buffer.extents.clear();
+    let reserved = frames.iter().map(OpsFrame::records).sum::<usize>().min(MAX_RESERVED);
+    buffer.extents.reserve(reserved);
+    let mut records = Vec::with_capacity(reserved);
+    for frame in frames {
+        let mut decoder = FrameDecoder::new(frame, from, limit, buffer);
+        for _ in 0..frame.records {
+            records.push(decoder.read_record()?);
+        }
+        decoder.end_commit()?;
+        decoder.reader.end()?;
+    }
+    // The buffer may have moved while it grew, so the records can borrow from it only now.
+    let OpsBuffer { keys, dots, extents } = &*buffer;
+    let mut key_start = 0;
+    let mut dots_start = 0;
+    for (record, extent) in records.iter_mut().zip(extents) {
+        if extent.key_end > key_start {
+            record.key = &keys[key_start..extent.key_end];
+        }
+        record.after = &dots[dots_start..extent.after_end];
+        record.replaces = &dots[extent.after_end..extent.replaces_end];
+        key_start = extent.key_end;
+        dots_start = extent.replaces_end;
+    }
+    Ok(DecodedOps { records, extents })
+}
+
+/// The state between two records of a frame. It mirrors that of the encoder, and refuses every
+/// choice that the encoder would not have made. So a frame has exactly one encoding.
+struct FrameDecoder<'a, 'b> {
+    reader: Reader<'a>,
+    buffer: &'b mut OpsBuffer,
+    limit: usize,
+    /// The size of the records so far, as [`decode_ops`] counts it.
+    expanded: usize,
+    next_dot: Dot,
+    last_stamp: Stamp,
+    last_epoch: u8,
+    /// The [`BEGINS`] bits of the previous record.
+    last_begins: u8,
+    op_key: &'a [u8],
+    /// Number of records in the open op, or 0 before the first record.
+    op_records: usize,
+    /// Number of bytes that were left in the frame when the open op began.
+    left_before_op: usize,
+}
+
+impl<'a, 'b> FrameDecoder<'a, 'b> {
+    fn new(
+        frame: &OpsFrame<'a>,
+        from: Incarnation,
+        limit: usize,
+        buffer: &'b mut OpsBuffer,
+    ) -> FrameDecoder<'a, 'b> {
+        FrameDecoder {
+            reader: Reader::new("ops", frame.body),
+            buffer,
+            limit,
+            expanded: 0,
+            next_dot: Dot { origin: frame.relayed_for.unwrap_or(from), seq: frame.first_seq },
+            last_stamp: Stamp(0),
+            last_epoch: 0,
+            last_begins: SAME_OP,
+            op_key: &[],
+            op_records: 0,
+            left_before_op: frame.body.len(),
+        }
+    }
+
+    /// Reads the next record. What it borrows from the buffer is left out.
+    #[inline]
+    fn read_record(&mut self) -> Read<OpRef<'a>> {
+        let left_before = self.reader.left();
+        let flags = self.reader.u8("flags")?;
+        let rare = if flags & RARE == 0 { 0 } else { self.read_rare_flags()? };
+        self.enter_op(flags & BEGINS, left_before)?;
+        let part = self.optional(flags & PART, |reader| {
+            Ok(PartName { role: reader.u8("role")?, name: reader.bytes("name")? })
+        })?;
+        let stamp = self.read_stamp(flags)?;
+        let expires = self.optional(flags & EXPIRES, |reader| reader.u64("expires").map(Millis))?;
+        let mark = self.read_mark(rare)?;
+        let request = self.optional(rare & REQUEST, read_answered)?;
+        if rare & AFTER != 0 {
+            self.read_dots("after")?;
+        }
+        let after_end = self.buffer.dots.len();
+        if flags & REPLACES != 0 {
+            self.read_dots("replaces")?;
+        }
+        let value = self.optional(flags & HAS_VALUE, |reader| reader.bytes("value"))?;
+        self.build_key(part, value.map_or(0, <[u8]>::len))?;
+
+        let OpsBuffer { keys, dots, extents } = &mut *self.buffer;
+        let begins = flags & BEGINS;
+        let key_end = keys.len();
+        extents.push(RecordExtent { key_end, after_end, replaces_end: dots.len(), begins });
+        let entry = EntryRef { dot: self.next_dot, stamp, mark, expires, value };
+        self.next_dot.seq += 1;
+        Ok(OpRef { key: self.op_key, entry, replaces: &[], after: &[], request })
+    }
+
+    /// Reads a field if its `flag` is not 0.
+    #[inline]
+    fn optional<T>(
+        &mut self,
+        flag: u8,
+        read: impl FnOnce(&mut Reader<'a>) -> Read<T>,
+    ) -> Read<Option<T>> {
+        if flag == 0 { Ok(None) } else { read(&mut self.reader).map(Some) }
+    }
+
+    fn read_rare_flags(&mut self) -> Read<u8> {
+        match self.reader.u8("rare flags")? {
+            rare if rare == 0 || rare & !ALL_RARE != 0 => {
+                Err(self.reader.unknown("rare flags", rare))
+            }
+            rare => Ok(rare),
+        }
+    }
+
+    /// Adds a record to the open op, or reads the key of the op that the record `begins`.
+    #[inline]
+    fn enter_op(&mut self, begins: u8, left_before: usize) -> Read<()> {
+        if begins >= NEW_COMMIT {
+            self.end_commit()?;
+        } else if self.op_records == 0 {
+            return Err(self.reader.unknown("flags of the first record", begins));
+        }
+        self.last_begins = begins;
+        let op_bytes = self.left_before_op - left_before;
+        let may_continue = may_continue_op(self.op_key.len(), self.op_records, op_bytes);
+        if begins == SAME_OP {
+            let limit = self.op_records;
+            self.op_records += 1;
+            let too_many = Problem::Many { count: self.op_records, limit };
+            return if may_continue { Ok(()) } else { Err(self.reader.error("op", too_many)) };
+        }
+        let key = self.reader.bytes("key")?;
+        if begins == NEW_OP && may_continue && key == self.op_key {
+            return Err(self.reader.error("key", Problem::Redundant));
+        }
+        self.op_key = key;
+        self.op_records = 1;
+        self.left_before_op = left_before;
+        Ok(())
+    }
+
+    /// Refuses a commit of a single record that is marked as atomic.
+    #[inline]
+    fn end_commit(&self) -> Read<()> {
+        match self.last_begins {
+            NEW_ATOMIC_COMMIT => Err(self.reader.error("atomic commit", Problem::Redundant)),
+            _ => Ok(()),
+        }
+    }
+
+    #[inline]
+    fn read_stamp(&mut self, flags: u8) -> Read<Stamp> {
+        let usual = self.last_stamp.0.wrapping_add(1);
+        let sent = self.optional(flags & STAMP, |reader| reader.u64("stamp"))?;
+        if sent == Some(usual) {
+            return Err(self.reader.error("stamp", Problem::Redundant));
+        }
+        self.last_stamp = Stamp(sent.unwrap_or(usual));
+        Ok(self.last_stamp)
+    }
+
+    #[inline]
+    fn read_mark(&mut self, rare: u8) -> Read<Mark> {
+        if let Some(epoch) = self.optional(rare & EPOCH, |reader| reader.u8("epoch"))?
+            && epoch == std::mem::replace(&mut self.last_epoch, epoch)
+        {
+            return Err(self.reader.error("epoch", Problem::Redundant));
+        }
+        let owner = self.optional(rare & OWNER, |reader| reader.u64("owner").map(Incarnation))?;
+        let original =
+            self.optional(rare & ORIGINAL, |reader| read_original(reader, "original"))?;
+        Ok(Mark { epoch: self.last_epoch, outcome: rare & OUTCOME != 0, owner, original })
+    }
+
+    /// Appends a list of dots to the buffer.
+    #[inline]
+    fn read_dots(&mut self, field: &'static str) -> Read<()> {
+        let count = self.reader.count(field, 1)?;
+        if count == 0 {
+            return Err(self.reader.error(field, Problem::Redundant));
+        }
+        self.expand(count.saturating_mul(size_of::<Dot>()))?;
+        let own = self.next_dot;
+        for _ in 0..count {
+            let dot = match self.reader.varint(field)? {
+                0 => match read_dot(&mut self.reader, field)? {
+                    dot if distance(dot, own) == 0 => dot,
+                    _ => return Err(self.reader.error(field, Problem::Redundant)),
+                },
+                distance if distance <= own.seq => Dot { seq: own.seq - distance, ..own },
+                distance => return Err(self.reader.unknown(field, distance)),
+            };
+            self.buffer.dots.push(dot);
+        }
+        Ok(())
+    }
+
+    /// Checks the size of a record, and appends its key to the buffer unless it is that of the op.
+    #[inline]
+    fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> Read<()> {
+        let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
+        if length > MAX_FRAME {
+            return Err(self.reader.error("record", Problem::Length { length, limit: MAX_FRAME }));
+        }
+        self.expand(RECORD_BYTES + length)?;
+        match part {
+            Some(part) => part.join(self.op_key, &mut self.buffer.keys),
+            None if RecordKey::split(self.op_key).part.is_some() => {
+                return Err(self.reader.error("key", Problem::Redundant));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Counts `bytes` for the limit, before they are allocated.
+    #[inline]
+    fn expand(&mut self, bytes: usize) -> Read<()> {
+        self.expanded = self.expanded.saturating_add(bytes);
+        if self.expanded > self.limit {
+            return Err(self.reader.error("records", Problem::Expands { size: self.expanded }));
+        }
+        Ok(())
+    }
+}

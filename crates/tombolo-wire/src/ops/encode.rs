@@ -1,0 +1,275 @@
+//! Collects the records of several commits in one frame of ops.
+
+use super::layout::{
+    AFTER, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS, ORIGINAL,
+    OUTCOME, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, SAME_OP, STAMP, distance,
+    may_continue_op,
+};
+use super::record_key::RecordKey;
+use crate::answered::write_answered;
+use crate::frame::{LENGTH_BYTES, length_of};
+use crate::packet::{LARGE_PACKET, PACKET_HEAD, seal};
+use crate::parts::{write_dot, write_original};
+use crate::write;
+use std::borrow::Cow;
+use std::ops::Range;
+use tombolo_core::{Dot, Incarnation, OpRef, Stamp, TableId};
+
+/// Number of records from which a frame takes no further commit.
+const FULL_RECORDS: u64 = 256;
+
+/// Size in bytes that the first record of a further commit may fill a packet to. A larger packet
+/// might have to be sent in fragments.
+const FULL_BYTES: usize = 16 * 1024;
+
+/// Offset in the packet of the number of records, which follows the frame's length, kind and table.
+const COUNT_AT: usize = PACKET_HEAD + LENGTH_BYTES + 1 + 8;
+
+/// Encoder of a packet with one frame of ops. Keep it between packets, so that small ones need no
+/// allocation.
+///
+/// Call [`add`](Self::add) for each record, and [`end_commit`](Self::end_commit) after each
+/// transaction. Call [`finish`](Self::finish) at the end, and whenever
+/// [`has_room_for`](Self::has_room_for) refuses a record.
+#[derive(Debug)]
+pub struct OpsEncoder {
+    table: TableId,
+    kind: u8,
+    /// The packet, without its lengths, its checksum and the number of its records.
+    bytes: Vec<u8>,
+    /// Number of records in `bytes`. While it is 0, only `table` and `kind` have a meaning.
+    records: u64,
+    next_dot: Dot,
+    last_stamp: Stamp,
+    last_epoch: u8,
+    /// Offset of the flags of the open commit's first record.
+    commit_start: usize,
+    /// Number of records in the open commit, or 0 if there is none.
+    commit_records: usize,
+    last_op: OpExtent,
+}
+
+/// The place of an op in the packet.
+#[derive(Default, Debug)]
+struct OpExtent {
+    start: usize,
+    key: Range<usize>,
+    records: usize,
+}
+
+impl OpsEncoder {
+    /// Creates an encoder for this node's own writes to `table`. Their origin is not sent, because
+    /// it is the sender.
+    pub fn new(table: TableId) -> OpsEncoder {
+        OpsEncoder {
+            table,
+            kind: OPS,
+            bytes: Vec::new(),
+            records: 0,
+            next_dot: Dot { origin: Incarnation::NOBODY, seq: 0 },
+            last_stamp: Stamp(0),
+            last_epoch: 0,
+            commit_start: 0,
+            commit_records: 0,
+            last_op: OpExtent::default(),
+        }
+    }
+
+    /// Creates an encoder for writes of another node that this node passes on.
+    pub fn relaying(table: TableId) -> OpsEncoder {
+        OpsEncoder { kind: RELAYED_OPS, ..OpsEncoder::new(table) }
+    }
+
+    /// Returns the table of the ops.
+    pub fn table(&self) -> TableId {
+        self.table
+    }
+
+    /// Returns the number of records since the last [`finish`](Self::finish).
+    #[inline]
+    pub fn records(&self) -> u64 {
+        self.records
+    }
+
+    /// Returns false if `record` should begin a new frame, because this one is full or its dots do
+    /// not lead up to that of `record`. A commit is never cut, however large it is.
+    #[inline]
+    pub fn has_room_for(&self, record: &OpRef<'_>) -> bool {
+        if self.records == 0 || self.commit_records > 0 {
+            return true;
+        }
+        let size = record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
+        record.entry.dot == self.next_dot
+            && self.records < FULL_RECORDS
+            && self.bytes.len() + size <= FULL_BYTES
+    }
+
+    /// Appends a record to the open commit, or begins a commit with it.
+    ///
+    /// # Panics
+    ///
+    /// If the frame has records, and the dot of `record` does not follow that of the last one.
+    pub fn add(&mut self, record: &OpRef<'_>) {
+        let entry = &record.entry;
+        if self.records == 0 {
+            self.begin_frame(entry.dot);
+        }
+        assert_eq!(entry.dot, self.next_dot, "the dots of a frame have no gap");
+        let RecordKey { key, part } = RecordKey::split(record.key);
+        let start = self.bytes.len();
+        let begins = self.place_of(key);
+        let rare = self.rare_flags(record);
+        let has_stamp = entry.stamp.0 != self.last_stamp.0.wrapping_add(1);
+        let flags = begins
+            | flag(HAS_VALUE, entry.value.is_some())
+            | flag(PART, part.is_some())
+            | flag(REPLACES, !record.replaces.is_empty())
+            | flag(STAMP, has_stamp)
+            | flag(EXPIRES, entry.expires.is_some())
+            | flag(RARE, rare != 0);
+
+        let out = &mut self.bytes;
+        out.push(flags);
+        if rare != 0 {
+            out.push(rare);
+        }
+        if begins != SAME_OP {
+            write::bytes(out, key);
+            self.last_op = OpExtent { start, key: out.len() - key.len()..out.len(), records: 0 };
+        }
+        if let Some(part) = part {
+            out.push(part.role);
+            write::bytes(out, part.name);
+        }
+        if has_stamp {
+            write::u64(out, entry.stamp.0);
+        }
+        if let Some(expires) = entry.expires {
+            write::u64(out, expires.0);
+        }
+        if rare != 0 {
+            write_rare_fields(out, record, rare);
+        }
+        write_nonempty_dots(out, record.replaces, entry.dot);
+        if let Some(value) = entry.value {
+            write::bytes(out, value);
+        }
+
+        if begins == NEW_COMMIT {
+            self.commit_start = start;
+        }
+        self.records += 1;
+        self.commit_records += 1;
+        self.last_op.records += 1;
+        self.next_dot.seq += 1;
+        self.last_stamp = entry.stamp;
+        self.last_epoch = entry.mark.epoch;
+    }
+
+    fn begin_frame(&mut self, first: Dot) {
+        self.bytes.clear();
+        self.bytes.extend_from_slice(&[0; PACKET_HEAD + LENGTH_BYTES]);
+        self.bytes.push(self.kind);
+        write::u64(&mut self.bytes, self.table.0);
+        write::u64(&mut self.bytes, 0);
+        write::u64(&mut self.bytes, first.seq);
+        if self.kind == RELAYED_OPS {
+            write::u64(&mut self.bytes, first.origin.0);
+        }
+        self.next_dot = first;
+        self.last_stamp = Stamp(0);
+        self.last_epoch = 0;
+    }
+
+    /// Returns what the next record begins, if it belongs to `key`.
+    #[inline]
+    fn place_of(&self, key: &[u8]) -> u8 {
+        if self.commit_records == 0 {
+            return NEW_COMMIT;
+        }
+        let op = &self.last_op;
+        let continues = self.bytes[op.key.clone()] == *key
+            && may_continue_op(key.len(), op.records, self.bytes.len() - op.start);
+        if continues { SAME_OP } else { NEW_OP }
+    }
+
+    #[inline]
+    fn rare_flags(&self, record: &OpRef<'_>) -> u8 {
+        let mark = &record.entry.mark;
+        flag(OUTCOME, mark.outcome)
+            | flag(EPOCH, mark.epoch != self.last_epoch)
+            | flag(OWNER, mark.owner.is_some())
+            | flag(ORIGINAL, mark.original.is_some())
+            | flag(REQUEST, record.request.is_some())
+            | flag(AFTER, !record.after.is_empty())
+    }
+
+    /// Ends the open commit, if there is one. With `is_atomic`, the readers of a receiver see all
+    /// of its records at once.
+    #[inline]
+    pub fn end_commit(&mut self, is_atomic: bool) {
+        // A single record is atomic anyway, and a receiver applies it faster without a batch.
+        if std::mem::take(&mut self.commit_records) > 1 && is_atomic {
+            self.bytes[self.commit_start] |= NEW_ATOMIC_COMMIT;
+        }
+    }
+
+    /// Returns the packet, or no bytes if there are no records, and begins anew. A packet above
+    /// [`LARGE_PACKET`] is given away, so that links can share it without a copy.
+    ///
+    /// A commit that is still open, because its writer has panicked, ends as an atomic one.
+    pub fn finish(&mut self) -> Cow<'_, [u8]> {
+        self.end_commit(true);
+        let records = std::mem::take(&mut self.records);
+        if records == 0 {
+            return Cow::Borrowed(&[]);
+        }
+        let length = length_of(self.bytes.len() - PACKET_HEAD - LENGTH_BYTES);
+        self.bytes[PACKET_HEAD..][..LENGTH_BYTES].copy_from_slice(&length);
+        self.bytes[COUNT_AT..][..8].copy_from_slice(&records.to_le_bytes());
+        seal(&mut self.bytes);
+        if self.bytes.len() <= LARGE_PACKET {
+            return Cow::Borrowed(&self.bytes);
+        }
+        let mut packet = std::mem::take(&mut self.bytes);
+        packet.shrink_to_fit();
+        Cow::Owned(packet)
+    }
+}
+
+#[inline]
+fn flag(bit: u8, is_set: bool) -> u8 {
+    u8::from(is_set) * bit
+}
+
+fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
+    let mark = &record.entry.mark;
+    if rare & EPOCH != 0 {
+        out.push(mark.epoch);
+    }
+    if let Some(owner) = mark.owner {
+        write::u64(out, owner.0);
+    }
+    if let Some(original) = mark.original {
+        write_original(out, original);
+    }
+    if let Some(request) = &record.request {
+        write_answered(out, request);
+    }
+    write_nonempty_dots(out, record.after, record.entry.dot);
+}
+
+/// Writes a list of dots for the record with the dot `own`, or nothing if the list is empty.
+#[inline]
+fn write_nonempty_dots(out: &mut Vec<u8>, dots: &[Dot], own: Dot) {
+    if dots.is_empty() {
+        return;
+    }
+    write::list(out, dots, |out, dot| {
+        let distance = distance(*dot, own);
+        write::varint(out, distance);
+        if distance == 0 {
+            write_dot(out, *dot);
+        }
+    });
+}
