@@ -227,6 +227,12 @@ impl<'a> Transaction<'a> {
         self.meter = Some(meter);
     }
 
+    /// Removes the meter, so that the caller can pass it to its next transaction.
+    #[inline]
+    pub fn take_meter(&mut self) -> Option<Meter> {
+        self.meter.take()
+    }
+
     /// The meter of the transaction's work, if it has one.
     #[inline]
     pub fn meter(&self) -> Option<&Meter> {

@@ -1,7 +1,7 @@
 //! The commands of Redis on Tombolo's data, without sockets.
 //!
 //! A command is one function on a [`Transaction`](tombolo_data::Transaction), and one row with all
-//! its facts ([`spec`]). One executor runs it: alone ([`execute`]), or in a pipeline, in EXEC or in
+//! its facts ([`spec`]). One [`Executor`] runs it: alone, or in a pipeline, in EXEC or in
 //! a script ([`serve`]). So its result is the same in all of them, and on every node.
 //!
 //! Each module uses only those before it: [`protocol`], [`spec`], [`lua`], [`rdb`], the commands,
@@ -21,8 +21,8 @@ pub use commands::{EVENT_CHANNELS, OWN_TOPICS, SHARD_TOPICS, check_publish};
 pub use commands::{LEASE_ROWS, check_flush_mode, pong};
 pub use execute::{Announces, Errand, Manners, Ticket, Waiters, Yields, notification};
 pub use execute::{
-    Answer, Call, Called, Ended, Header, Host, Message, Notes, PIPELINE_REPLIES, PROCEDURE,
-    Portions, Refusal, Replies, Source, execute, serve,
+    Answer, Call, Called, Ended, Executor, Header, Host, Message, Notes, PIPELINE_REPLIES,
+    PROCEDURE, Portions, Refusal, Replies, Source, serve,
 };
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;

@@ -111,6 +111,11 @@ impl CommandTable {
         if spec.subcommands == 0 || args.len() == 1 {
             return Ok(Some(spec));
         }
+        self.resolve_subcommand(spec, args)
+    }
+
+    #[inline(never)]
+    fn resolve_subcommand(&self, spec: &Spec, args: Args<'_>) -> Result<Option<&Spec>, Failure> {
         let found = self.find_subcommand(spec, args.at(1));
         found.map(Some).ok_or_else(|| Failure::UnknownSubcommand {
             command: spec.name.to_ascii_uppercase(),
@@ -120,10 +125,16 @@ impl CommandTable {
 
     /// Returns the command that a client needs the rights to: the one inside TOMBOLO WITH, and any
     /// other itself.
+    #[inline]
     pub fn checked_as<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
         if !spec.has(WRAPS) || !spec.takes(args.len()) {
             return (spec, args);
         }
+        self.wrapped(spec, args)
+    }
+
+    #[cold]
+    fn wrapped<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
         let inner = args.inner(WITH_WORDS);
         let found = self.find(inner.at(0)).filter(|found| found.takes(inner.len()));
         found.map_or((spec, args), |found| (found, inner))

@@ -110,6 +110,7 @@ pub mod raw {
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
     pub use crate::table::lease_admin::GrantedLease;
+    pub use crate::table::transaction_batch::TransactionBatch;
     pub use crate::table::write::{Call, ForwardReason, LocalOutcome};
     pub use crate::table::{RawTable, Value};
     pub use crate::topics::LocalTopics;

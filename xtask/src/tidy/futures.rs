@@ -13,7 +13,7 @@ const OF_THE_NODE: [&str; 12] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
-    "insider.rs",
+    "insider/",
     "mesh/handshake",
     "mesh/security.rs",
     "node/tests.rs",

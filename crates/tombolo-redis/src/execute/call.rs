@@ -4,7 +4,7 @@
 
 use tombolo_data::Transaction;
 
-use super::{answer::Trailer, executor::Executor, header::Header, host::Host, notes::Notes};
+use super::{answer::Trailer, executor::Executor, header::Header, host::Host};
 use crate::{
     protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
     spec::{Executed, Run, WRITE},
@@ -68,8 +68,7 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) ->
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
     transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));
-    let mut notes = Notes::default();
-    let executor = Executor::new(host, &header, &mut notes);
+    let executor = Executor::new(host, &header);
     let mut serving = Serving {
         executor,
         reply: Reply::new(header.protocol),
@@ -78,7 +77,7 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) ->
     };
     let stopped = serving.all(transaction, commands);
     let Serving { executor, reply, lengths, .. } = serving;
-    drop(executor);
+    let notes = executor.notes;
     match stopped.err().flatten().filter(|_| lengths.is_empty()) {
         None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
         Some(Failure::Behind) => Trailer::Behind.append_to(Vec::new()),

@@ -45,31 +45,16 @@ fn halt_of(transaction: &Transaction<'_>) -> Option<Failure> {
     })
 }
 
-/// Executes one command, whose number of words and rights the caller has checked.
-///
-/// # Errors
-///
-/// If the command fails, or its reply exceeds the limit. It has then changed neither the
-/// transaction nor `reply`. After [`Failure::Elsewhere`], execute the script again in that
-/// database, and after [`Failure::Long`] with another allowance.
-#[inline]
-pub fn execute(
-    transaction: &mut Transaction<'_>,
-    host: &Host<'_>,
-    header: &Header<'_>,
-    spec: &Spec,
-    args: Args<'_>,
-    reply: &mut Reply,
-    notes: &mut Notes,
-) -> Result<Executed, Failure> {
-    Executor::new(host, header, notes).run(transaction, spec, args, reply)
+#[inline(never)]
+fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
+    transaction.prefetch(spec.keys_of(args).take(PREFETCHED));
 }
 
-/// The state that the commands of one transaction share.
-pub(super) struct Executor<'e> {
+/// Executes the commands of one client: those of a batch, or those of a call.
+pub struct Executor<'e> {
     host: &'e Host<'e>,
     pub(super) header: &'e Header<'e>,
-    pub(super) notes: &'e mut Notes,
+    pub(super) notes: Notes,
     /// The state of the notes when the running script began.
     script_began: Mark,
     /// The limits of the scripts, from the first one on.
@@ -93,21 +78,20 @@ pub(super) struct Executor<'e> {
     shown: usize,
     /// Total size of the messages and the read keys that are noted for scripts, in bytes.
     noted: usize,
+    /// True once a command has changed more than `has_begun` and the numbers of hits and misses.
+    has_rare_state: bool,
 }
 
 impl<'e> Executor<'e> {
+    /// Creates an executor for commands that all run under the conditions of `header`.
     #[inline]
-    pub(super) fn new(
-        host: &'e Host<'e>,
-        header: &'e Header<'e>,
-        notes: &'e mut Notes,
-    ) -> Executor<'e> {
+    pub fn new(host: &'e Host<'e>, header: &'e Header<'e>) -> Executor<'e> {
         let Header { rights, selected, shown, .. } = *header;
         let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, host.commands)));
         Executor {
             host,
             header,
-            notes,
+            notes: Notes::default(),
             script_began: Mark::default(),
             limits: None,
             user,
@@ -119,7 +103,45 @@ impl<'e> Executor<'e> {
             is_script: false,
             shown,
             noted: 0,
+            has_rare_state: false,
         }
+    }
+
+    /// Executes one command as the only one of its transaction. The caller has checked the number
+    /// of its arguments, and its ACL permissions. Nothing of an earlier command or attempt carries
+    /// over, so take the [notes](Executor::notes) before the next call.
+    ///
+    /// # Errors
+    ///
+    /// If the command fails, or its reply exceeds the limit. It has then changed neither the
+    /// transaction nor `reply`. After [`Failure::Elsewhere`], execute the script again in that
+    /// database, and after [`Failure::Long`] with another allowance.
+    #[inline]
+    pub fn execute(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Executed, Failure> {
+        if self.has_rare_state {
+            self.reset();
+        }
+        self.has_begun = false;
+        self.notes.hits = 0;
+        self.notes.misses = 0;
+        self.run(transaction, spec, args, reply)
+    }
+
+    /// Returns what the latest command has left to the client's node.
+    #[inline]
+    pub fn notes(&mut self) -> &mut Notes {
+        &mut self.notes
+    }
+
+    #[cold]
+    fn reset(&mut self) {
+        *self = Executor::new(self.host, self.header);
     }
 
     /// Begins the next command of a pipeline, or the next EXEC.
@@ -219,6 +241,7 @@ impl<'e> Executor<'e> {
         reply: &mut Reply,
     ) -> Result<Executed, Failure> {
         let ticket = self.ticket.take();
+        self.has_rare_state |= ticket.is_some();
         let manners = self.header.manners;
         if manners.announces != Announces::Effects {
             at.begin_announcing();
@@ -267,12 +290,17 @@ impl<'e> Executor<'e> {
         // An EXEC or a script may take what it has added itself.
         let looks = yields == Yields::ToAll
             && (takes_all || line.is_some() || self.is_exec || self.is_script);
+        // A push takes nothing from waiting clients, so only a move of its key can hold it up.
+        if !looks && !waiters.has_moves() {
+            return Ok(true);
+        }
         for key in spec.keys_of(args) {
             let ahead: Ahead =
                 waiters.ahead((table, key), ticket, at.now()).ok_or(Failure::Behind)?;
             if !looks || ahead.is_empty() {
                 continue;
             }
+            self.has_rare_state = true;
             let owed = self.owed.entry(key.to_vec()).or_insert_with(|| {
                 let with_supply = ahead.into_iter().filter_map(|(name, waiting)| {
                     let supply = supply(at, key, &name, waiting + 1);
@@ -304,7 +332,7 @@ impl<'e> Executor<'e> {
             Run::Data(run) => {
                 self.has_begun |= spec.has(READ | WRITE);
                 if spec.keys.1 < 0 && args.len() > 3 {
-                    transaction.prefetch(spec.keys_of(args).take(PREFETCHED));
+                    prefetch_keys(transaction, spec, args);
                 }
                 let before = transaction.hits_and_misses();
                 run(transaction, args, reply)?;
@@ -323,6 +351,22 @@ impl<'e> Executor<'e> {
                 self.note_lookups(transaction, spec, args, before);
                 return Ok(executed);
             }
+            _ => self.call_other(transaction, spec, args, reply)?,
+        }
+        Ok(Executed::Replied)
+    }
+
+    /// Runs a script, or a command that is not on data.
+    #[inline(never)]
+    fn call_other(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Done {
+        self.has_rare_state = true;
+        match spec.run {
             Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
             Run::Help => self.host.commands.help(spec, reply),
             Run::Ping => pong(args, reply)?,
@@ -332,8 +376,9 @@ impl<'e> Executor<'e> {
             }
             Run::Publish { is_shard } => self.publish(is_shard, args, reply)?,
             Run::Server(_) => spec.in_script.ok_or(Failure::NotInside(spec.name))?(args, reply)?,
+            Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => unreachable!("`call` runs these"),
         }
-        Ok(Executed::Replied)
+        Ok(())
     }
 
     /// Notes the hits and misses of a reading command, which began with the counts `before`.
@@ -369,6 +414,7 @@ impl<'e> Executor<'e> {
     }
 
     fn note_message(&mut self, message: Message) {
+        self.has_rare_state = true;
         self.noted += size_of::<Message>() + message.channel.len() + message.payload.len();
         self.notes.messages.push(message);
     }

@@ -14,7 +14,7 @@ mod waiters;
 pub use answer::{Answer, Ended, Replies};
 pub use call::{Call, PIPELINE_REPLIES, PROCEDURE, serve};
 pub use events::notification;
-pub use executor::execute;
+pub use executor::Executor;
 pub use header::{Header, Source};
 pub use host::Host;
 pub use manners::{Announces, Manners, Ticket, Yields};

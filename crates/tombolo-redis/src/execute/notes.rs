@@ -27,13 +27,6 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Forgets everything, because the commands are executed again.
-    #[inline]
-    pub fn clear(&mut self) {
-        self.rewind(Mark::default());
-        self.rank = None;
-    }
-
     /// Returns true if there is more than the numbers of hits and misses.
     #[inline]
     pub fn has_more(&self) -> bool {

@@ -58,6 +58,8 @@ impl Errand {
 pub struct Waiters {
     /// True while there is a ticket. Without one, a write takes no lock.
     has_any: AtomicBool,
+    /// True while a ticket is that of a move. Without one, a push takes no lock either.
+    has_moves: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -66,6 +68,8 @@ struct State {
     tables: BTreeMap<u64, BTreeMap<Vec<u8>, Key>>,
     tickets: BTreeMap<u64, Place>,
     last_rank: u64,
+    /// Invariant: the number of `tickets` without a line.
+    moves: usize,
 }
 
 /// The places of one ticket.
@@ -129,6 +133,11 @@ impl Waiters {
     #[inline]
     pub(super) fn has_any(&self) -> bool {
         self.has_any.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(super) fn has_moves(&self) -> bool {
+        self.has_moves.load(Ordering::Acquire)
     }
 
     /// Puts a ticket into the `line` of each key, and returns its rank.
@@ -200,6 +209,7 @@ impl Waiters {
         let mut state = self.lock();
         let result = change(&mut state);
         self.has_any.store(!state.tickets.is_empty(), Ordering::Release);
+        self.has_moves.store(state.moves > 0, Ordering::Release);
         result
     }
 }
@@ -242,6 +252,7 @@ impl State {
                 None => key.holder = Some(place.ticket.id),
             }
         }
+        self.moves += usize::from(place.line.is_none());
         self.tickets.insert(place.ticket.id, place);
     }
 
@@ -249,6 +260,7 @@ impl State {
         let Some(Place { ticket, table, keys, line, .. }) = self.tickets.remove(&id) else {
             return;
         };
+        self.moves -= usize::from(line.is_none());
         let Some(all) = self.tables.get_mut(&table) else { return };
         for name in keys {
             let Some(key) = all.get_mut(&name) else { continue };

@@ -15,6 +15,7 @@ impl Span {
     }
 
     /// Returns the argument in its buffer.
+    #[inline]
     pub fn of(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.start as usize..][..self.length as usize]
     }
@@ -40,11 +41,13 @@ impl<'a> Args<'a> {
     }
 
     /// The word at `index`. Panics if there is none, which the arity check excludes.
+    #[inline]
     pub fn at(self, index: usize) -> &'a [u8] {
         self.spans[index].of(self.bytes)
     }
 
     /// The word at `index`, if there is one.
+    #[inline]
     pub fn get(self, index: usize) -> Option<&'a [u8]> {
         self.spans.get(index).map(|span| span.of(self.bytes))
     }

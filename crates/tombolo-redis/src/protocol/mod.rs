@@ -1,6 +1,7 @@
 //! The Redis protocol: requests, replies, errors and numbers, as bytes in and bytes out.
 
 mod args;
+mod batch;
 mod commands;
 mod failure;
 mod inline;
@@ -10,13 +11,14 @@ mod reply;
 mod upcoming;
 
 pub use args::{Args, Command, Span};
+pub use batch::{MAX_BATCH_COMMANDS, RequestBatch, Requests};
 pub use commands::{Commands, each_command};
 pub use failure::{Failure, quoted, whole_name};
 pub use inline::words;
 pub use number::{parse_float, parse_i64, shortest, without_zeros};
 pub use parser::{Advance, Limits, Outcome, Parser, ProtocolError};
 pub use reply::{Protocol, Reply};
-pub use upcoming::UpcomingKeys;
+pub(crate) use upcoming::UpcomingKeys;
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.4.1";

@@ -9,6 +9,7 @@ use std::mem;
 
 use super::{
     args::{Args, Span},
+    batch::{RequestBatch, Requests},
     inline,
     number::parse_i64,
 };
@@ -31,6 +32,13 @@ pub struct Limits {
     pub argument: usize,
     /// Maximum total size of a command's arguments. A larger command is skipped and refused.
     pub command: usize,
+}
+
+impl Limits {
+    /// Returns the size of a command up to which none of its arguments can exceed a limit.
+    fn smallest(self) -> usize {
+        self.bulk.min(self.argument).min(self.command)
+    }
 }
 
 /// Result of one call of [`Parser::advance`].
@@ -102,6 +110,20 @@ pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, 
         _ => return None,
     };
     Some((length, at + end))
+}
+
+/// Parses the usual command at `start`: an array that has arrived entirely, with short arguments.
+/// Appends their positions to `spans`, and returns the position after the command. This takes a
+/// third of the time of the general path, which gets everything that is declined here.
+#[inline]
+pub(super) fn whole_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
+    let (count, mut at) = short_length(input, start, b'*').filter(|(count, _)| *count > 0)?;
+    for _ in 0..count {
+        let (length, argument) = short_length(input, at, b'$')?;
+        spans.push(Span::new(argument, length));
+        at = argument + length + 2;
+    }
+    (at <= input.len()).then_some(at)
 }
 
 /// The parser of one connection.
@@ -178,9 +200,15 @@ impl Parser {
         self.bulk_strings(input, authenticated)
     }
 
-    /// True if the input begins in the middle of a command, of which a part was parsed before.
-    pub fn is_inside(&self) -> bool {
-        self.remaining > 0
+    /// Parses the first commands of an authenticated client's `input` into `batch`. The result is
+    /// empty if the input begins with something that only [`Parser::advance`] handles.
+    pub fn parse_batch<'a>(&self, input: &'a [u8], batch: &'a mut RequestBatch) -> Requests<'a> {
+        batch.clear();
+        let is_between_commands = self.remaining == 0 && self.searched == 0;
+        if is_between_commands {
+            batch.fill(input, self.limits.smallest());
+        }
+        Requests::new(batch, input)
     }
 
     /// The words of the command that the last call of [`Parser::advance`] found in `input`.
@@ -202,22 +230,14 @@ impl Parser {
         }
     }
 
-    /// Parses the usual command: one that has arrived as a whole, with short arguments. This takes
-    /// a third of the time of the general path, which gets everything that is declined here.
+    /// Tries [`whole_array`] on the command at the beginning of `input`.
     #[inline]
     fn whole_command(&mut self, input: &[u8]) -> Option<()> {
-        let (count, mut at) = short_length(input, 0, b'*').filter(|(count, _)| *count > 0)?;
         self.spans.clear();
-        for _ in 0..count {
-            let (length, start) = short_length(input, at, b'$')?;
-            self.spans.push(Span::new(start, length));
-            at = start + length + 2;
-        }
-        // A command that is within every limit has no argument beyond one.
-        let Limits { bulk, argument, command } = self.limits;
-        (at <= input.len().min(bulk).min(argument).min(command)).then(|| {
+        let end = whole_array(input, 0, &mut self.spans)?;
+        (end <= self.limits.smallest()).then(|| {
             self.inline = false;
-            self.cursor = at;
+            self.cursor = end;
         })
     }
 

@@ -63,6 +63,7 @@ impl Reply {
 
     /// Begins the reply to a command, limited to `limit` bytes, and returns its offset. The string
     /// that crosses the limit is still written, so that any single value can be sent.
+    #[inline]
     pub fn begin(&mut self, limit: usize) -> usize {
         if self.bytes.capacity() == 0 {
             self.bytes.reserve(FIRST_ROOM);
@@ -112,6 +113,7 @@ impl Reply {
     }
 
     /// Removes everything from `length` on, so that an error can replace a reply written in part.
+    #[inline]
     pub fn truncate(&mut self, length: usize) {
         self.bytes.truncate(length);
         self.overflowed = false;
@@ -134,6 +136,7 @@ impl Reply {
     }
 
     /// The status `OK`.
+    #[inline]
     pub fn ok(&mut self) {
         self.bytes.extend_from_slice(b"+OK\r\n");
     }

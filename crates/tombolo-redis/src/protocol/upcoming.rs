@@ -1,4 +1,4 @@
-//! Prefetch of the records that a pipeline of commands is about to read.
+//! Prefetch of the records that the commands of a call are about to read.
 //!
 //! A lookup in a large table mostly waits for memory. The keys of the next commands are already in
 //! the input buffer, so that their records can be fetched together before the first command runs,

@@ -318,6 +318,7 @@ impl Spec {
     /// # Errors
     ///
     /// If the timeout or the number of keys is not valid.
+    #[inline]
     pub fn wait<'a>(&self, args: Args<'a>) -> Result<Option<Wait<'a>>, Failure> {
         let Run::Pop(pop) = &self.run else { return Ok(None) };
         (pop.waits)(args)
@@ -329,6 +330,7 @@ impl Spec {
     }
 
     /// True if the command has keys among its words.
+    #[inline]
     pub fn has_keys(&self) -> bool {
         self.fixed_keys() != NONE || self.count_at.is_some() || self.find_keys.is_some()
     }
@@ -341,6 +343,7 @@ impl Spec {
             || self.needs_on_all.is_some() && self.keys != NONE
     }
 
+    #[inline]
     fn fixed_keys(&self) -> Keys {
         // COMMAND lists shard channels as keys, but they are none.
         if self.group == Group::Pubsub { NONE } else { self.keys }

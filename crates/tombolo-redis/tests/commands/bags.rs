@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use tombolo_core::{Kind, LeaseId, OwnerDown, Policy, TableConfig};
 use tombolo_data::{Allowance, Meter, Transaction, TransactionError};
 use tombolo_redis::protocol::{Failure, Reply};
-use tombolo_redis::{Header, Host, Notes, execute};
+use tombolo_redis::{Executor, Header, Host};
 
 use crate::costs::{SIZES, Work};
 use crate::support::{Database, TABLE, command, quote, show, spec_of, strings};
@@ -35,8 +35,8 @@ fn call(at: &mut Transaction<'_>, lease: Option<LeaseId>, line: &str) -> String 
     let header = Header::default();
     let mut reply = Reply::new(header.protocol);
     let mut run = |at: &mut Transaction<'_>| {
-        let notes = &mut Notes::default();
-        execute(at, &Host::new(&TABLE), &header, spec_of(line), command.args(), &mut reply, notes)
+        let host = Host::new(&TABLE);
+        Executor::new(&host, &header).execute(at, spec_of(line), command.args(), &mut reply)
     };
     let done = match lease {
         Some(id) => at.with_lease(USER, id, run),

@@ -7,7 +7,7 @@ use tombolo_core::{Kind, OwnerDown, Sweep};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
-    Answer, Call, CommandTable, Ended, Executed, Header, Host, Notes, execute,
+    Answer, Call, CommandTable, Ended, Executed, Executor, Header, Host, Notes,
     protocol::{Command, Failure, Reply, words},
     serve,
     spec::{Route, Spec},
@@ -154,7 +154,7 @@ impl Database {
         assert!(spec.takes(args.len()), "{line}");
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
-            execute(at, &Host::new(&TABLE), header, spec, args, &mut reply, &mut Notes::default())
+            Executor::new(&Host::new(&TABLE), header).execute(at, spec, args, &mut reply)
         });
         assert!(!has_written || spec.route(args) != Route::Read, "{line}");
         match done {

@@ -25,6 +25,7 @@ mod lease_admin;
 mod lease_freeing;
 mod leases;
 mod limits;
+mod local_batches;
 mod mixed;
 mod numbers;
 mod one_redis;

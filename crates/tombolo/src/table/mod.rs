@@ -53,6 +53,7 @@ pub(crate) mod span;
 pub(crate) mod taking;
 pub(crate) mod term;
 mod text;
+pub(crate) mod transaction_batch;
 pub(crate) mod write;
 
 pub(crate) use parts::access::Route;
@@ -184,7 +185,7 @@ impl RawTable {
             declared: Declared::new(name, declaration, epochs, &common.functions, &records),
             time: Time::new(declaration.is_strict()),
             records,
-            machine: BellLock::new(machine, Machine::note_changes),
+            machine: BellLock::new(machine, Machine::before_unlock),
             hub: Hub::default(),
             acks: Acks::new(common.lists.awaited.entrance(id)),
             access,

@@ -10,6 +10,7 @@
 //! until the copy has all acknowledged writes, which makes the next read linearizable.
 
 use super::oversight::overseen;
+use super::transaction_batch::{RecordsVersion, TransactionBatch};
 use super::{OPTIMISTIC_RUNS, RawTable};
 use crate::clock::now_and_nanos;
 use crate::model::error::WriteError;
@@ -236,24 +237,41 @@ impl RawTable {
     }
 }
 
+impl TransactionBatch<'_> {
+    /// Does the same as [`RawTable::look`], as the next transaction of the batch. It sees the
+    /// earlier writes of the batch, and does not take the lock unless other writers disturb it.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    #[inline]
+    pub(crate) fn read<R>(&mut self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        let table = self.table();
+        let records = table.records();
+        let before = RecordsVersion::of(table);
+        let mut transaction = Transaction::new(records, self.start_of_read(before));
+        let result = look(&mut transaction);
+        // A single write changes one record in one step, so it cannot disturb the read of one key.
+        let is_undisturbed = transaction.is_single_read()
+            || before.changes.is_some() && records.changes() == before.changes;
+        if is_undisturbed && before.batches.is_some() && records.batches() == before.batches {
+            return result;
+        }
+        self.unlock();
+        table.look_again(&mut look)
+    }
+}
+
 /// Read-only transactions.
 impl RawTable {
     /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at
     /// one moment. It takes no lock. If writers come in between, `look` is called again, at last
     /// under the table's lock; so it must have no other effects.
     #[inline]
-    pub fn look<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
-        let batches = self.state.records.batches();
-        let changes = self.state.records.changes();
-        let start = self.reading();
-        let mut transaction = Transaction::new(&self.state.records, start);
-        let result = look(&mut transaction);
-        // A single write changes one record in one step, so it cannot disturb the read of one key.
-        let is_undisturbed = transaction.is_single_read()
-            || changes.is_some() && self.state.records.changes() == changes;
-        if is_undisturbed && batches.is_some() && self.state.records.batches() == batches {
-            return result;
-        }
+    pub fn look<R>(&self, look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        self.transactions().read(look)
+    }
+
+    /// Repeats a read that writers have disturbed, at last under the table's lock.
+    #[cold]
+    fn look_again<R>(&self, mut look: &mut dyn FnMut(&mut Transaction<'_>) -> R) -> R {
         if let Some(result) = (0..OPTIMISTIC_RUNS).find_map(|_| self.look_freely(&mut look)) {
             return result;
         }

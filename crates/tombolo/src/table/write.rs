@@ -54,9 +54,10 @@
 //! # Exceptions
 //!
 //! A synchronous caller cannot wait for a leader, so it takes step 1 only: [`RawTable::try_submit`]
-//! returns the `ForwardReason` as an error. The Redis port does so first for each command, and
-//! uses [`RawTable::call`] if it has to. Blind puts and deletes that need no leader take step 1
-//! without building a transaction, which saves a copy of each value: see `put_strings`.
+//! returns the `ForwardReason` as an error. The Redis port takes step 1 for several commands under
+//! one hold of the lock, through a [`TransactionBatch`], and uses [`RawTable::call`] if it has to.
+//! Blind puts and deletes that need no leader take step 1 without building a transaction, which
+//! saves a copy of each value: see `put_strings`.
 //!
 //! [optimistic concurrency control]: https://en.wikipedia.org/wiki/Optimistic_concurrency_control
 
@@ -64,7 +65,9 @@ use super::key_watch::KeyWatch;
 use super::oversight::Progress;
 use super::parts::access::Route;
 use super::parts::machine::Machine;
+use super::transaction_batch::TransactionBatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
+use crate::callback::guard::Guard;
 use crate::clock::{millis_at, moment, now};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
@@ -327,26 +330,6 @@ impl RawTable {
         })
     }
 
-    /// Does the same as [`RawTable::try_transaction`], for a caller that can forward the write. If
-    /// the write has to go to the leader, that is an outcome and not an error.
-    ///
-    /// # Errors
-    ///
-    /// [`WriteError`], or the error of `run`. Nothing is changed then.
-    #[cfg(feature = "raw")]
-    #[inline]
-    pub fn local_transaction<R, E: From<WriteError>>(
-        &self,
-        order: Order,
-        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<LocalOutcome<R>, E> {
-        self.must_not_be_typed()?;
-        self.run_locally(order, |transaction| {
-            transaction.show_sets();
-            run(transaction)
-        })
-    }
-
     /// Submits operations as one transaction. The output has one result for each operation.
     pub(crate) async fn operate(
         &self,
@@ -378,6 +361,30 @@ impl RawTable {
         let remote = Some(RemoteCall { body: CallBody::Restore(pieces), decode });
         let request = WriteRequest { order: Order::Table, run, may_run_locally: true, remote };
         self.submit(request, ack, timeout).await?.acknowledged().map(drop)
+    }
+}
+
+#[cfg(feature = "raw")]
+impl TransactionBatch<'_> {
+    /// Does the same as [`RawTable::try_transaction`], and keeps the table's lock for the next
+    /// transactions of the batch. If the write has to go to the leader, that is an outcome and not
+    /// an error.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`], or the error of `run`. This transaction has changed nothing then. The
+    /// earlier ones of the batch stay committed.
+    #[inline]
+    pub fn write<R, E: From<WriteError>>(
+        &mut self,
+        order: Order,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<LocalOutcome<R>, E> {
+        self.table().must_not_be_typed()?;
+        self.run_locally(order, |transaction| {
+            transaction.show_sets();
+            run(transaction)
+        })
     }
 }
 
@@ -459,7 +466,7 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
-            let outcome = self.run_locally(request.order, &mut request.run)?;
+            let outcome = self.transactions().run_locally(request.order, &mut request.run)?;
             if let LocalOutcome::Committed(receipt, output) = outcome {
                 let acked = self.all_acknowledged(receipt, ack, timeout).await;
                 return Ok(Committed { output, acked });
@@ -481,7 +488,7 @@ impl RawTable {
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
-        match self.run_locally(order, run)? {
+        match self.transactions().run_locally(order, run)? {
             LocalOutcome::Committed(receipt, output) => Ok((receipt, output)),
             LocalOutcome::Forward(ForwardReason::NotLeader) => Err(WriteError::NotLeader.into()),
             LocalOutcome::Forward(ForwardReason::Paused) => Err(WriteError::Paused.into()),
@@ -495,6 +502,7 @@ impl RawTable {
     }
 
     /// Checks that the table accepts writes now, and that `size` bytes fit into one record.
+    #[inline]
     pub(crate) fn check(&self, size: usize) -> Result<(), WriteError> {
         if !self.is_writable() {
             let withdrawn = self.is_withdrawn();
@@ -532,18 +540,19 @@ enum ForwardReason {
     Paused,
 }
 
-impl RawTable {
+impl TransactionBatch<'_> {
     /// Runs a transaction on the calling thread and commits it, if the route allows that.
     #[inline]
     fn run_locally<R, E: From<WriteError>>(
-        &self,
+        &mut self,
         order: Order,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<LocalOutcome<R>, E> {
-        self.check(0)?;
+        let table = self.table();
+        table.check(0)?;
         let rules = self.rules();
         // Ask without the lock first, because a large transaction may hold the lock for seconds.
-        let route = self.state.access.route(rules, order);
+        let route = table.state.access.route(rules, order);
         if route == Route::Leader {
             return Ok(LocalOutcome::Forward(ForwardReason::NotLeader));
         }
@@ -556,11 +565,11 @@ impl RawTable {
         };
         let admit = |writer: &Writer<'_, '_>| {
             // A request may have entered the sequencer while this thread waited for the lock.
-            let must_queue = self.state.access.route(rules, order) == Route::Leader;
+            let must_queue = table.state.access.route(rules, order) == Route::Leader;
             writer.may_write(order).err().or(must_queue.then_some(Refusal::NotLeader)).map(refuse)
         };
         let guarded_run = |transaction: &mut Transaction<'_>| {
-            self.apply_guard(transaction);
+            table.apply_guard(transaction);
             run(transaction)
         };
         let locking = if rules.has_function { Locking::AvoidForResolver } else { Locking::Hold };
@@ -570,14 +579,16 @@ impl RawTable {
             Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
             Ok(Ok(output)) => match writer.commit(draft, order) {
                 Ok(seq) => {
-                    Some(Ok(LocalOutcome::Committed(seq.map(|it| self.receipt(it)), output)))
+                    Some(Ok(LocalOutcome::Committed(seq.map(|it| table.receipt(it)), output)))
                 }
                 Err(Refusal::Changed) => None,
                 Err(refusal) => Some(refuse(refusal)),
             },
         })
     }
+}
 
+impl RawTable {
     /// Writes one record by the key that it has in the store.
     #[inline]
     pub(crate) fn put_record(
@@ -652,7 +663,13 @@ impl RawTable {
     /// runs, so the transaction must not change the records that C wrote after it went down.
     #[inline]
     fn apply_guard(&self, transaction: &mut Transaction<'_>) {
-        let Some(guard) = self.guard().cloned() else { return };
+        if let Some(guard) = self.guard() {
+            self.protect_new_records(Arc::clone(guard), transaction);
+        }
+    }
+
+    #[cold]
+    fn protect_new_records(&self, guard: Arc<Guard>, transaction: &mut Transaction<'_>) {
         let records = self.state.records.clone();
         let table = self.id();
         let logged = self.state.time.logged();
@@ -905,7 +922,7 @@ impl RawTable {
         // Checked under the lock, so that a cancelled request cannot take effect after a later
         // write of its caller.
         let cancelled = || (!is_wanted()).then_some(Served::Stale);
-        self.run_and_commit(
+        self.transactions().run_and_commit(
             if call.is_long { Locking::AvoidForLongRun } else { Locking::Hold },
             |writer| cancelled().or_else(|| writer.early_result(request, call)),
             |transaction| call.run(transaction, run),
@@ -936,7 +953,16 @@ impl RawTable {
 // The commit, under the table's lock. Local writes and the leader share it.
 
 /// Exclusive access to a table, through which `tombolo-data` validates and commits transactions.
-type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
+pub(super) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
+
+/// The reading of the clock that all writes under one hold of the lock share.
+#[derive(Clone, Copy)]
+pub(super) struct WriteTime {
+    /// The time of the table.
+    pub(super) now: Millis,
+    /// True if the process has stood still, and does not know yet whether it still leads.
+    has_stalled: bool,
+}
 
 /// Whether a transaction runs under the table's lock. Holding the lock is fastest, but blocks all
 /// other writers, and the links that bring the writes of peers.
@@ -954,16 +980,15 @@ enum Locking {
 /// transaction must not commit, whatever its result.
 struct UnresolvedConflict;
 
-impl RawTable {
+impl TransactionBatch<'_> {
     /// Runs a transaction until it commits or fails.
     ///
     /// Before each run, `admit` may return a result that ends the attempt. After the run, `commit`
     /// returns the result, or `None` if the reads are stale and `run` must be called again. Both
-    /// are called under the lock. If `locking` avoids the lock, `run` is called without it up to
-    /// [`OPTIMISTIC_RUNS`] times. The last run always holds the lock, so it cannot be stale.
+    /// are called under the lock. The batch keeps the lock only with [`Locking::Hold`].
     #[inline]
     fn run_and_commit<R, T>(
-        &self,
+        &mut self,
         locking: Locking,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
@@ -973,8 +998,42 @@ impl RawTable {
             let output = run(transaction);
             transaction.check_decided().map(|()| output).or(Err(UnresolvedConflict))
         };
-        let optimistic_runs = if locking == Locking::Hold { 0 } else { OPTIMISTIC_RUNS };
-        for _ in 0..optimistic_runs {
+        if locking == Locking::Hold {
+            return self.with_writer(|writer| run_locked(writer, admit, checked_run, commit));
+        }
+        self.unlock();
+        self.table().run_optimistically(locking, admit, &mut checked_run, commit)
+    }
+}
+
+/// Runs a transaction under the lock, and commits it. Its reads cannot be stale.
+#[inline]
+fn run_locked<R, T>(
+    writer: &mut Writer<'_, '_>,
+    admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
+    mut run: impl FnMut(&mut Transaction<'_>) -> R,
+    commit: impl Fn(&mut Writer<'_, '_>, Draft, R) -> Option<T>,
+) -> T {
+    if let Some(early) = admit(writer) {
+        return early;
+    }
+    let mut transaction = writer.begin();
+    let result = run(&mut transaction);
+    commit(writer, transaction.finish(), result).expect("the lock was held")
+}
+
+impl RawTable {
+    /// Does [`TransactionBatch::run_and_commit`] for a transaction that avoids the lock. Calls
+    /// `run` without the lock up to [`OPTIMISTIC_RUNS`] times, and then once under the lock.
+    #[inline(never)]
+    fn run_optimistically<R, T>(
+        &self,
+        locking: Locking,
+        admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
+        run: &mut dyn FnMut(&mut Transaction<'_>) -> R,
+        commit: impl Fn(&mut Writer<'_, '_>, Draft, R) -> Option<T>,
+    ) -> T {
+        for _ in 0..OPTIMISTIC_RUNS {
             let admitted =
                 self.with_writer(|writer| admit(writer).map_or_else(|| Ok(writer.start()), Err));
             let start = match admitted {
@@ -982,7 +1041,7 @@ impl RawTable {
                 Err(early) => return early,
             };
             let mut transaction = Transaction::optimistic(&self.state.records, start);
-            let result = checked_run(&mut transaction);
+            let result = run(&mut transaction);
             let writes = transaction.written();
             let draft = transaction.finish();
             let bytes = draft.bytes();
@@ -991,15 +1050,7 @@ impl RawTable {
                 return done;
             }
         }
-        let mut locked_run = || {
-            self.with_writer(|writer| {
-                admit(writer).unwrap_or_else(|| {
-                    let mut transaction = writer.begin();
-                    let result = checked_run(&mut transaction);
-                    commit(writer, transaction.finish(), result).expect("the lock was held")
-                })
-            })
-        };
+        let locked_run = || self.with_writer(|writer| run_locked(writer, admit, run, commit));
         if locking == Locking::AvoidForLongRun {
             self.state.common.lists.holds.run(self.congestion(), locked_run)
         } else {
@@ -1021,31 +1072,53 @@ impl RawTable {
         result
     }
 
-    /// Does the same as [`RawTable::with_writer`] for a caller that holds the lock already. Every
-    /// write that this node makes passes through this function.
+    /// Does the same as [`RawTable::with_writer`] for a caller that holds the lock already.
     #[inline]
     pub(super) fn write_to<'r, R>(
         &'r self,
         machine: &mut Machine,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
+        let time = self.write_time(machine);
+        let result = step(&mut self.writer(machine, time));
+        self.finish_writes(machine);
+        result
+    }
+
+    /// Reads the clock for the writes under one hold of the lock.
+    #[inline]
+    pub(super) fn write_time(&self, machine: &mut Machine) -> WriteTime {
+        let (now, steady) = self.read_clock(machine.table_mut());
+        WriteTime { now, has_stalled: self.mesh().has_stalled(steady) }
+    }
+
+    /// Returns the writer of the locked table. Every write that this node makes passes through such
+    /// a writer. The caller must call [`RawTable::finish_writes`] before it releases the lock.
+    #[inline]
+    pub(super) fn writer<'w, 'r: 'w>(
+        &'r self,
+        machine: &'w mut Machine,
+        WriteTime { now, has_stalled }: WriteTime,
+    ) -> Writer<'w, 'r> {
         let (table, keyspace, peers) = machine.writing();
-        let pressure = self.pressure();
-        let room = self.memory().room();
-        let (now, steady) = self.read_clock(table);
-        let has_stalled = self.mesh().has_stalled(steady);
-        let result = step(&mut Writer {
+        Writer {
             table,
             keyspace,
             records: &self.state.records,
             neighbours: self,
             outbox: peers,
             now,
-            pressure,
-            room,
+            pressure: self.pressure(),
+            room: self.memory().room(),
             has_stalled,
-        });
-        let Some(seq) = peers.take_last() else { return result };
+        }
+    }
+
+    /// Ends the writes under one hold of the lock, and has their ops flushed to the peers.
+    #[inline]
+    pub(super) fn finish_writes(&self, machine: &mut Machine) {
+        let (table, keyspace, peers) = machine.writing();
+        let Some(seq) = peers.take_last() else { return };
         self.memory().count_evictions(keyspace.take_evicted());
         // Without a peer to wait for, no acknowledgement will come, so the write counts as
         // acknowledged. After the end of the node the peers are missing only because the links were
@@ -1053,7 +1126,6 @@ impl RawTable {
         let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation));
         self.state.acks.wrote(seq, !is_awaited && !self.mesh().has_ended());
         self.mesh().schedule_flush();
-        result
     }
 
     /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.

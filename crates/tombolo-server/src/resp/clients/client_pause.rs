@@ -26,9 +26,16 @@ struct Ends {
 }
 
 impl ClientPause {
+    /// Returns false if no pause is active. A pause that has run out counts until the next call of
+    /// [`ClientPause::holds`].
+    #[inline]
+    pub(crate) fn may_be_active(&self) -> bool {
+        self.may_be.load(Relaxed)
+    }
+
     /// True if a command has to wait. `writes` is asked only during a pause of writes.
     pub(crate) fn holds(&self, writes: impl FnOnce() -> bool) -> bool {
-        if !self.may_be.load(Relaxed) {
+        if !self.may_be_active() {
             return false;
         }
         let ends = self.current();

@@ -32,6 +32,7 @@ pub(crate) struct Monitors {
 }
 
 impl Monitors {
+    #[inline]
     pub(crate) fn are_there(&self) -> bool {
         self.count.load(Relaxed) > 0
     }

@@ -56,6 +56,15 @@ impl Turns {
         if Arc::strong_count(&self.long_reads) > 1 { CROWDED } else { Allowance::SHORT }
     }
 
+    /// Returns the [allowance](Turns::allowance) of a command that runs under the same hold of a
+    /// table's lock as earlier ones, which have `spent` so many units. Together they get no more
+    /// than [`Allowance::SHORT`].
+    #[inline]
+    pub(crate) fn allowance_after(&self, spent: u64) -> Allowance {
+        let units = |(Allowance::Fixed(units) | Allowance::Proportional(units))| units;
+        Allowance::Fixed(units(self.allowance()).min(units(Allowance::SHORT).saturating_sub(spent)))
+    }
+
     /// Waits until `user` may occupy another thread. The long reads of one user never wait for
     /// those of another.
     pub(crate) async fn of_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
@@ -82,7 +91,9 @@ mod tests {
         let turns = Turns::default();
         let read = turns.of_thread("ada").await;
         assert_eq!(turns.allowance(), CROWDED);
+        assert_eq!(turns.allowance_after(1_000), CROWDED);
         drop(read);
+        assert_eq!(turns.allowance_after(1_000), Allowance::Fixed((1 << 17) - 1_000));
         assert_eq!(turns.allowance(), Allowance::SHORT);
     }
 }

@@ -1,5 +1,8 @@
 //! A client connection. It executes all commands that have arrived, waits once until their writes
 //! are acknowledged, and sends all replies at once.
+//!
+//! The commands are parsed and executed in batches of up to 32 (`dispatch/batch.rs`). A command
+//! that has to wait ends its batch, and continues in `waiting.rs`.
 
 mod confirming;
 mod input;
@@ -9,6 +12,7 @@ mod stall;
 mod waiting;
 mod waking;
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -20,7 +24,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tombolo::raw::aside;
-use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, UpcomingKeys};
+use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, RequestBatch};
 
 use self::input::poll_receive;
 use self::read_buffer::ReadBuffer;
@@ -50,6 +54,12 @@ const OVER_BUDGET: &[u8] =
 /// Time that a client has to read the last reply before its connection is closed.
 const FAREWELL: Duration = Duration::from_secs(1);
 
+thread_local! {
+    /// The memory for the batches that this thread parses. No batch outlasts a wait, so connections
+    /// need none of their own.
+    static SPARE_BATCH: Cell<Option<Box<RequestBatch>>> = const { Cell::new(None) };
+}
+
 pub(crate) struct Connection {
     stream: Socket,
     read_buffer: ReadBuffer,
@@ -60,8 +70,6 @@ pub(crate) struct Connection {
     unfinished: Stall,
     /// True if input has arrived during a write, and no command was executed since.
     has_read_ahead: bool,
-    /// Number of upcoming commands whose records were prefetched in the last turn.
-    fetched: usize,
     /// The steady time at which the input that has not run yet was first seen.
     found: Option<Duration>,
     /// Deadline for the authentication.
@@ -83,7 +91,7 @@ enum Event {
     End,
 }
 
-/// Reason why the execution of a batch ended.
+/// Reason why a connection has stopped executing commands.
 enum BatchEnd {
     /// No complete command is left in the input.
     Drained,
@@ -119,7 +127,6 @@ impl Connection {
             reply: Reply::default(),
             unfinished: Stall::default(),
             has_read_ahead: false,
-            fetched: 0,
             found: Some(found),
             login: None,
             singly: 0,
@@ -300,52 +307,70 @@ impl Connection {
         }
         self.session.meter.restart();
         self.has_read_ahead = false;
-        let mut executed = 0;
-        let mut fetched = std::mem::take(&mut self.fetched);
+        let mut batch = SPARE_BATCH.take().unwrap_or_default();
+        let mut has_executed = false;
         let end = loop {
-            if self.reply.len() + self.session.outbox.held() > REPLY_LIMIT
-                || self.session.writes.pending() > PENDING_LIMIT
-            {
+            if are_replies_full(&self.session, &self.reply) {
                 break BatchEnd::RepliesFull;
             }
-            if self.session.meter.is_turn_over() && !self.read_buffer.is_empty() {
-                self.fetched = fetched;
+            if self.read_buffer.is_empty() {
+                break BatchEnd::Drained;
+            }
+            if self.session.meter.is_turn_over() {
                 break BatchEnd::Yield;
             }
-            if fetched == 0 {
-                fetched = self.fetch_ahead();
-            }
-            if let Some(end) = self.execute_one() {
+            if let Some(end) = self.execute_batch(&mut batch) {
                 break end;
             }
-            fetched = fetched.saturating_sub(1);
-            executed += 1;
+            has_executed = true;
         };
-        if executed > 0 || !matches!(end, BatchEnd::Drained) {
+        SPARE_BATCH.set(Some(batch));
+        if has_executed || !matches!(end, BatchEnd::Drained) {
             self.session.touch();
             self.session.meter.report(&self.session.shared.counters);
         }
         end
     }
 
-    /// Prefetches the records of the next commands if there are several. Returns their number.
-    fn fetch_ahead(&self) -> usize {
-        // Skip the prefetch inside a long command, which would be rescanned for every part that
-        // arrives.
-        if self.parser.is_inside() {
-            return 0;
+    /// Parses the next commands into `batch`, prefetches their keys, and executes them. Returns
+    /// `None` if the connection may go on with its input.
+    #[inline]
+    fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
+        let Connection { read_buffer, parser, session, reply, .. } = self;
+        // The parser has lower limits for a client that has not authenticated.
+        if !session.login.is_done {
+            return self.execute_one();
         }
-        let input = self.read_buffer.unread();
-        let ahead = UpcomingKeys::scan(input);
-        let keys = ahead.keys(input);
-        let count = keys.len();
-        // Prefetching pays off only if several lookups can overlap.
-        if count > 1 {
-            self.session.table.prefetch(keys);
+        let mut requests = parser.parse_batch(read_buffer.unread(), batch);
+        match requests.len() {
+            0 => return self.execute_one(),
+            // Prefetching pays off only if several lookups can overlap.
+            1 => {}
+            // The first argument of a command that has a key is almost always that key.
+            _ => session.table.prefetch(requests.clone().filter_map(|args| args.get(1))),
         }
-        count
+        let may_continue = |session: &Session, reply: &Reply| {
+            !are_replies_full(session, reply) && !session.meter.is_turn_over()
+        };
+        let step = loop {
+            let step = dispatch::run_batch(session, &mut requests, reply, may_continue);
+            let is_open = !session.closes && session.login.is_done;
+            let has_next = matches!(step, Step::Done) && requests.len() > 0;
+            if !(has_next && is_open && may_continue(session, reply)) {
+                break step;
+            }
+        };
+        let used = requests.used();
+        read_buffer.consume(used);
+        match step {
+            Step::Done => session.closes.then_some(BatchEnd::Close),
+            // The batch does not outlast the wait, so the parser takes the command over.
+            step => Some(BatchEnd::Waiting(step, self.parse_again())),
+        }
     }
 
+    /// Parses and executes what no batch takes, such as a command that arrives in several parts.
+    #[inline(never)]
     fn execute_one(&mut self) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         let input = read_buffer.unread();
@@ -429,6 +454,12 @@ impl Connection {
         let _ = timeout(FAREWELL, drain).await;
         Ok(())
     }
+}
+
+/// Returns true if the replies have to be sent before another command runs.
+#[inline]
+fn are_replies_full(session: &Session, reply: &Reply) -> bool {
+    reply.len() + session.outbox.held() > REPLY_LIMIT || session.writes.pending() > PENDING_LIMIT
 }
 
 /// Runs a step of a command that has `size` bytes.

@@ -336,7 +336,7 @@ impl Connection {
     }
 
     /// Parses the first command in the read buffer once more. Returns its size.
-    fn parse_again(&mut self) -> usize {
+    pub(super) fn parse_again(&mut self) -> usize {
         let advance = self.parser.advance(self.read_buffer.unread(), true);
         advance.expect("the command was parsed before").used
     }

@@ -135,9 +135,11 @@ pub(crate) async fn read(
     let answer = table.look(|at| {
         session.meter.allow(at, session.shared.turns.allowance());
         let text_of = &|reference: &[u8]| text_of(&session.shared.node, reference);
-        serve(at, &Host { text_of, ..Host::new(session.shared.commands) }, call.bytes())
+        let host = Host { text_of, ..Host::new(session.shared.commands) };
+        let answer = serve(at, &host, call.bytes());
+        session.meter.count_work(at);
+        answer
     });
-    session.meter.count_work();
     Ok(answer.into())
 }
 
@@ -200,7 +202,9 @@ pub(crate) fn read_answer<'a>(
 #[inline]
 pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
     session.meter.looked_up(notes);
-    if let Some((ticket, rank)) = session.ticket.as_mut().zip(notes.rank) {
+    if let Some(rank) = notes.rank
+        && let Some(ticket) = &mut session.ticket
+    {
         ticket.rank = Some(rank);
     }
     if notes.has_more() {
@@ -208,6 +212,7 @@ pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
     }
 }
 
+#[inline(never)]
 fn take_further_notes(session: &mut Session, notes: &mut Notes) {
     let shared = &session.shared;
     for refusal in &notes.refused {

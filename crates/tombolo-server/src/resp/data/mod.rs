@@ -1,6 +1,6 @@
 //! The way of a command on data to the table. Its row says which way it takes.
 //!
-//! - A read runs here, without a lock (`here`). In a strict table it passes a barrier first.
+//! - A read runs here, and takes no lock (`here`). In a strict table it passes a barrier first.
 //! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
 //!   together with the commands behind it (`calls`), where the same code runs it.
 //! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
@@ -26,7 +26,7 @@ pub(super) use calls::{
 };
 pub(super) use declared::Declared;
 pub(super) use flush::flush;
-pub(super) use here::execute_here;
+pub(super) use here::{LocalBatch, with_batch};
 pub(super) use long::execute_long;
 pub(super) use pop::Pop;
 pub(super) use transfer::transfer;

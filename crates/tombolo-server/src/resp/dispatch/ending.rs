@@ -1,5 +1,8 @@
 //! The end of a command: its error, its place in the statistics, and what others are shown of it.
 
+use std::ops::{ControlFlow, Range};
+use std::time::Duration;
+
 use tombolo_redis::Executed;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{ADMIN, Done, FAST, Spec};
@@ -55,6 +58,29 @@ pub(crate) fn conclude(
     start: usize,
     reply: &mut Reply,
 ) -> Step {
+    let is_replied = matches!(attempted, Ok(Step::Done)) && !reply.has_overflowed();
+    let position = if is_replied && session.tracking.is_none() {
+        session.wanted.end(reply, start);
+        start..reply.len()
+    } else {
+        match conclude_unusual(session, attempted, start, reply) {
+            ControlFlow::Continue(position) => position,
+            ControlFlow::Break(step) => return step,
+        }
+    };
+    session.writes.replied(position);
+    Step::Done
+}
+
+/// The part of [`conclude`] for an error, a wait, or a client with a cache. Returns the position of
+/// the reply, or else the step that the command waits in.
+#[inline(never)]
+fn conclude_unusual(
+    session: &mut Session,
+    attempted: Result<Step, Failure>,
+    start: usize,
+    reply: &mut Reply,
+) -> ControlFlow<Step, Range<usize>> {
     if let Some(tracking) = &mut session.tracking
         && !matches!(attempted, Ok(Step::Call | Step::Long | Step::Later(_)))
     {
@@ -62,21 +88,18 @@ pub(crate) fn conclude(
     }
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
-        Ok(step) => return step,
-        Err(Failure::Behind) => return Step::Behind,
+        Ok(step) => return ControlFlow::Break(step),
+        Err(Failure::Behind) => return ControlFlow::Break(Step::Behind),
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
     session.wanted.end(reply, start);
-    let position = match session.tracking {
+    ControlFlow::Continue(match session.tracking {
         None => start..reply.len(),
         Some(_) => session.write_invalidations_around(start, reply),
-    };
-    session.writes.replied(position);
-    Step::Done
+    })
 }
 
 /// Replaces the reply from `start` on by an error, if the command has failed or said too much.
-#[inline]
 pub(super) fn replace_if_failed(session: &Session, done: Done, start: usize, reply: &mut Reply) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
@@ -111,8 +134,15 @@ pub(super) fn received(session: &mut Session, spec: Option<&'static Spec>) {
 #[inline]
 pub(crate) fn count(session: &mut Session, args: Args<'_>, is_last: bool) {
     let Some(spec) = session.command else { return };
+    if let Some(time) = session.meter.ended(&session.shared.statistics, spec, is_last) {
+        log_slow(session, spec, args, time);
+    }
+}
+
+/// Adds a command to the slow log and the latency monitor, if its time exceeds their thresholds.
+#[cold]
+pub(super) fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
     let statistics = &session.shared.statistics;
-    let Some(time) = session.meter.ended(statistics, spec, is_last) else { return };
     if statistics.monitor.wants(time) {
         statistics.monitor.add(spec.has(FAST), time);
     }

@@ -18,8 +18,8 @@ use super::ending::replace_if_failed;
 use super::results::Results;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
-use crate::resp::data::{Behind, Declared, Pace, ask_leader, catch_up, execute_here, execute_long};
-use crate::resp::data::{header, pass_on, read, read_answer, script_header, transfer};
+use crate::resp::data::{Behind, Declared, Pace, ask_leader, catch_up, execute_long, with_batch};
+use crate::resp::data::{pass_on, read, read_answer, script_header, transfer};
 use crate::resp::session::Session;
 use crate::resp::session::queue::{Queue, Queued};
 use crate::resp::session::watches::Watches;
@@ -293,8 +293,10 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
             Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,
             Run::OnData if spec.has(WRITE) => Box::pin(transfer(session, args, reply)).await,
             Run::OnData => {
-                let header = header(session, reply.protocol);
-                match execute_here(session, &header, spec, None, args, reply) {
+                let executed = with_batch(session, reply.protocol, |session, batch| {
+                    batch.execute(session, spec, None, args, reply)
+                });
+                match executed {
                     Err(failure) if failure.asks_for_long_run() => {
                         execute_long(session, args, reply).await.map(drop)
                     }

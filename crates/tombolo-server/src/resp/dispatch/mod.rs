@@ -1,9 +1,11 @@
 //! The one way from a client's words to a reply.
 //!
-//! [`begin`] finds the command's row, checks rights and pauses, and runs the command as far as it
-//! can without waiting. The connection does the waiting. After a wait that others can prolong, the
-//! command goes through all checks again ([`again`]).
+//! [`run_batch`] runs the commands on data that have arrived together. For a command that cannot
+//! join them, [`begin`] finds the command table entry, checks ACL permissions and pauses, and runs
+//! the command as far as it can without waiting. The connection does the waiting. After a wait that
+//! others can prolong, the command goes through all checks again ([`again`]).
 
+mod batch;
 mod checks;
 mod ending;
 mod exec;
@@ -12,6 +14,7 @@ mod queueing;
 mod results;
 mod steps;
 
+pub(super) use batch::run_batch;
 pub(super) use checks::Pause;
 pub(super) use ending::{Step, conclude, count, refuse_unread};
 pub(super) use pipeline::{Pipeline, Sent};

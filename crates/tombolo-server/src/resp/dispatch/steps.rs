@@ -2,21 +2,20 @@
 
 use tombolo_data::Order;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
-use tombolo_redis::{Header, Manners, spec};
+use tombolo_redis::spec::{AT_ONCE, Group, Route, Spec, WRITE};
+use tombolo_redis::{Executed, Header, Manners, spec};
 
 use super::checks::{begins_long, check, is_client_paused, is_table_paused, reads_strict_table};
 use super::ending::{Step, conclude, observe, received};
 use super::queueing::{begin_transaction, queue};
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of};
-use crate::resp::data::{execute_here, header, script_header, transfer};
+use crate::resp::data::{LocalBatch, header, script_header, transfer, with_batch};
 use crate::resp::session::Session;
 use crate::resp::session::wanted::Wanted;
 use crate::resp::sources::{Stored, writes};
 
-/// Runs a command that has just arrived, as far as possible without waiting.
-#[inline]
+/// Checks a command that has just arrived, and runs it as far as possible without waiting.
 pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
     let start = reply.begin(session.shared.settings.max_reply);
     let attempted = first_attempt(session, args, reply);
@@ -101,17 +100,10 @@ fn attempt(
         let Some(passed) = session.barrier.result(&session.table) else { return Ok(Step::Barrier) };
         passed.map_err(|error| session.shared.failure_of(error))?;
     }
-    let start = reply.len();
     match run_of(spec) {
-        Run::OnData => match on_data(session, spec, args, reply) {
-            Err(failure) if failure.asks_for_long_run() => Ok(Step::Long),
-            // The table was paused after the check above.
-            Err(Failure::Paused) if !session.holds_pause(&session.table) => {
-                reply.truncate(start);
-                Ok(Step::Paused)
-            }
-            attempted => attempted,
-        },
+        Run::OnData => with_batch(session, reply.protocol, |session, batch| {
+            on_data(session, batch, spec, args, reply)
+        }),
         _ if session.outbox.held() > 0 => Ok(Step::BehindMessages),
         Run::Now(run) => {
             reply.begin(session.shared.max_own_reply());
@@ -127,17 +119,16 @@ fn attempt(
     }
 }
 
-/// Sends a command on data the way that its row gives.
+/// Runs a command on data that has passed its checks in `batch`, or else returns the step in which
+/// it continues. If the client has a cache, `batch` must not be locked.
 #[inline]
-fn on_data(
+pub(super) fn on_data(
     session: &mut Session,
+    batch: &mut LocalBatch<'_>,
     spec: &Spec,
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
-    if spec.has(READ | WRITE) {
-        session.check_not_typed()?;
-    }
     // An invalid timeout is an error even if there is an element.
     spec.wait(args)?;
     if let Some(tracking) = &mut session.tracking {
@@ -150,20 +141,62 @@ fn on_data(
         Route::Write => Some(Order::Table),
         Route::Leader => Some(Order::Leader),
     };
+    let start = reply.len();
+    let is_script = matches!(spec.run, spec::Run::Script(_));
+    let executed = match is_script || order.is_none() && spec.has(WRITE) {
+        true => execute_with_own_header(session, batch, spec, order, args, reply),
+        false => batch.execute(session, spec, order, args, reply),
+    };
+    match executed {
+        Ok(executed) => Ok(executed.map_or(Step::Call, Step::from)),
+        Err(failure) => {
+            reply.truncate(start);
+            step_after_failure(session, batch, failure)
+        }
+    }
+}
+
+/// Executes a script, or a command such as SORT that only reads with these arguments. The latter
+/// must not wait for other clients as a write does.
+#[inline(never)]
+fn execute_with_own_header(
+    session: &mut Session,
+    batch: &mut LocalBatch<'_>,
+    spec: &Spec,
+    order: Option<Order>,
+    args: Args<'_>,
+    reply: &mut Reply,
+) -> Result<Option<Executed>, Failure> {
     let has_manners = order.is_some() || session.shared.notifier.notices.classes().has(b'm');
     let manners = if has_manners { session.manners() } else { Manners::default() };
-    let executed = if let spec::Run::Script(_) = spec.run {
-        let stored = Stored::named_by(&session.shared, spec, args);
-        let order = order.filter(|_| writes(spec, args, stored.as_ref()));
-        let rights = session.rights();
-        let header =
-            script_header(session, reply.protocol, &rights, stored.iter().map(Stored::reference));
-        execute_here(session, &Header { manners, ..header }, spec, order, args, reply)?
-    } else {
+    if !matches!(spec.run, spec::Run::Script(_)) {
         let header = Header { manners, ..header(session, reply.protocol) };
-        execute_here(session, &header, spec, order, args, reply)?
-    };
-    Ok(executed.map_or(Step::Call, Step::from))
+        return batch.execute_with_header(session, &header, spec, order, args, reply);
+    }
+    let stored = Stored::named_by(&session.shared, spec, args);
+    let order = order.filter(|_| writes(spec, args, stored.as_ref()));
+    let rights = session.rights();
+    let header =
+        script_header(session, reply.protocol, &rights, stored.iter().map(Stored::reference));
+    batch.execute_with_header(session, &Header { manners, ..header }, spec, order, args, reply)
+}
+
+/// Returns the step in which a command tries again after a failure, or else that failure.
+#[cold]
+fn step_after_failure(
+    session: &Session,
+    batch: &mut LocalBatch<'_>,
+    failure: Failure,
+) -> Result<Step, Failure> {
+    match failure {
+        _ if failure.asks_for_long_run() => Ok(Step::Long),
+        // The table was paused after the checks.
+        Failure::Paused => {
+            batch.unlock();
+            if session.holds_pause(&session.table) { Err(failure) } else { Ok(Step::Paused) }
+        }
+        _ => Err(failure),
+    }
 }
 
 fn unknown(session: &mut Session, args: Args<'_>) -> Failure {

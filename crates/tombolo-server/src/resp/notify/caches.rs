@@ -173,6 +173,18 @@ impl Readers {
         self.make_room(caches);
     }
 
+    /// Returns false if a change of `keys` would send the client no invalidation. The caller may
+    /// hold the table's lock, so this never waits: it returns true if another thread is in the way.
+    pub(crate) fn may_have_read<'k>(
+        &self,
+        client: u64,
+        mut keys: impl Iterator<Item = &'k [u8]>,
+    ) -> bool {
+        let Ok(known) = self.0.try_lock() else { return true };
+        let has_client = |readers: &Vec<Seen>| readers.iter().any(|(reader, _)| *reader == client);
+        keys.any(|key| known.readers.get(key).is_some_and(has_client))
+    }
+
     /// Sends a client the invalidation for a change that it missed, unless one was already sent. It
     /// is held back like any other while the client is writing the key.
     pub(crate) fn tell_missed(&self, caches: &Caches, client: u64, key: &[u8]) {

@@ -47,8 +47,10 @@ impl Classes {
     /// The classes that need no announcement, for [`Manners::unwanted`].
     pub(crate) fn unwanted(self) -> u64 {
         // A `new` also shows that the expiry of its last field has deleted a key.
-        let is_wanted = |class: &&u8| self.has(**class) || **class == b'n' && self.has(b'g');
-        !LETTERS.iter().filter(is_wanted).fold(0, |all, class| all | Manners::bit_of(*class))
+        let new = Classes::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
+        let wanted = self.0 | new.0;
+        let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * Manners::bit_of(*class);
+        !LETTERS.iter().enumerate().map(bit).fold(0, |all, bit| all | bit)
     }
 
     /// The letters as Redis writes them.

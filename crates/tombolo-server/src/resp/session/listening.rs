@@ -177,6 +177,12 @@ impl Listening {
         protocol == Protocol::Resp2 && self.is_subscribed()
     }
 
+    /// True if the reply buffer has confirmations that wait for other nodes.
+    #[inline]
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        self.unconfirmed.is_some()
+    }
+
     /// True if a command must not run before the waiting confirmations are sent. Only commands that
     /// change subscriptions may join them, so that a pipeline of these waits only once.
     #[inline]

@@ -22,8 +22,9 @@ const UNIT: u64 = 16;
 /// The figures that a connection has not added to those of the server yet.
 pub(crate) struct Meter {
     since: Instant,
-    /// Counts the work of the command that runs on the connection's thread.
-    work: tombolo_data::Meter,
+    /// Counts the work of the command that runs on the connection's thread. Its transaction has
+    /// the meter meanwhile, which saves the atomic operations of a clone.
+    work: Option<tombolo_data::Meter>,
     /// The used part of the connection's turn, in nanoseconds.
     busy: u64,
     /// Numbers of the commands that have run since the clock was read, with the calls of each.
@@ -41,10 +42,9 @@ pub(crate) struct Meter {
 impl Default for Meter {
     fn default() -> Meter {
         let since = Instant::now();
-        let work = tombolo_data::Meter::new(None);
         Meter {
             since,
-            work,
+            work: None,
             busy: 0,
             runs: Vec::new(),
             started: false,
@@ -80,16 +80,20 @@ impl Meter {
 
     /// Limits a transaction to the work that other connections may wait for.
     #[inline]
-    pub(crate) fn allow(&self, transaction: &mut Transaction<'_>, allowance: Allowance) {
-        self.work.begin(allowance);
-        transaction.set_meter(self.work.clone());
+    pub(crate) fn allow(&mut self, transaction: &mut Transaction<'_>, allowance: Allowance) {
+        let work = self.work.take().unwrap_or_else(|| tombolo_data::Meter::new(None));
+        work.begin(allowance);
+        transaction.set_meter(work);
     }
 
-    /// Adds the work of that transaction to the turn.
+    /// Adds the work of that transaction to the turn, and returns it in units.
     #[inline]
-    pub(crate) fn count_work(&mut self) {
+    pub(crate) fn count_work(&mut self, transaction: &mut Transaction<'_>) -> u64 {
+        self.work = transaction.take_meter();
+        let spent = self.work.as_ref().map_or(0, |work| work.spent().min(TURN));
         self.is_metered = true;
-        self.busy += UNIT * self.work.spent().min(TURN);
+        self.busy += UNIT * spent;
+        spent
     }
 
     /// Records that a command was received but has not passed its checks yet.
@@ -129,6 +133,11 @@ impl Meter {
         if !is_last && !is_timed_alone(statistics, spec) {
             return None;
         }
+        self.end_measurement(statistics, spec)
+    }
+
+    #[inline(never)]
+    fn end_measurement(&mut self, statistics: &Statistics, spec: &Spec) -> Option<Duration> {
         // In a shared measurement the slow command is unknown.
         let is_alone = self.runs == [(spec.number, 1)];
         let time = self.read_clock(statistics);
@@ -143,9 +152,9 @@ impl Meter {
     /// Counts a call whose time is not measured separately.
     #[inline]
     pub(crate) fn count(&mut self, spec: &Spec) {
-        match self.runs.last_mut() {
-            Some((latest, calls)) if *latest == spec.number => *calls += 1,
-            _ => self.runs.push((spec.number, 1)),
+        match self.runs.iter_mut().find(|(number, _)| *number == spec.number) {
+            Some((_, calls)) => *calls += 1,
+            None => self.runs.push((spec.number, 1)),
         }
     }
 
@@ -173,7 +182,8 @@ impl Meter {
         self.busy += time.as_nanos() as u64;
         let all: u64 = self.runs.iter().map(|(_, calls)| calls).sum();
         for (number, calls) in self.runs.drain(..) {
-            statistics.ran(number, calls, time.mul_f64(calls as f64 / all as f64));
+            let share = (time.as_nanos() as u64).saturating_mul(calls) / all;
+            statistics.ran(number, calls, Duration::from_nanos(share));
         }
         time
     }
@@ -189,6 +199,7 @@ impl Meter {
     }
 }
 
+#[inline]
 fn is_timed_alone(statistics: &Statistics, spec: &Spec) -> bool {
     !spec.is_short() || statistics.slow_log.looks_closely()
 }

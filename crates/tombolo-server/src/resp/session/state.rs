@@ -25,6 +25,7 @@ use crate::databases::{Selected, is_placeholder};
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::{Activity, ClientInfo};
+use crate::resp::clients::stale::CommandKeys;
 use crate::resp::export;
 use crate::resp::failure::{dropped, typed};
 use crate::resp::sentinel::Sentinel;
@@ -44,10 +45,20 @@ const LOAN_OF_POP: Duration = Duration::from_secs(10);
 /// Time that a link has to free its copies of a write and its answer, which fill the budget too.
 const LOAN_OF_WRITE: Duration = Duration::from_millis(100);
 
+/// Copies of [`Session::shared`] and [`Session::table`], which a batch borrows while its commands
+/// change the session. Cloning the originals for each batch would write to reference counts that
+/// all threads share.
+pub(crate) struct Handles {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) table: RawTable,
+}
+
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
     pub(crate) client: Arc<ClientInfo>,
     pub(crate) table: RawTable,
+    /// Invariant: `handles.table` is `table`.
+    pub(crate) handles: Arc<Handles>,
     /// Database number by which the table was selected. `None` if it was selected by name.
     pub(crate) number: Option<u8>,
     /// One bit for each database number that was opened while it could still be given to another
@@ -107,6 +118,7 @@ impl Session {
         client.details().is_strict = table.is_strict();
         Session {
             account: client.open_account(&shared.node),
+            handles: Arc::new(Handles { shared: Arc::clone(&shared), table: table.clone() }),
             shared,
             client,
             table_number: Manners::number_of(table.name()),
@@ -142,6 +154,21 @@ impl Session {
     /// The node's Sentinel, if the client has connected to its port.
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
         self.shared.sentinel.as_ref().filter(|_| self.client.is_sentinel)
+    }
+
+    /// Returns true if the state of the connection gives no reason to refuse, queue or delay a
+    /// command on data. No such command changes that state, so one test serves a batch.
+    #[inline]
+    pub(crate) fn is_ordinary(&self, protocol: Protocol) -> bool {
+        self.login.is_done
+            && self.login.early.is_none()
+            && self.queue.is_none()
+            && self.provisional == 0
+            && !self.client.is_sentinel
+            && !self.listening.restricts(protocol)
+            && !self.listening.has_unconfirmed()
+            && !self.table.is_typed()
+            && !self.table.is_strict()
     }
 
     /// Returns the manners of the current command, which writes to the selected table.
@@ -298,6 +325,17 @@ impl Session {
         }
     }
 
+    /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
+    /// that have no invalidations of their own.
+    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
+        self.table.wait_for_current_write();
+        self.shared.notifier.catch_up_all();
+        if reply.protocol == Protocol::Resp3 {
+            let moved = self.client.stale.write_around(&CommandKeys::default(), start, reply);
+            self.writes.shift_replies(start, moved.start - start);
+        }
+    }
+
     /// Records the time and the state of the connection for CLIENT LIST.
     pub(crate) fn touch(&self) {
         self.client.touch(Activity {
@@ -351,6 +389,7 @@ impl Session {
         if let Some(tracking) = &mut self.tracking {
             tracking.follow(&table);
         }
+        self.handles = Arc::new(Handles { shared: Arc::clone(&self.shared), table: table.clone() });
         self.table = table;
     }
 
@@ -359,6 +398,12 @@ impl Session {
         if is_placeholder(table, number) {
             self.provisional |= 1 << number;
         }
+    }
+
+    /// Returns true if [`Session::report_use`] has had this use in the current second.
+    #[inline]
+    pub(crate) fn has_reported(&self, shown: Use) -> bool {
+        self.reported[shown as usize] == self.shared.uses.second()
     }
 
     /// Reports a use of the selected table unless that is strict, at most once a second.

@@ -100,6 +100,20 @@ impl Tracking {
         !self.options.broadcast && self.current.unwrap_or(!self.options.opt_in)
     }
 
+    /// Returns true for a write that neither adds to the client's cache nor invalidates a part of
+    /// it. Such a command needs no [`Tracking::begins`]. The caller may hold the table's lock.
+    pub(crate) fn is_unaffected_by(&self, spec: &Spec, args: Args<'_>) -> bool {
+        if !spec.has(WRITE) || spec.has(READ | FLUSHES) {
+            return false;
+        }
+        let Options { broadcast, prefixes, .. } = &self.options;
+        if !broadcast {
+            return !self.followed.readers.may_have_read(self.client, spec.keys_of(args));
+        }
+        let has_prefix = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        !prefixes.is_empty() && !spec.keys_of(args).any(has_prefix)
+    }
+
     /// Notes keys that are about to be read, unless the client does not cache them.
     fn reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
         // A client in broadcast mode caches its reads too, although they need no tracking.

@@ -16,6 +16,7 @@ pub(crate) enum Wanted {
 
 impl Wanted {
     /// Notes that a command begins.
+    #[inline]
     pub(crate) fn begin(&mut self) {
         if *self == Wanted::AllButNext {
             *self = Wanted::AllButThis;
@@ -24,6 +25,7 @@ impl Wanted {
 
     /// Notes that a command has ended. Removes its reply, which begins at `start`, if the client
     /// does not want it.
+    #[inline]
     pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
         // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
         if *self != Wanted::All && !reply.has_pushed() {

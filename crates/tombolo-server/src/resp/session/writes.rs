@@ -132,6 +132,14 @@ impl Writes {
         self.current = None;
     }
 
+    /// Notes that `length` bytes were inserted into the reply buffer at `position`.
+    pub(super) fn shift_replies(&mut self, position: usize, length: usize) {
+        let ended = self.pending[..self.ended].iter_mut().rev();
+        for write in ended.take_while(|write| write.reply.start >= position) {
+            write.reply = write.reply.start + length..write.reply.end + length;
+        }
+    }
+
     /// The last write of the current command.
     pub(crate) fn current(&self) -> Option<Receipt> {
         self.current

@@ -82,6 +82,7 @@ impl Default for SlowLog {
 
 impl SlowLog {
     /// True if every command has to be timed individually.
+    #[inline]
     pub(crate) fn looks_closely(&self) -> bool {
         (0..CLOSE_LOOK).contains(&self.threshold.load(Relaxed))
     }

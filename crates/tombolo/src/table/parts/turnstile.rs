@@ -65,6 +65,7 @@ impl Turnstile {
     }
 
     /// Returns true if a writer need not wait.
+    #[inline]
     pub(crate) fn is_free(&self) -> bool {
         self.busy.load(SeqCst) == 0
     }
