@@ -16,7 +16,7 @@ use crate::foreign::Foreign;
 use crate::id::Incarnation;
 use crate::message::{OpRef, SyncEnd};
 use crate::renewals::{Overtaken, Renewals};
-use crate::replica::{Discarded, End, Reclaimer, Replica, Sweep, Written};
+use crate::replica::{Discarded, End, NeedsStaging, Reclaimer, Replica, Sweep, Written};
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -236,6 +236,33 @@ impl<S: Store> Content<S> {
         }
         self.replica.end_change();
         Some(self.replica.written(&event?))
+    }
+
+    /// Writes `key` in a direct transaction. See [`Replica::write_pending`].
+    #[inline]
+    pub fn write_pending(
+        &mut self,
+        now: Millis,
+        key: &[u8],
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        // `Content::write` begins these changes by freeing other events, which cannot be undone.
+        match change {
+            Change::Reclaim { .. } => Err(NeedsStaging),
+            Change::Renew { .. } if !self.replica.cleared(key).is_empty() => Err(NeedsStaging),
+            _ => self.replica.write_pending(now, key, change),
+        }
+    }
+
+    /// Completes the pending writes of a direct transaction, and passes each to `wrote`.
+    #[inline]
+    pub fn commit_pending(&mut self, mut wrote: impl FnMut(&[u8], Option<&[u8]>, &Written<'_>)) {
+        // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
+        let Content { replica, renewals, .. } = self;
+        replica.commit_pending(|replica, key, event| {
+            renewals.on_event(key, event, replica);
+            wrote(key, event.value, &replica.written(event));
+        });
     }
 
     /// Remembers that the write `dot` executed the request `id`, with the result `told`.
@@ -473,10 +500,7 @@ impl<S: Store> Content<S> {
     #[inline]
     fn follow_event(&mut self, key: &[u8], event: &EntryRef<'_>) {
         self.follow(key);
-        // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
-        if event.mark.original.is_some() && !self.replica.store().may_hide_others(key) {
-            self.renewals.on_event(key, event, &self.replica);
-        }
+        self.renewals.on_event(key, event, &self.replica);
     }
 
     /// Passes the replica's last change to the conflicts and the feed.

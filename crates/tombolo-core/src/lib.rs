@@ -91,14 +91,14 @@ pub use atomic::{
 };
 pub use lease_notes::{ForgottenMember, LeaseNotes};
 pub use progress::Progress;
-pub use replica::{LeaseInfo, LeasePhase, Reclaimed, Sweep, Written};
+pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Cursor, Replacement, Store, Takes};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
     SyncReport,
 };
-pub use table::{Arrival, Installed, Limits, Replayed, Table};
+pub use table::{Arrival, Installed, Limits, Replayed, Savepoint, Table};
 pub use table_name::{FIRST_LOGGED, full_name, is_full_name, is_table_name, split_name};
 pub use time::{Millis, Stamp};
 pub use visible_owners::VisibleOwners;

@@ -72,6 +72,10 @@ impl Renewals {
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
         let Some(original) = event.mark.original.filter(|_| !self.is_held) else { return };
+        // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
+        if replica.store().may_hide_others(key) {
+            return;
+        }
         if event.value.is_none() {
             return self.on_delete(key, event, original, replica);
         }

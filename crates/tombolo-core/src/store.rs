@@ -87,6 +87,21 @@ pub trait Store {
     /// [`Store::replace`] does. The table's own reads see the changes.
     fn begin(&mut self) {}
 
+    /// Tries to begin a batch that edits keys in place and can be rolled back. Readers of these keys
+    /// may have to wait for [`Store::commit`], so the batch must be short. It must not write a clear
+    /// marker. Returns false if the store cannot do that at the moment.
+    fn begin_edits(&mut self) -> bool {
+        false
+    }
+
+    /// Returns the length of the undo journal since [`Store::begin_edits`].
+    fn savepoint(&self) -> usize {
+        0
+    }
+
+    /// Undoes the edits since [`Store::savepoint`] has returned `savepoint`.
+    fn roll_back(&mut self, _savepoint: usize) {}
+
     /// Shows all changes since [`Store::begin`] at once. A reader that has seen one of them sees
     /// all of them from then on.
     fn commit(&mut self) {}

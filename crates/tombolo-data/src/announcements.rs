@@ -73,7 +73,7 @@ impl Transaction<'_> {
     /// Makes the transaction keep its announcements, which then stand for all its writes. Does
     /// nothing if it only reads, or in a table without collections.
     pub fn begin_announcing(&mut self) {
-        let may = self.takes_collections() && !self.start.is_proposal;
+        let may = self.takes_collections() && !self.start.is_proposal && self.stage();
         if let Some(writes) = self.writes.as_mut().filter(|_| may) {
             writes.announced.get_or_insert_default();
         }

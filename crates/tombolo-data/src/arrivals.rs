@@ -45,6 +45,12 @@ impl Arrivals {
         self.watched.get(key).map_or(0, |watched| watched.arrivals)
     }
 
+    /// Returns true if no key is watched.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.watched.is_empty()
+    }
+
     /// Notes that the store takes in `value` for `record`, or removes the record.
     #[inline]
     pub fn note(&mut self, record: &[u8], value: Option<&[u8]>) {

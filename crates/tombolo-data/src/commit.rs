@@ -1,4 +1,5 @@
-//! The one commit. No other code calls the writes of the core, except for the entries of a log.
+//! The commit of a staged transaction: it validates the reads, completes the change list, frees
+//! memory, and makes the changes through the core. `direct.rs` has the other kind of transaction.
 
 use crate::announcements;
 use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
@@ -134,7 +135,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Begins a transaction that is committed before the table's lock is released.
     #[inline]
     pub fn begin(&mut self) -> Transaction<'r> {
-        Transaction::reusing(self.records, self.start(), self.keyspace.spare.take())
+        Transaction::reusing(self.records, self.start(), self.keyspace.buffers.writes.take())
     }
 
     /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
@@ -172,7 +173,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             self.table.note_overrun(Budget::Gaps, writes.lost_gaps);
         }
         writes.clear();
-        self.keyspace.spare = Some(writes);
+        self.keyspace.buffers.writes = Some(writes);
         written
     }
 
@@ -218,7 +219,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             None => self.write(now, in_time, count > 1, request),
             Some(all) => self.write(now, announcements::around(all, in_time), true, request),
         };
-        writes.shrunk().for_each(|key| self.keyspace.cleaner.note(key, self.records, now));
+        for key in writes.shrunk() {
+            self.keyspace.cleaner.note(key, self.records.collection(key, now).as_deref(), now);
+        }
         Ok(last)
     }
 
@@ -324,11 +327,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let Writer { table, keyspace, outbox, .. } = self;
         let mut wrote = |record: &[u8], change: Change<'_>, written: &Written<'_>| {
             let value = change.value();
-            if keyspace.rules.is_ordered
-                && let Some(key) = value.and_then(|value| Subject::arrival(record, value))
-            {
-                keyspace.recent.note(key, written.dot.seq);
-            }
+            keyspace.note_write(record, value, written.dot.seq);
             outbox.add(&written.op(record, value, carried.take()));
         };
         if is_batch {

@@ -2,12 +2,12 @@
 //!
 //! In a table without collections an increment writes the new total, and the later total wins.
 
-use crate::encoding::{Bytes, CollectionType, PartKey, Total, as_integer};
+use crate::editor::Increment;
+use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Total, as_integer};
 use crate::error::TransactionError;
 use crate::long_double::LongDouble;
-use crate::meter::LOOKUP;
-use crate::records::Collection;
-use crate::transaction::Transaction;
+use crate::records::{Collection, Found};
+use crate::transaction::{Start, Transaction};
 use crate::value::Text;
 use std::time::SystemTime;
 
@@ -108,20 +108,19 @@ impl Transaction<'_> {
                 Ok(Increased { sum, digits: None, expires: text.and_then(Text::expires) })
             })?;
         }
-        self.charge(LOOKUP, key.len())?;
-        let found = self.collection(key);
-        let found = found.as_deref();
-        self.earn_for(key, found);
-        let of = found.and_then(Collection::of);
-        let sums = found.filter(|_| of == Some(CollectionType::Counter));
-        let (increment, _) = self.increment(sums, &[], by);
-        let lifetime = found.and_then(Collection::lifetime);
-        let covered = lifetime.and_then(|it| it.expires()).filter(|at| self.start.now < *at);
-        // The lookup borrows the whole transaction.
-        let meter = self.meter.take();
-        let read = self.record(key, |base| {
+        self.charge_lookup(key)?;
+        let Start { now, writer, members, mut unique, .. } = self.start;
+        let mut increment = Increment::new(by);
+        let mut lifetime = None;
+        let mut has_sums = false;
+        let (sum, digits, base) = self.read_key(key, |base, found, meter| {
+            let found = found.as_ref().map(Found::get);
+            let of = found.and_then(Collection::of);
+            has_sums = of == Some(CollectionType::Counter);
+            lifetime = found.and_then(Collection::lifetime);
+            increment.add_to(found.filter(|_| has_sums), &[], (writer, members), &mut unique);
             let text = base.and_then(|base| base.value);
-            if text.zip(meter.as_ref()).is_some_and(|(text, meter)| !meter.take(0, text.len())) {
+            if text.zip(meter).is_some_and(|(text, meter)| !meter.take(0, text.len())) {
                 return Err(TransactionError::Halted);
             }
             let sum = match increment.before {
@@ -129,24 +128,20 @@ impl Transaction<'_> {
                 None if base.is_none() && of.is_some() => return Err(TransactionError::WrongType),
                 None => add(text)?,
             };
-            let deadline = base.map_or(sums.and(covered), |base| base.expires);
-            Ok((sum, increment.after.added_to(text), deadline, base.is_some() || sums.is_some()))
-        });
-        self.meter = meter;
-        let (sum, digits, deadline, is_hit) = read?;
-        self.hits += u64::from(is_hit);
-        self.misses += u64::from(!is_hit);
+            Ok((sum, increment.after.added_to(text), base.map(|base| base.expires)))
+        })?;
+        self.start.unique = unique;
+        self.hits += u64::from(base.is_some() || has_sums);
+        self.misses += u64::from(base.is_none() && !has_sums);
+        let covered = lifetime.and_then(Lifetime::expires).filter(|at| now < *at);
+        let deadline = base.unwrap_or(covered.filter(|_| has_sums));
         // Increments must expire with the string that they are added to. The first one must not
         // expire with an earlier collection, even if another island renews that.
-        if covered != deadline || sums.is_none() && lifetime.is_some() {
-            self.put_lifetime(key, found, deadline)?;
+        if covered != deadline || !has_sums && lifetime.is_some() {
+            self.put_lifetime(key, lifetime, deadline)?;
         }
-        self.put_increment(
-            PartKey::member(CollectionType::Counter, key, &[]),
-            0,
-            &increment,
-            None,
-        )?;
+        let sums = PartKey::member(CollectionType::Counter, key, &[]);
+        self.put_increment(sums, 0, &increment, None)?;
         let expires = deadline.map(|at| self.offset().shown(at));
         Ok(Increased { sum, digits: Some(digits), expires })
     }

@@ -1,16 +1,22 @@
-//! Writes to the members of one collection. The files of the types build on them.
+//! Changes the members of one collection. The files of the types build on this.
+//!
+//! One change of a member can take several records. For example, `HSET h f 1` after
+//! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first writes
+//! a new TTL record. [`Editor`] knows these rules, so that each type only names the member.
+//!
+//! A direct transaction reads the collection as it is after its last edit. A staged one would have
+//! to apply each change to a clone for that. So there the editor keeps the snapshot of its last read,
+//! and looks single members up in the change list.
 
-use crate::encoding::{Bytes, CollectionType, PartKey, Sum, Total, as_integer};
+use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Sum, Total, as_integer};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::meter::LOOKUP;
-use crate::records::ORDERED;
-use crate::records::{Collection, Member, Part};
-use crate::transaction::{Start, Transaction};
-use crate::value::{members_of, show};
+use crate::meter::{LOOKUP, Meter, VISIT};
+use crate::records::{Collection, Found, Member, ORDERED, Part};
+use crate::transaction::{Start, Transaction, unique_above};
 use crate::writes::Kind;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::{EntryRef, Incarnation, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -18,23 +24,56 @@ type Done<T = ()> = Result<T, TransactionError>;
 const ORDERED_TEXTS: usize = 128;
 
 /// A collection that is being written.
-///
-/// Reading a collection again after a write means copying it. So the editor keeps the members that
-/// it found, and looks up single members among the transaction's writes.
 pub(crate) struct Editor<'t, 'a> {
     pub(crate) transaction: &'t mut Transaction<'a>,
     pub(crate) key: &'t [u8],
-    /// The members at the last read.
-    pub(crate) before: Members,
-    /// The records of an earlier collection under the key, if the last read found no members.
-    earlier: Option<Arc<dyn Collection>>,
-    /// False if that read found no sums that a write would have to remove.
-    may_have_sums: bool,
-    /// True once a member was written since that read.
-    has_begun: bool,
+    of: CollectionType,
+    /// The collection at the last read. `None` if the transaction was direct then.
+    snapshot: Option<Option<Arc<dyn Collection>>>,
+    last_read: Facts,
     /// The highest position of a member, once it was needed.
     last_position: Option<u64>,
     state: State,
+}
+
+/// What a read has found out about a collection.
+#[derive(Default)]
+struct Facts {
+    /// Number of members, with those fields that have expired.
+    ranks: usize,
+    /// The lifetime of an earlier collection under a key without members. The first write of a
+    /// member takes it.
+    earlier_lifetime: Option<Lifetime>,
+    /// False if there are no sums that a write would have to remove.
+    may_have_sums: bool,
+}
+
+impl Facts {
+    /// Checks that a key is missing or holds a collection of the type `of`.
+    #[inline]
+    fn of(of: CollectionType, has_string: bool, found: Option<&dyn Collection>) -> Done<Facts> {
+        let shown = found.and_then(Collection::of);
+        if has_string || shown.is_some_and(|shown| shown != of) {
+            return Err(TransactionError::WrongType);
+        }
+        let Some(found) = found else { return Ok(Facts::default()) };
+        Ok(Facts {
+            ranks: found.count(),
+            earlier_lifetime: shown.is_none().then(|| found.lifetime()).flatten(),
+            may_have_sums: found.may_have_sums(),
+        })
+    }
+}
+
+/// Charges `meter` for the visit of a member, and returns the member.
+#[inline]
+pub(crate) fn charge_visit<'m>(
+    member: Option<Member<'m>>,
+    meter: Option<&Meter>,
+) -> Done<Option<Member<'m>>> {
+    let bytes = member.as_ref().map_or(0, |member| member.name().len() + member.value().len());
+    let goes_on = meter.is_none_or(|meter| meter.take(VISIT, bytes));
+    if goes_on { Ok(member) } else { Err(TransactionError::Halted) }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,41 +99,46 @@ impl<'t, 'a> Editor<'t, 'a> {
         if transaction.has_sets() {
             return Err(TransactionError::OnlySets);
         }
-        let before = Members::new(of, None, transaction.start.now, transaction.offset());
-        let state = State::Read;
         let mut editor = Editor {
             transaction,
             key,
-            before,
-            earlier: None,
-            may_have_sums: false,
-            has_begun: false,
+            of,
+            snapshot: None,
+            last_read: Facts::default(),
             last_position: None,
-            state,
+            state: State::Read,
         };
         editor.read(Some(of))?;
         Ok(editor)
     }
 
+    /// Reads the collection. [`Writes::collection`](crate::writes::Writes) explains `lagging`.
     fn read(&mut self, lagging: Option<CollectionType>) -> Done {
-        let of = self.before.of();
-        let now = self.transaction.start.now;
-        let offset = self.transaction.offset();
-        // Release the members first, so that the transaction's copy can change in place.
-        self.before.found = None;
-        self.earlier = None;
-        self.has_begun = false;
-        self.transaction.charge(LOOKUP, self.key.len())?;
-        let found = self.transaction.collection_lagging(self.key, lagging);
-        self.transaction.earn_for(self.key, found.as_deref());
-        self.earlier = found.as_ref().filter(|found| found.of().is_none()).cloned();
-        self.may_have_sums = found.as_ref().is_some_and(|found| found.may_have_sums());
-        let members = |string: Option<EntryRef<'_>>| {
-            show(string, found, now, offset, |value| members_of(value, of, now, offset))
+        let Editor { key, of, .. } = *self;
+        // Release the snapshot first, so that the transaction's clone can change in place.
+        self.snapshot = None;
+        self.transaction.charge_lookup(key)?;
+        let is_written = self.transaction.writes.as_ref().is_some_and(|it| it.concern(key));
+        let mut facts = Ok(Facts::default());
+        let mut snapshot = None;
+        let mut see = |string: Option<EntryRef<'_>>, found: Option<Found<'_>>| {
+            facts = Facts::of(of, string.is_some(), found.as_ref().map(Found::get));
+            if let Some(Found::Shared(found)) = found {
+                snapshot = Some(found);
+            }
         };
-        self.before = self.transaction.record(self.key, members)?;
-        self.before.meter.clone_from(&self.transaction.meter);
-        let lags = self.transaction.writes.as_ref().is_some_and(|writes| writes.lags(self.key));
+        if is_written {
+            let found = self.transaction.collection_lagging(key, lagging);
+            let see = &mut |string: Option<EntryRef<'_>>, found: Option<_>, _: Option<&Meter>| {
+                see(string, found.map(Found::Shared));
+            };
+            self.transaction.read_string_beside(key, found, see);
+        } else {
+            self.transaction.read_key(key, |string, found, _| see(string, found));
+        }
+        self.last_read = facts?;
+        self.snapshot = self.transaction.direct.is_none().then_some(snapshot);
+        let lags = is_written && self.transaction.writes.as_ref().is_some_and(|it| it.lags(key));
         self.state = if lags { State::Written } else { State::Read };
         Ok(())
     }
@@ -105,52 +149,104 @@ impl<'t, 'a> Editor<'t, 'a> {
         if self.state >= state { self.read(None) } else { Ok(()) }
     }
 
-    /// The members with all writes so far.
-    pub(crate) fn members(&mut self) -> Done<&Members> {
+    /// Returns the records under the key, as of the last read or later. Also returns the meter.
+    #[inline]
+    fn records(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
+        if self.snapshot.is_none() && self.transaction.direct.is_none() {
+            // The transaction has become a staged one since the last read.
+            self.snapshot = Some(self.transaction.collection(self.key));
+        }
+        let Transaction { direct, start, meter, .. } = &mut *self.transaction;
+        let found = match direct {
+            Some(direct) => direct.open(self.key, start.now).collection,
+            None => self.snapshot.as_ref().and_then(Option::as_deref),
+        };
+        (found, meter.as_ref())
+    }
+
+    /// Does the same as [`Editor::records`], but returns no collection without members.
+    #[inline]
+    fn found(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
+        let of = self.of;
+        let (found, meter) = self.records();
+        (found.filter(|found| found.of() == Some(of)), meter)
+    }
+
+    /// Returns the collection with all writes so far, unless it has no members, and the meter.
+    #[inline]
+    pub(crate) fn current(&mut self) -> Done<(Option<&dyn Collection>, Option<&Meter>)> {
         self.read_if(State::Written)?;
-        Ok(&self.before)
+        Ok(self.found())
+    }
+
+    /// Returns a snapshot of the members, with all writes so far. Drop it before the next write if
+    /// you can, because that write has to copy the pages that a snapshot shares.
+    pub(crate) fn members(&mut self) -> Done<Members> {
+        self.read_if(State::Written)?;
+        let found = match &self.snapshot {
+            Some(snapshot) => snapshot.clone(),
+            None => self.transaction.collection(self.key),
+        };
+        let found = found.filter(|found| found.of() == Some(self.of));
+        let transaction = &*self.transaction;
+        let mut members = Members::new(self.of, found, transaction.start.now, transaction.offset());
+        members.meter.clone_from(&transaction.meter);
+        Ok(members)
+    }
+
+    /// Returns true if the last read has found members.
+    pub(crate) fn had_members(&self) -> bool {
+        self.last_read.ranks > 0
     }
 
     fn part<'n>(&self, name: &'n [u8]) -> PartKey<'n>
     where
         't: 'n,
     {
-        PartKey::member(self.before.of(), self.key, name)
+        PartKey::member(self.of, self.key, name)
     }
 
     /// The member with this name, with all writes so far.
     pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
         self.read_if(State::Stale)?;
-        self.transaction.charge(0, self.key.len() + name.len())?;
+        self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
         let part = self.part(name);
         let offset = self.transaction.offset();
-        if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
+        let now = self.transaction.start.now;
+        let writes = self.transaction.writes.as_mut().filter(|_| self.state == State::Written);
+        let is_pending = writes.is_some_and(|writes| {
             part.encode(&mut writes.scratch);
-            if let Some(written) = writes.pending(&writes.scratch) {
-                let member = written.map(|EntryRef { value, expires, .. }| {
-                    let value = value.unwrap_or_default().into();
-                    Member::new(self.before.of(), name.into(), value, expires).with_offset(offset)
-                });
-                return Ok(member.filter(|member| self.before.shows(member)));
-            }
-        }
-        Ok(self.before.get(name))
+            writes.pending(&writes.scratch).is_some()
+        });
+        let member = if is_pending {
+            let written =
+                self.transaction.writes.as_ref().and_then(|it| it.pending(&it.scratch)?);
+            written.map(|EntryRef { value, expires, .. }| {
+                Member::new(self.of, name.into(), value.unwrap_or_default().into(), expires)
+            })
+        } else {
+            let (found, meter) = self.found();
+            charge_visit(found.and_then(|found| found.get(name)), meter)?
+        };
+        Ok(member.filter(|member| member.is_visible(now)).map(|it| it.with_offset(offset)))
     }
 
     /// Returns the position for a new member.
     fn next_position(&mut self, name: &[u8]) -> u64 {
-        let of = self.before.of();
+        let of = self.of;
         let ordered = if of == CollectionType::Set { ORDERED_TEXTS } else { ORDERED };
-        if !of.has_positions() || self.before.ranks() > ordered {
+        if !of.has_positions() || self.last_read.ranks > ordered {
             return 0;
         }
-        let stored = || self.before.found.as_ref().map_or(0, |found| found.last_position());
-        let last = self.last_position.get_or_insert_with(stored);
+        let mut last = match self.last_position {
+            Some(last) => last,
+            None => self.found().0.map_or(0, Collection::last_position),
+        };
         // Until a set has a text, its integers share the position 0, and so are listed ascending.
-        if of == CollectionType::Hash || *last > 0 || as_integer(name).is_none() {
-            *last = last.saturating_add(1);
+        if of == CollectionType::Hash || last > 0 || as_integer(name).is_none() {
+            last = last.saturating_add(1);
         }
-        *last
+        *self.last_position.insert(last)
     }
 
     /// Writes a member of a hash or a set, which keeps its position. Returns true if it is new.
@@ -162,7 +258,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     ) -> Done<bool> {
         let known = self.get(name)?.map(|member| member.position);
         let position = known.unwrap_or_else(|| self.next_position(name));
-        self.put(name, &self.before.of().stored(position, value), expires)?;
+        self.put(name, &self.of.stored(position, value), expires)?;
         Ok(known.is_none())
     }
 
@@ -205,21 +301,28 @@ impl<'t, 'a> Editor<'t, 'a> {
         check: impl FnOnce(Option<&Member<'_>>) -> Done<R>,
     ) -> Done<(R, Bytes<'static>)> {
         self.read_if(State::Written)?;
-        let of = self.before.of();
-        let member = self.before.get(name);
+        self.transaction.charge(LOOKUP, name.len())?;
+        let of = self.of;
+        let Start { now, writer, members, mut unique, .. } = self.transaction.start;
+        let (found, meter) = self.found();
+        let member = found.and_then(|found| found.get(name)).filter(|it| it.is_visible(now));
+        let member = charge_visit(member, meter)?;
         let checked = check(member.as_ref())?;
         let (known, expires) = member.as_ref().map(|it| (it.position, it.expires)).unzip();
-        let found = self.before.found.as_deref().filter(|_| known.is_some());
-        let (increment, base) = self.transaction.increment(found, name, by);
+        let mut increment = Increment::new(by);
+        let found = found.filter(|_| known.is_some());
+        let base = increment.add_to(found, name, (writer, members), &mut unique);
         let set = member.filter(|_| increment.before.is_none()).map(Member::into_value);
         let value = increment.after.added_to_member(of, base.or(set).as_deref());
+        self.transaction.start.unique = unique;
         let position = known.unwrap_or_else(|| self.next_position(name));
         self.begin()?;
-        self.remove_remnants(name)?;
         self.state = State::Stale;
-        let found = self.before.found.as_deref().filter(|_| known.is_some());
-        if let Some(found) = found.filter(|_| of == CollectionType::Hash) {
-            self.transaction.keep_lapsed(found, name, expires.flatten())?;
+        match known {
+            // A field that is shown has no remnants, and one that is missing no lapsed records.
+            Some(_) if of == CollectionType::Hash => self.keep_lapsed(name, expires.flatten())?,
+            Some(_) => {}
+            None => self.remove_remnants(name)?,
         }
         let sums = PartKey::increments(of, self.key, name);
         self.transaction.put_increment(sums, position, &increment, expires.flatten())?;
@@ -237,17 +340,15 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// another island are still added.
     pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> Done {
         self.read_if(State::Written)?;
-        let Some(found) = self.before.found.clone() else { return Ok(()) };
-        self.state = State::Stale;
-        let of = self.before.of();
-        let Editor { key, ref mut transaction, .. } = *self;
-        transaction.keep_lapsed(&*found, name, expires)?;
-        each_sum(&*found, name, |sum| transaction.renew_part(sum.key(), expires))?;
         // The record of a member without a base value may be left from an earlier collection.
-        if found.base(name).is_none() {
+        let Some(has_base) = self.found().0.map(|found| found.base(name).is_some()) else {
             return Ok(());
-        }
-        transaction.renew_part(PartKey::member(of, key, name), expires)
+        };
+        let sums = self.sums(name);
+        self.state = State::Stale;
+        self.keep_lapsed(name, expires)?;
+        sums.iter().try_for_each(|sum| self.transaction.renew_part(sum.key(), expires))?;
+        if has_base { self.transaction.renew_part(self.part(name), expires) } else { Ok(()) }
     }
 
     /// Begins a new collection if the key has no members, so that those which are added do not
@@ -255,8 +356,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     #[inline]
     fn begin(&mut self) -> Done {
         // Write a new lifetime even if the old one has ended: another island may have renewed it.
-        let is_first = !std::mem::replace(&mut self.has_begun, true);
-        match self.earlier.as_deref().filter(|earlier| is_first && earlier.lifetime().is_some()) {
+        match self.last_read.earlier_lifetime.take() {
             Some(earlier) => self.transaction.put_lifetime(self.key, Some(earlier), None),
             None => Ok(()),
         }
@@ -265,89 +365,67 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// Removes what is left of a field that has expired, so that the field begins anew.
     #[inline]
     fn remove_remnants(&mut self, name: &[u8]) -> Done {
-        let stored = self.before.found.as_ref().or(self.earlier.as_ref());
-        let may_have = self.may_have_sums && self.before.of() == CollectionType::Hash;
-        let Some(found) = stored.filter(|_| may_have) else {
+        if !self.last_read.may_have_sums || self.of != CollectionType::Hash {
             return Ok(());
-        };
-        let mut remnants = found.remnants(name, self.transaction.start.now).into_iter();
-        remnants.try_for_each(|it| self.transaction.remove_part(it.key(), it.entry()))
+        }
+        let key = self.key;
+        let now = self.transaction.start.now;
+        let remnants = self.records().0.map(|found| detached(key, &found.remnants(name, now)));
+        self.remove_all(&remnants.unwrap_or_default())
     }
 
     /// Takes away the increments of a member that this node has seen.
     #[inline]
     fn reset_sums(&mut self, name: &[u8]) -> Done {
-        let Some(found) = self.before.found.as_ref().filter(|_| self.may_have_sums) else {
+        if !self.last_read.may_have_sums {
             return Ok(());
-        };
-        each_sum(&**found, name, |sum| self.transaction.remove_part(sum.key(), sum.entry()))
-    }
-}
-
-/// Calls `see` with each sum of a member, until it fails.
-fn each_sum(found: &dyn Collection, name: &[u8], mut see: impl FnMut(&Part<'_>) -> Done) -> Done {
-    let mut done = Ok(());
-    found.sums(name, &mut |sum| {
-        if done.is_ok() {
-            done = see(sum);
         }
-    });
-    done
-}
+        let sums = self.sums(name);
+        self.remove_all(&sums)
+    }
 
-impl Transaction<'_> {
+    fn remove_all(&mut self, parts: &[Part<'_>]) -> Done {
+        parts.iter().try_for_each(|part| self.transaction.remove_part(part.key(), part.entry()))
+    }
+
+    /// Returns copies of the sums of a member.
+    fn sums(&mut self, name: &[u8]) -> Vec<Part<'t>> {
+        let key = self.key;
+        let mut sums = Vec::new();
+        if let (Some(found), _) = self.found() {
+            found.sums(name, &mut |sum| sums.push(sum.detached(key)));
+        }
+        sums
+    }
+
     /// Gives the expiry of a field that is shown to its [lapsed](Collection::lapsed) records, so
     /// that the field keeps the value on which a write builds.
-    fn keep_lapsed(
-        &mut self,
-        found: &dyn Collection,
-        name: &[u8],
-        expires: Option<Millis>,
-    ) -> Done {
-        for part in found.lapsed(name, self.start.now) {
+    fn keep_lapsed(&mut self, name: &[u8], expires: Option<Millis>) -> Done {
+        let key = self.key;
+        let Start { now, is_proposal, .. } = self.transaction.start;
+        let lapsed = self.found().0.map(|found| detached(key, &found.lapsed(name, now)));
+        for part in lapsed.unwrap_or_default() {
             let entry = part.entry();
             let owner = entry.owner();
             // A proposed renewal carries no value, and the leader shows none for this record.
-            let kind = match self.start.is_proposal {
+            let kind = match is_proposal {
                 true => Kind::Put(Some(owner)),
                 false => Kind::Renew(owner, entry.original()),
             };
-            self.write(&part.key().to_bytes(), kind, entry.value.unwrap_or_default(), expires)?;
+            let value = entry.value.unwrap_or_default();
+            self.transaction.write(&part.key().to_bytes(), kind, value, expires)?;
         }
         Ok(())
     }
+}
 
-    /// Works out what adding `by` to this writer's sum makes of the member `name`, or of a counter.
-    /// Also returns what [`Collection::sums`] does.
-    #[inline]
-    pub(crate) fn increment<'c>(
-        &mut self,
-        found: Option<&'c dyn Collection>,
-        name: &[u8],
-        by: Total,
-    ) -> (Increment, Option<Bytes<'c>>) {
-        let Start { writer, members, .. } = self.start;
-        let mut increment = Increment { by, before: None, after: Total::default(), own: None };
-        let base = found.and_then(|found| {
-            found.sums(name, &mut |stored| {
-                let Increment { before, after, own, .. } = &mut increment;
-                let name = stored.key().name;
-                let mut sum = stored.entry().value.and_then(Sum::parse).unwrap_or_default();
-                debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
-                *before = Some(before.unwrap_or_default() + sum.total().unwrap_or_default());
-                if own.is_none() && Sum::writer(name) == writer {
-                    sum = sum.increased(by, self.unique_above(sum.version()), members);
-                    *own = Some((Bytes::copied(name), sum.to_bytes()));
-                }
-                *after = *after + sum.total().unwrap_or_default();
-            })
-        });
-        if increment.own.is_none() {
-            increment.after = increment.after + by;
-        }
-        (increment, base)
-    }
+/// Returns copies of records of the collection `key`, which stay as they are while it is edited.
+#[inline]
+fn detached<'k>(key: &'k [u8], parts: &[Part<'_>]) -> Vec<Part<'k>> {
+    parts.iter().map(|part| part.detached(key)).collect()
+}
 
+impl Transaction<'_> {
     /// Writes an increment. The names of the sums' records begin with that of `number`, whose
     /// member has this `position`.
     #[inline]
@@ -378,4 +456,43 @@ pub(crate) struct Increment {
     pub(crate) after: Total,
     /// The name and the new value of this writer's sum, if it has one.
     own: Option<(Bytes<'static>, Bytes<'static>)>,
+}
+
+impl Increment {
+    /// Returns an increment by `by`. Call [`Increment::add_to`] next.
+    #[inline]
+    pub(crate) fn new(by: Total) -> Increment {
+        Increment { by, before: None, after: Total::default(), own: None }
+    }
+
+    /// Works out what the increment makes of the member `name` in `found`, or of a counter. It is
+    /// added to the sum of `writer`, in a cluster of `members` nodes. `unique` is the last number
+    /// that the writer has used. Returns what [`Collection::sums`] does.
+    #[inline]
+    pub(crate) fn add_to<'c>(
+        &mut self,
+        found: Option<&'c dyn Collection>,
+        name: &[u8],
+        (writer, members): (Incarnation, u16),
+        unique: &mut u64,
+    ) -> Option<Bytes<'c>> {
+        let Increment { by, before, after, own } = self;
+        let base = found.and_then(|found| {
+            found.sums(name, &mut |stored| {
+                let name = stored.key().name;
+                let mut sum = stored.entry().value.and_then(Sum::parse).unwrap_or_default();
+                debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
+                *before = Some(before.unwrap_or_default() + sum.total().unwrap_or_default());
+                if own.is_none() && Sum::writer(name) == writer {
+                    sum = sum.increased(*by, unique_above(unique, sum.version()), members);
+                    *own = Some((Bytes::copied(name), sum.to_bytes()));
+                }
+                *after = *after + sum.total().unwrap_or_default();
+            })
+        });
+        if own.is_none() {
+            *after = *after + *by;
+        }
+        base
+    }
 }

@@ -60,8 +60,8 @@ impl Transaction<'_> {
         if self.has_sets() {
             return self.remove_objects(key);
         }
-        self.charge(LOOKUP, key.len())?;
-        let had_members = self.collection(key).map_or(Ok(false), |it| self.remove_members(&*it))?;
+        self.charge_lookup(key)?;
+        let had_members = self.remove_members(key)?;
         let had_string = self.read_to_replace(key);
         if had_string {
             self.write(key, Kind::Delete, &[], None)?;
@@ -94,30 +94,27 @@ impl Transaction<'_> {
     /// number, which would take the increments of another island away from it.
     #[inline]
     pub(crate) fn make_way_for_string(&mut self, key: &[u8], lasts: bool) -> Done {
-        let Some(found) = self.collection(key) else { return Ok(()) };
-        self.remove_members(&*found)?;
+        let now = self.start.now;
+        let facts = |found: &dyn Collection| (found.lifetime(), may_expire_sums(found, now));
+        let Some((lifetime, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
+            return Ok(());
+        };
+        self.remove_members(key)?;
         // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
-        if lasts && self.may_expire_sums(&*found) && !self.is_sparing() {
-            self.put_lifetime(key, Some(&*found), None)?;
+        if lasts && may_expire && !self.is_sparing() {
+            self.put_lifetime(key, lifetime, None)?;
         }
         Ok(())
     }
 
-    /// Returns true if a deadline lies ahead that would end the increments of another island.
-    fn may_expire_sums(&self, found: &dyn Collection) -> bool {
-        let deadline = found.lifetime().and_then(Lifetime::expires);
-        found.of().is_none_or(|of| of == CollectionType::Counter)
-            && deadline.is_some_and(|at| self.start.now < at)
-    }
-
     /// Removes the members of every type. Returns true if there were any.
-    fn remove_members(&mut self, found: &dyn Collection) -> Done<bool> {
-        if found.of().is_none() {
+    fn remove_members(&mut self, key: &[u8]) -> Done<bool> {
+        let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
             return Ok(false);
-        }
-        self.earn_for(found.key(), Some(found));
+        };
+        self.earn_for(key, Some(&*found));
         match found.tally().filter(|_| found.count() > self.start.few) {
-            Some(tally) => self.clear_members(found, tally)?,
+            Some(tally) => self.clear_members(&*found, tally)?,
             None => found.entries().try_for_each(|it| self.remove_part(it.key(), it.entry()))?,
         }
         Ok(true)
@@ -125,6 +122,9 @@ impl Transaction<'_> {
 
     /// Removes the members of a large collection by a clear marker (rule 15).
     fn clear_members(&mut self, found: &dyn Collection, tally: &Tally) -> Done {
+        if !self.stage() {
+            return Err(TransactionError::Halted);
+        }
         // The marker cannot cover the later versions of a sum, nor writes that have no dot yet.
         let me = self.start.writer;
         if tally.may_need_resets(me) {
@@ -176,9 +176,13 @@ impl Transaction<'_> {
         }
         self.check_members(key)?;
         self.renew(key, deadline)?;
-        let Some(found) = self.collection(key) else { return Ok(()) };
-        if found.of().is_some() || self.may_expire_sums(&*found) && self.exists(key) {
-            self.put_lifetime(key, Some(&*found), deadline)?;
+        let now = self.start.now;
+        let facts = |it: &dyn Collection| (it.lifetime(), it.of(), may_expire_sums(it, now));
+        let Some((lifetime, of, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
+            return Ok(());
+        };
+        if of.is_some() || may_expire && self.exists(key) {
+            self.put_lifetime(key, lifetime, deadline)?;
         }
         Ok(())
     }
@@ -269,15 +273,20 @@ impl Transaction<'_> {
         self.write(record, renewal, &value, expires)
     }
 
-    /// Sets or clears the deadline of the collection under `key`.
+    /// Sets or clears the deadline of the collection under `key`, which had the lifetime `before`.
     pub(crate) fn put_lifetime(
         &mut self,
         key: &[u8],
-        before: Option<&dyn Collection>,
+        before: Option<Lifetime>,
         deadline: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let before = before.and_then(Collection::lifetime).unwrap_or_default();
-        let after = before.renewed(self.start.now, deadline);
+        let after = before.unwrap_or_default().renewed(self.start.now, deadline);
         self.put_part(PartKey::lifetime(key), &after.to_bytes(), None)
     }
+}
+
+/// Returns true if a deadline lies ahead that would end the increments of another island.
+fn may_expire_sums(found: &dyn Collection, now: Millis) -> bool {
+    let deadline = found.lifetime().and_then(Lifetime::expires);
+    found.of().is_none_or(|of| of == CollectionType::Counter) && deadline.is_some_and(|at| now < at)
 }

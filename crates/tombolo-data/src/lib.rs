@@ -3,10 +3,11 @@
 //! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
 //! is a string, a hash, a set, a sorted set, a list or a stream (`docs/reference/data-types.md`).
 //!
-//! Every write takes the same way. A [`Transaction`] reads the table's [`Records`] at one given
-//! time, and gathers writes. [`Writer::commit`] validates what was read, makes room, writes to the
-//! core, and hands the ops to an [`Outbox`]. Requests to the leader, expiry and eviction are
-//! transactions too.
+//! Every write is made by a [`Transaction`], which reads the table at one given time. A short one
+//! runs in [`Writer::transact`], and edits the table's keys in place. Any other one is *staged*: it
+//! reads the table's [`Records`] and lists its changes, and [`Writer::commit`] validates the reads,
+//! frees memory and makes the changes. Both write through the core, and hand the ops to an
+//! [`Outbox`]. Requests to the leader, expiry and eviction are transactions too.
 //!
 //! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
 //! ships.
@@ -20,6 +21,7 @@ mod call;
 mod commit;
 mod conflict;
 mod counter;
+mod direct;
 mod editor;
 pub mod encoding;
 mod error;
@@ -70,6 +72,7 @@ pub use announcements::Announcement;
 pub use arrivals::Arrivals;
 pub use call::{Call, Interpreter, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
+pub use direct::{KeyView, OpenKeys};
 pub use encoding::Objects;
 pub use encoding::{Bytes, CollectionType, Merged, StreamId};
 pub use error::{StringsOnly, TransactionError};

@@ -54,12 +54,24 @@ pub(crate) fn date<S: Store>(
 ) {
     writes.date_lifetimes(|record, key| {
         let oldest = records.collection(key, start.now).and_then(|found| found.oldest());
-        let birth = Stamp(oldest.map_or(start.now, |oldest| oldest.min(start.now)).0 << 16);
-        // A lifetime that has lost may belong to an earlier collection under this key.
-        let counts = Lifetime::counting(table.store(), record);
-        let birth = counts.map_or(birth, |(.., inherited)| birth.min(inherited.stamp));
-        Kind::Renew(table.me(), Original { stamp: birth, origin: table.me() })
+        Kind::Renew(table.me(), birth(table.store(), record, oldest, start.now, table.me()))
     });
+}
+
+/// Returns the birth of the lifetime that the process `me` writes to `record` at `now`. `oldest` is
+/// the time of the collection's oldest member.
+pub(crate) fn birth(
+    store: &dyn Store,
+    record: &[u8],
+    oldest: Option<Millis>,
+    now: Millis,
+    me: Incarnation,
+) -> Original {
+    let birth = Stamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
+    // A lifetime that has lost may belong to an earlier collection under this key.
+    let counts = Lifetime::counting(store, record);
+    let stamp = counts.map_or(birth, |(.., inherited)| birth.min(inherited.stamp));
+    Original { stamp, origin: me }
 }
 
 /// The collections whose deadline passes before the last stamp of a commit (rule 12).

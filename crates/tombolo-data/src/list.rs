@@ -1,6 +1,6 @@
 //! Lists: elements whose names are their places, so that two islands' elements all stay.
 
-use crate::editor::Editor;
+use crate::editor::{Editor, charge_visit};
 use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
@@ -35,9 +35,9 @@ impl<'a> Transaction<'a> {
 }
 
 impl ListMut<'_, '_> {
-    /// Returns the elements as they are now. The first call after a change copies part of the list.
+    /// Returns the elements as they are now. A change copies part of the list while they are kept.
     pub fn elements(&mut self) -> Done<Members> {
-        self.0.members().cloned()
+        self.0.members()
     }
 
     /// Pushes elements one after the other. Returns the new length.
@@ -47,20 +47,24 @@ impl ListMut<'_, '_> {
 
     /// Removes up to `count` elements from one end, and passes each to `see`. Returns their number.
     pub fn pop(&mut self, end: End, count: usize, mut see: impl FnMut(&[u8])) -> Done<usize> {
+        if count == 1 {
+            let (_, Some(element)) = self.0.outermost(end)? else { return Ok(0) };
+            see(element.value());
+            let name = Bytes::copied(element.name());
+            return self.0.remove_known(&name).map(|()| 1);
+        }
         let list = self.elements()?;
         let count = count.min(list.len());
-        let mut take = |element: Member<'_>| {
+        let take = |element: Member<'_>| {
             see(element.value());
-            self.remove(&element)
+            Bytes::copied(element.name())
         };
-        match end {
-            End::Left if count == 1 => list.nth(0).map_or(Ok(()), take)?,
-            End::Right if count == 1 => list.nth(list.len() - 1).map_or(Ok(()), take)?,
-            End::Left => list.range(0..count).try_for_each(&mut take)?,
-            End::Right => {
-                list.range_back(list.len() - count..list.len()).try_for_each(&mut take)?
-            }
-        }
+        let names: Vec<_> = match end {
+            End::Left => list.range(0..count).map(take).collect(),
+            End::Right => list.range_back(list.len() - count..list.len()).map(take).collect(),
+        };
+        drop(list);
+        names.iter().try_for_each(|name| self.0.remove_known(name))?;
         Ok(count)
     }
 
@@ -82,10 +86,13 @@ impl ListMut<'_, '_> {
         let Some(previous) = rank.checked_sub(1) else {
             return self.push(End::Left, [value].into_iter()).map(drop);
         };
-        let mut around = list.range(previous..list.len().min(rank + 1)).map(Member::into_name);
+        let ranks = previous..list.len().min(rank + 1);
+        let mut around = list.range(ranks).map(|element| Bytes::copied(element.name()));
         let before = around.next().unwrap_or_default();
-        let transaction = &mut self.0.transaction;
         let after = around.next();
+        drop(around);
+        drop(list);
+        let transaction = &mut self.0.transaction;
         let unique = transaction.unique_above(0);
         let name = Place::between(&before, after.as_deref(), transaction.start.writer, unique);
         debug_assert!(
@@ -97,15 +104,22 @@ impl ListMut<'_, '_> {
 }
 
 impl Editor<'_, '_> {
+    /// Returns the length of a list, and its element at one end.
+    #[inline]
+    fn outermost(&mut self, end: End) -> Done<(usize, Option<Member<'_>>)> {
+        let (Some(list), meter) = self.current()? else { return Ok((0, None)) };
+        let len = list.count();
+        let element = list.nth(if end == End::Left { 0 } else { len - 1 });
+        Ok((len, charge_visit(element, meter)?))
+    }
+
     /// Pushes elements onto a list. Returns its new length.
     pub(crate) fn push(
         &mut self,
         end: End,
         elements: impl Iterator<Item: AsRef<[u8]>>,
     ) -> Done<usize> {
-        let list = self.members()?;
-        let mut len = list.len();
-        let outermost = list.nth(if end == End::Left { 0 } else { len.saturating_sub(1) });
+        let (mut len, outermost) = self.outermost(end)?;
         let mut last = outermost.map(|element| Bytes::copied(element.name()));
         for element in elements {
             let used = last.as_deref().and_then(Place::parse).map_or(0, |place| place.number);

@@ -198,6 +198,11 @@ impl Meter {
         self.spend(u64::MAX);
     }
 
+    /// Takes back [`Meter::exhaust`]. `spent` is the count from before that call.
+    pub(crate) fn rewind(&self, spent: u64) {
+        self.0.spent.store(spent, Relaxed);
+    }
+
     /// Returns the reason if the meter has halted.
     #[inline]
     pub fn halt(&self) -> Option<Halt> {

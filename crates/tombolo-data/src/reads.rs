@@ -78,6 +78,11 @@ impl Reads {
         self.leader.is_none_or(|required| required == leader.0)
     }
 
+    /// Returns true if no key was read.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.keys.keys().map(|key| &key[..])
     }

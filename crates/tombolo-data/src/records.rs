@@ -42,6 +42,15 @@ pub trait Records {
     /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
 
+    /// Calls `see` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
+    /// Needs only one lookup for both.
+    fn key(
+        &self,
+        key: &[u8],
+        now: Millis,
+        see: &mut dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>),
+    );
+
     /// The siblings of `key`, newest last, if only a function of the program can tell what they
     /// show. [`Records::read`] would call that function; this method and the scans never do.
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>>;
@@ -96,20 +105,21 @@ pub trait Records {
     /// table evicts by use.
     fn note_use(&self, found: &dyn Collection);
 
-    /// Passes the keys of about `count` visible records that belong to no collection to `see`.
-    /// Returns the next cursor.
-    fn scan_strings(
+    /// Passes about `count` keys to `see`, each with true if it has a visible string. The other
+    /// keys have records of a collection, which may have expired. Returns the next cursor.
+    fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
         now: Millis,
-        see: &mut dyn FnMut(&[u8]),
+        see: &mut dyn FnMut(&[u8], bool),
     ) -> u64;
 
     /// Hints that these keys are about to be read, so that the waits for memory can overlap.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
     /// Passes about `count` collections to `see`, which may have expired. Returns the next cursor.
+    /// Among very many strings it passes fewer collections, or none.
     fn scan_collections(
         &self,
         cursor: u64,
@@ -117,7 +127,7 @@ pub trait Records {
         see: &mut dyn FnMut(&dyn Collection),
     ) -> u64;
 
-    /// The cursor at which a scan of strings or of collections meets `key`.
+    /// The cursor at which a scan meets `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
     /// At most `most` collections whose deadline is `now` or earlier, in ascending order. With
@@ -341,6 +351,9 @@ pub trait Collection: Send + Sync {
     /// Raises the collection's usage level: see [`Records::note_use`].
     fn note_use(&self);
 
+    /// Returns a view that later edits of the table do not change.
+    fn snapshot(&self) -> Arc<dyn Collection>;
+
     /// Returns the collection as it is at `now` if the record `part` holds `entry`. Copies as
     /// little as it can: nothing if this is the only reference.
     fn with(
@@ -349,6 +362,34 @@ pub trait Collection: Send + Sync {
         entry: Option<EntryRef<'_>>,
         now: Millis,
     ) -> Arc<dyn Collection>;
+}
+
+/// The collection under a key, as a transaction has found it.
+pub(crate) enum Found<'a> {
+    /// The table's own collection, which a direct transaction may edit next.
+    Open(&'a dyn Collection),
+    /// A snapshot.
+    Shared(Arc<dyn Collection>),
+}
+
+impl Found<'_> {
+    #[inline]
+    pub(crate) fn get(&self) -> &dyn Collection {
+        match self {
+            Found::Open(open) => *open,
+            Found::Shared(shared) => &**shared,
+        }
+    }
+
+    /// Returns a view that later writes do not change. While it lives, an edit in place has to copy
+    /// the pages that it changes.
+    #[inline]
+    pub(crate) fn into_snapshot(self) -> Arc<dyn Collection> {
+        match self {
+            Found::Open(open) => open.snapshot(),
+            Found::Shared(shared) => shared,
+        }
+    }
 }
 
 /// A record of a collection, with an event.
@@ -372,6 +413,12 @@ impl<'a> Part<'a> {
         value: Option<Bytes<'a>>,
     ) -> Part<'a> {
         Part { role, key, name, version, value }
+    }
+
+    /// Returns a copy that borrows nothing from the collection, whose key is `key`.
+    pub(crate) fn detached<'k>(&self, key: &'k [u8]) -> Part<'k> {
+        let value = self.value.as_deref().map(Bytes::copied);
+        Part { role: self.role, key, name: Bytes::copied(&self.name), version: self.version, value }
     }
 
     /// The role of the record in its collection.

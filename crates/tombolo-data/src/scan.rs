@@ -5,7 +5,7 @@ use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
 use crate::rules::Rules;
 use crate::transaction::{Start, Transaction};
-use crate::written_keys::{Spot, WrittenKeys};
+use crate::written_keys::WrittenKeys;
 use tombolo_core::{Evict, LeaseId};
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -39,8 +39,8 @@ impl<'a> Transaction<'a> {
     /// Continues a scan of the keys at `cursor`, or starts one at 0. Passes about `count` keys to
     /// `see`, and returns the next cursor, which is 0 at the end and valid on every node.
     ///
-    /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
-    /// scan: a key that another writer adds meanwhile may be missing.
+    /// A key that exists throughout a scan is passed at least once. No commit validates a scan: a
+    /// key that another writer adds meanwhile may be missing.
     pub fn scan(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
         let needs_function = self.function_may_have_deleted();
         if !needs_function && self.revoked_leases().is_empty() {
@@ -66,6 +66,9 @@ impl<'a> Transaction<'a> {
         count: usize,
         mut see: impl FnMut(&[u8]),
     ) -> u64 {
+        if !self.stage() {
+            return 0;
+        }
         if self.has_sets() {
             return self.scan_bag(cursor, count, &mut see);
         }
@@ -80,20 +83,7 @@ impl<'a> Transaction<'a> {
                 see(key);
             }
         };
-        let mut left = count;
-        // The lowest bit of a cursor says that the scan is past the collections.
-        let mut from = cursor >> 1;
-        if cursor & 1 == 0 && self.takes_collections() {
-            from = self.scan_from(view, (false, from), count, &mut |key| {
-                left = left.saturating_sub(1);
-                see(key);
-            });
-            if from > 0 || left == 0 {
-                return from << 1 | u64::from(from == 0);
-            }
-        }
-        let next = self.scan_from(view, (true, from), left, &mut see);
-        if next == 0 { 0 } else { next << 1 | 1 }
+        self.scan_from(view, cursor, count, &mut see)
     }
 
     /// Raises the allowance for a walk over all keys.
@@ -103,19 +93,17 @@ impl<'a> Transaction<'a> {
         self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
     }
 
-    /// Passes about `count` strings or collections to `see`, stored and written ones alike. Returns
-    /// the next cursor among them.
+    /// Passes about `count` keys to `see`, stored and written ones alike. Returns the next cursor.
     fn scan_from(
         &self,
         view: ScanView,
-        first: Spot,
+        from: u64,
         count: usize,
         see: &mut dyn FnMut(&[u8]),
     ) -> u64 {
-        let (are_strings, from) = first;
         let writes = self.writes.as_deref();
         let index = writes.and_then(|writes| writes.keys.as_deref());
-        let written = || index.into_iter().flat_map(|index| index.from(first));
+        let written = || index.into_iter().flat_map(|index| index.from(from));
         let end = written().skip(count).map(|(cursor, _)| cursor).find(|cursor| *cursor > from);
         let mut see_stored = |key: &[u8]| {
             let is_written = writes.is_some_and(|writes| writes.concern(key));
@@ -126,26 +114,18 @@ impl<'a> Transaction<'a> {
                 see(key);
             }
         };
-        let next = if are_strings {
-            let mut visible = 0;
-            let next = self.records.scan_strings(from, count, self.start.now, &mut |key| {
-                visible += 1;
+        let mut stored = self.as_stored();
+        let mut passed = 0;
+        let next = self.records.scan_keys(from, count, self.start.now, &mut |key, has_string| {
+            passed += 1;
+            if has_string || self.takes_collections() && stored.exists(key) {
                 see_stored(key);
-            });
-            // Only many hidden records end a step early. If the meter halts, the next step stops.
-            if next > 0 && visible < count {
-                _ = self.charge(HIDDEN_STEP, 0);
             }
-            next
-        } else {
-            let mut stored = self.as_stored();
-            self.records.scan_collections(from, count, &mut |found| {
-                let has_string = stored.record(found.key(), |entry| entry.is_some());
-                if !has_string && stored.exists(found.key()) {
-                    see_stored(found.key());
-                }
-            })
-        };
+        });
+        // Only many hidden records end a step early. If the meter halts, the next step stops.
+        if next > 0 && passed < count {
+            _ = self.charge(HIDDEN_STEP, 0);
+        }
         let end = end.into_iter().chain((next > 0).then_some(next)).min();
         let is_passed = |(cursor, _): &(u64, &[u8])| end.is_none_or(|end| *cursor < end);
         written().take_while(is_passed).for_each(|(_, key)| see(key));
@@ -162,6 +142,9 @@ impl<'a> Transaction<'a> {
 
     /// Returns a random key, if there is any.
     pub fn random_key(&mut self) -> Option<Box<[u8]>> {
+        if !self.stage() {
+            return None;
+        }
         if self.has_sets() {
             return self.random_bag_key();
         }
@@ -203,6 +186,9 @@ impl<'a> Transaction<'a> {
     /// Returns the number of keys. Among more than some thousand, one that has expired counts until
     /// it is removed, as in Redis. The count of a bag is always exact.
     pub fn keys(&mut self) -> usize {
+        if !self.stage() {
+            return 0;
+        }
         if self.has_sets() {
             return self.count_bag_keys();
         }
@@ -256,9 +242,8 @@ impl<'a> Transaction<'a> {
         let mut stored = self.as_stored();
         let changed = std::mem::take(&mut index.changed);
         for key in changed.into_iter().filter(|key| !key.starts_with(&LeaseId::RECORDS)) {
-            let is_string = self.record(&key, |entry| entry.is_some());
-            let spot = self.exists(&key).then(|| (is_string, self.records.cursor_of(&key)));
-            index.set(&key, spot, || stored.exists(&key));
+            let cursor = self.exists(&key).then(|| self.records.cursor_of(&key));
+            index.set(&key, cursor, || stored.exists(&key));
         }
         self.writes.as_mut().expect("the transaction has writes").keys = Some(index);
     }

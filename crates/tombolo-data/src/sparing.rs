@@ -43,6 +43,7 @@ impl Transaction<'_> {
     pub fn spare(&mut self, is_spared: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
         // A clear marker would delete all members of a collection.
         self.start.few = usize::MAX;
+        self.stage();
         if let Some(writes) = &mut self.writes {
             writes.is_spared = Some(Box::new(is_spared));
         }

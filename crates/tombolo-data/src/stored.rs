@@ -2,6 +2,7 @@
 
 use crate::encoding::{CollectionType, PartKey, Role};
 use crate::error::TransactionError;
+use crate::records::Found;
 use crate::records::{Collection, Records};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
@@ -35,11 +36,17 @@ pub fn fold(
         }
     }
     // An entry has the table's time, so the offset does not matter.
-    show(part.is_none().then_some(entry), found, now, ClockOffset::NONE, |value| {
-        if let Value::String(text) = value {
-            see(key, text.into());
-        }
-    });
+    show(
+        part.is_none().then_some(entry),
+        found.map(Found::Shared),
+        now,
+        ClockOffset::NONE,
+        |value| {
+            if let Value::String(text) = value {
+                see(key, text.into());
+            }
+        },
+    );
 }
 
 /// Returns the records of the members under `key`, each with its entry.
@@ -86,5 +93,5 @@ pub fn value<R>(
     offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    show(string, collection, now, offset, look)
+    show(string, collection.map(Found::Shared), now, offset, look)
 }

@@ -2,6 +2,7 @@
 
 use crate::error::TransactionError;
 use crate::meter::WRITE;
+use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::value::{Text, Value};
 use crate::writes::Kind;
@@ -117,7 +118,8 @@ impl Transaction<'_> {
             });
         }
         self.charge(WRITE, part.end - part.start.min(length.unwrap_or(0)))?;
-        let is_whole = length.is_some() && self.collection(key).is_none_or(|it| it.of().is_none());
+        let has_members = |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
+        let is_whole = length.is_some() && !self.read_collection(key, has_members);
         let room = self.start.room.unwrap_or(0);
         let writes = self.writes.as_mut().filter(|writes| is_whole && writes.bytes() <= room);
         if let Some(value) = writes.and_then(|writes| writes.patch(key, part.clone())) {

@@ -1,13 +1,15 @@
-//! The one transaction: reads of records at one time, and writes that wait for the commit.
+//! The transaction: reads of a table at one time, and writes that take effect together.
 //!
-//! This file knows records. The files of the types add the operations on values.
+//! This file reads and writes records, and the files of the types add the operations on values.
+//! They need not know whether the transaction is direct or staged (see `direct.rs`).
 
 use crate::bag::TransactionBag;
+use crate::direct::Direct;
 use crate::encoding::{CollectionType, PartKey, RESERVED};
 use crate::error::TransactionError;
-use crate::meter::{Meter, WRITE};
+use crate::meter::{LOOKUP, Meter, WRITE};
 use crate::reads::Reads;
-use crate::records::{Collection, Records};
+use crate::records::{Collection, Found, Records};
 use crate::rules::Rules;
 use crate::time::ClockOffset;
 use crate::writes::{Kind, Writes};
@@ -113,8 +115,10 @@ pub struct Transaction<'a> {
     pub(crate) version: Option<u64>,
     /// See [`Transaction::check_decided`].
     pub(crate) is_unresolved: bool,
-    /// `None` if it may only read. Boxed, because every command moves its transaction.
+    /// The change list of a staged transaction. Boxed, because every command moves its transaction.
     pub(crate) writes: Option<Box<Writes>>,
+    /// The state of a direct transaction. With neither this nor `writes`, it may only read.
+    pub(crate) direct: Option<Direct<'a>>,
     /// The meter of the work. `None` if the work has no limit.
     pub(crate) meter: Option<Meter>,
     /// The snapshot of a bag's index, once a read has needed it.
@@ -184,13 +188,24 @@ impl<'a> Transaction<'a> {
     ) -> Self {
         let mut writes = start.room.map(|_| spare.unwrap_or_default());
         writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp));
+        Transaction { writes, ..Transaction::without_writes(records, start) }
+    }
+
+    #[inline]
+    pub(crate) fn direct(records: &'a dyn Records, start: Start, direct: Direct<'a>) -> Self {
+        Transaction { direct: Some(direct), ..Transaction::without_writes(records, start) }
+    }
+
+    #[inline]
+    fn without_writes(records: &'a dyn Records, start: Start) -> Self {
         Transaction {
             records,
             start,
             reads: None,
             version: None,
             is_unresolved: false,
-            writes,
+            writes: None,
+            direct: None,
             meter: None,
             bag: None,
             latest: None,
@@ -251,6 +266,16 @@ impl<'a> Transaction<'a> {
         if goes_on { Ok(()) } else { Err(TransactionError::Halted) }
     }
 
+    /// Charges the lookup of `key`.
+    #[inline]
+    pub(crate) fn charge_lookup(&mut self, key: &[u8]) -> Result<(), TransactionError> {
+        // Readers must not wait for a long transaction.
+        if self.meter.as_ref().is_some_and(Meter::is_proportional) && !self.stage() {
+            return Err(TransactionError::Halted);
+        }
+        self.charge(LOOKUP, key.len())
+    }
+
     /// Begins a long allowance anew if half of its fixed part is spent, for a caller that limits
     /// the whole work in another way. A meter that has halted, or is short, stays as it is.
     pub fn renew_allowance(&mut self) {
@@ -292,7 +317,8 @@ impl<'a> Transaction<'a> {
 
     /// Returns the number of records that were written.
     pub fn written(&self) -> usize {
-        self.writes.as_ref().map_or(0, |writes| writes.iter().len())
+        let staged = || self.writes.as_ref().map_or(0, |writes| writes.iter().len());
+        self.direct.as_ref().map_or_else(staged, Direct::written)
     }
 
     /// Returns the time of the transaction as a cluster time, in whole milliseconds.
@@ -361,6 +387,7 @@ impl<'a> Transaction<'a> {
     #[inline]
     pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
         let outer = self.writes.as_deref_mut().map(Writes::begin_attempt);
+        let outer_direct = self.direct.as_mut().map(Direct::begin_attempt);
         let result = run(self);
         if result.is_err() {
             self.roll_back();
@@ -368,11 +395,15 @@ impl<'a> Transaction<'a> {
         if let Some((writes, outer)) = self.writes.as_mut().zip(outer) {
             writes.end_attempt(outer);
         }
+        if let Some((direct, outer)) = self.direct.as_mut().zip(outer_direct) {
+            direct.end_attempt(outer);
+        }
         result
     }
 
     /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
+        self.direct.iter_mut().for_each(Direct::roll_back);
         if self.writes.as_mut().is_some_and(|writes| writes.roll_back()) {
             // The writes that are left are applied to their collections, or their bag, once more.
             self.bag = None;
@@ -389,6 +420,10 @@ impl<'a> Transaction<'a> {
     /// Returns true if `condition` holds, also after the writes of earlier requests in this
     /// transaction. It must then also hold at the commit.
     pub(crate) fn requires(&mut self, condition: &Reads) -> bool {
+        let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
+        if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
+            return false;
+        }
         let is_written = |key| {
             self.writes.as_ref().is_some_and(|writes| match condition.has_read_members(key) {
                 true => writes.concern(key),
@@ -409,6 +444,75 @@ impl<'a> Transaction<'a> {
         key.starts_with(&RESERVED) && self.takes_collections()
     }
 
+    /// Calls `look` with the string and the collection under `key`, with the transaction's own
+    /// writes, and with the meter. It earns the allowance for the key.
+    #[inline]
+    pub(crate) fn read_key<R>(
+        &mut self,
+        key: &[u8],
+        look: impl FnOnce(Option<EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> R,
+    ) -> R {
+        let now = self.start.now;
+        if let Some(direct) = &mut self.direct {
+            let notes_use = self.start.rules.evict.goes_by_use();
+            if notes_use {
+                direct.note_use_of_string(key);
+            }
+            let view = direct.open(key, now);
+            if !view.has_siblings {
+                view.collection.filter(|_| notes_use).inspect(|it| self.records.note_use(*it));
+                return look(view.string, view.collection.map(Found::Open), self.meter.as_ref());
+            }
+            if !self.stage() {
+                return look(None, None, self.meter.as_ref());
+            }
+        }
+        let mut look = Some(look);
+        let mut result = None;
+        self.read_stored_key(key, &mut |string, found, meter| {
+            result = look.take().map(|look| look(string, found.map(Found::Shared), meter));
+        });
+        result.expect("the key is passed once")
+    }
+
+    /// Does [`Transaction::read_key`] for a transaction that is not direct.
+    #[inline]
+    fn read_stored_key(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
+        let is_unchanged = |writes: &Writes| writes.revoked.is_empty() && !writes.concern(key);
+        let is_as_stored = self.writes.as_deref().is_none_or(is_unchanged)
+            && self.latest.as_ref().is_none_or(|latest| latest.key() != key)
+            && !self.start.rules.has_function
+            && !self.meter.as_ref().is_some_and(Meter::is_proportional);
+        if !is_as_stored {
+            let found = self.collection(key);
+            return self.read_string_beside(key, found, see);
+        }
+        self.lookups += 1;
+        let records = self.records;
+        records.key(key, self.start.now, &mut |string, found| {
+            if let Some(reads) = &mut self.reads {
+                reads.note_record(key, string.as_ref());
+            }
+            let Transaction { start, reads, version, latest, .. } = self;
+            let found = note_found((records, start), (reads, version), latest, key, found);
+            see(string, found, self.meter.as_ref());
+        });
+    }
+
+    /// Calls `see` with the string under `key`, and with `found`, which is its collection.
+    pub(crate) fn read_string_beside(
+        &mut self,
+        key: &[u8],
+        found: Option<Arc<dyn Collection>>,
+        see: &mut SeeKey<'_>,
+    ) {
+        self.earn_for(key, found.as_deref());
+        // The lookup borrows the whole transaction.
+        let meter = self.meter.take();
+        self.record(key, |string| see(string, found, meter.as_ref()));
+        self.meter = meter;
+    }
+
     /// Calls `look` with the entry that a record shows.
     #[inline]
     pub(crate) fn record<R>(
@@ -418,6 +522,19 @@ impl<'a> Transaction<'a> {
     ) -> R {
         let now = self.start.now;
         self.lookups += 1;
+        let mut look = Some(look);
+        let mut result = None;
+        if let Some(direct) = &mut self.direct {
+            let read = direct.read(record, now, &mut |entry| {
+                result = look.take().map(|look| look(Some(entry).filter(|it| it.is_visible(now))));
+            });
+            if read.is_ok() || !self.stage() {
+                return result
+                    .or_else(|| look.map(|look| look(None)))
+                    .expect("one of them is left");
+            }
+        }
+        let look = look.expect("a read that needs staging passes nothing");
         if !self.revoked_leases().is_empty()
             && let Some(shown) = self.read_after_revocation(record)
         {
@@ -430,7 +547,6 @@ impl<'a> Transaction<'a> {
             return look(self.read_conflict(record, siblings).as_ref().map(Entry::as_ref));
         }
         let mut look = Some(look);
-        let mut result = None;
         let mut show = |entry: Option<EntryRef<'_>>| {
             let Some(look) = look.take() else { return };
             if let Some(reads) = &mut self.reads {
@@ -444,8 +560,22 @@ impl<'a> Transaction<'a> {
         result.expect("the first call of `show` sets the result")
     }
 
-    /// Returns the collection under `key`, with the transaction's own writes. `None` if no record
-    /// of one is left.
+    /// Calls `look` with the collection under `key`, with the transaction's own writes. Unlike
+    /// [`Transaction::collection`], this takes no snapshot in a direct transaction.
+    #[inline]
+    pub(crate) fn read_collection<R>(
+        &mut self,
+        key: &[u8],
+        look: impl FnOnce(Option<&dyn Collection>) -> R,
+    ) -> R {
+        match &mut self.direct {
+            Some(direct) => look(direct.open(key, self.start.now).collection),
+            None => look(self.collection(key).as_deref()),
+        }
+    }
+
+    /// Returns a snapshot of the collection under `key`, with the transaction's own writes. `None`
+    /// if no record of one is left.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
         self.collection_lagging(key, None)
@@ -458,25 +588,16 @@ impl<'a> Transaction<'a> {
         key: &[u8],
         lagging: Option<CollectionType>,
     ) -> Option<Arc<dyn Collection>> {
-        let Transaction { records, start, reads, version, writes, latest, .. } = self;
+        let Transaction { records, start, reads, version, writes, direct, latest, .. } = self;
+        if let Some(direct) = direct {
+            return direct.open(key, start.now).collection.map(Collection::snapshot);
+        }
         let mut stored = || {
             if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
                 return Some(Arc::clone(found));
             }
             let found = records.collection(key, start.now);
-            if start.rules.evict.goes_by_use() {
-                found.iter().for_each(|found| records.note_use(&**found));
-            }
-            if let Some(reads) = reads {
-                reads.note_collection(key, found.as_deref());
-                version.take_if(|first| Some(*first) != records.version());
-            }
-            let found = found.filter(|_| start.rules.has_collections);
-            // A transaction that only reads has no second use for it.
-            if start.room.is_some() {
-                latest.clone_from(&found);
-            }
-            found
+            note_found((*records, start), (reads, version), latest, key, found)
         };
         let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
         writes
@@ -487,8 +608,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns a number that is greater than `floor`, and than all that this writer has used.
     pub(crate) fn unique_above(&mut self, floor: u64) -> u64 {
-        self.start.unique = self.start.unique.max(floor).saturating_add(1);
-        self.start.unique
+        unique_above(&mut self.start.unique, floor)
     }
 
     /// Returns bytes that no writer has got before, except by a collision of 64-bit hashes.
@@ -516,14 +636,24 @@ impl<'a> Transaction<'a> {
         if self.is_sparing() && !self.may_write(record, kind, value)? {
             return Ok(());
         }
+        let is_put = kind != Kind::Delete;
+        let now = self.start.now;
+        let expires = if is_put { self.start.rules.expiry(expires, now) } else { expires };
+        if let Some(direct) = &mut self.direct {
+            let part = is_part.then(|| PartKey::parse(record)).flatten();
+            let change = kind.change(record, value, expires);
+            if !direct.must_restart() && direct.write(now, (record, part), change).is_ok() {
+                return Ok(());
+            }
+            if !self.stage() {
+                return Err(TransactionError::Halted);
+            }
+        }
         let (writes, room) =
             self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
-        if kind != Kind::Delete && writes.bytes() > room {
+        if is_put && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
-        let is_put = kind != Kind::Delete;
-        let expires =
-            if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires };
         writes.set(record, is_part, kind, value, expires);
         if self.bag.is_some() {
             self.note_bag_write(record);
@@ -537,13 +667,19 @@ impl<'a> Transaction<'a> {
         part: PartKey<'_>,
         then: impl FnOnce(&mut Self, &[u8]) -> R,
     ) -> R {
-        let mut record = self.writes.as_mut().map_or(Vec::new(), |it| mem::take(&mut it.scratch));
+        let mut record = self.record_buffer().map(mem::take).unwrap_or_default();
         part.encode(&mut record);
         let result = then(self, &record);
-        if let Some(writes) = &mut self.writes {
-            writes.scratch = record;
+        if let Some(buffer) = self.record_buffer() {
+            *buffer = record;
         }
         result
+    }
+
+    #[inline]
+    fn record_buffer(&mut self) -> Option<&mut Vec<u8>> {
+        let staged = self.writes.as_mut().map(|writes| &mut writes.scratch);
+        self.direct.as_mut().map(Direct::record_buffer).or(staged)
     }
 
     /// Writes a record of a collection.
@@ -563,7 +699,9 @@ impl<'a> Transaction<'a> {
 
     /// Counts gaps of a stream that did not fit into the mark of a group.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
-        self.writes.iter_mut().for_each(|writes| writes.lost_gaps += gaps);
+        if gaps > 0 && self.stage() {
+            self.writes.iter_mut().for_each(|writes| writes.lost_gaps += gaps);
+        }
     }
 
     /// Deletes a record of a collection.
@@ -579,4 +717,39 @@ impl<'a> Transaction<'a> {
     ) -> Result<(), TransactionError> {
         self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], expired))
     }
+}
+
+/// A function that gets the string and the collection of a key, and the meter.
+type SeeKey<'s> = dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>, Option<&Meter>) + 's;
+
+/// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
+#[inline]
+pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
+    *last = (*last).max(floor).saturating_add(1);
+    *last
+}
+
+/// Notes that a transaction has found this stored collection under `key`: for eviction, for the
+/// validation of its reads, and as the `latest` one. Returns the collection, if the table has any.
+#[inline]
+fn note_found(
+    (records, start): (&dyn Records, &Start),
+    (reads, version): (&mut Option<Reads>, &mut Option<u64>),
+    latest: &mut Option<Arc<dyn Collection>>,
+    key: &[u8],
+    found: Option<Arc<dyn Collection>>,
+) -> Option<Arc<dyn Collection>> {
+    if start.rules.evict.goes_by_use() {
+        found.iter().for_each(|found| records.note_use(&**found));
+    }
+    if let Some(reads) = reads {
+        reads.note_collection(key, found.as_deref());
+        version.take_if(|first| Some(*first) != records.version());
+    }
+    let found = found.filter(|_| start.rules.has_collections);
+    // A transaction that only reads has no second use for it.
+    if start.room.is_some() {
+        latest.clone_from(&found);
+    }
+    found
 }

@@ -213,13 +213,11 @@ pub(crate) struct Cleaner {
 
 impl Cleaner {
     /// Notes a key from which this node has removed a record, if it has leftovers now.
-    pub(crate) fn note(&mut self, key: &[u8], records: &dyn Records, now: Millis) {
+    pub(crate) fn note(&mut self, key: &[u8], found: Option<&dyn Collection>, now: Millis) {
         self.noted.remove(key);
         self.racing.remove(key);
-        if let Some(found) = records.collection(key, now)
-            && leftovers::has_any(&*found, now)
-        {
-            self.noted.add(&*found);
+        if let Some(found) = found.filter(|found| leftovers::has_any(*found, now)) {
+            self.noted.add(found);
         }
     }
 

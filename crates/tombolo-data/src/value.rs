@@ -7,11 +7,11 @@
 use crate::encoding::{CollectionType, Sum, Total};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::meter::{LOOKUP, Meter};
-use crate::records::Collection;
+use crate::meter::Meter;
+use crate::records::{Collection, Found};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
-use std::{sync::Arc, time::SystemTime};
+use std::time::SystemTime;
 use tombolo_core::{EntryRef, Millis};
 
 /// The value of a key.
@@ -119,26 +119,26 @@ pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<Col
 #[inline]
 pub(crate) fn show<R>(
     string: Option<EntryRef<'_>>,
-    found: Option<Arc<dyn Collection>>,
+    found: Option<Found<'_>>,
     now: Millis,
     offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    let shown = |found: &Arc<dyn Collection>| {
-        found.of().filter(|of| Some(*of) == shown_type(&**found, string.is_some()))
+    let shown = |found: &Found<'_>| {
+        found.get().of().filter(|of| Some(*of) == shown_type(found.get(), string.is_some()))
     };
     let Some((of, found)) = found.and_then(|found| Some((shown(&found)?, found))) else {
         return look(string.map_or(Value::Missing, |entry| Value::String(Text { entry, offset })));
     };
     let value = match of {
-        CollectionType::Counter => return show_counter(string, &*found, now, offset, look),
+        CollectionType::Counter => return show_counter(string, found.get(), now, offset, look),
         CollectionType::Hash => Value::Hash,
         CollectionType::Set => Value::Set,
         CollectionType::SortedSet => Value::SortedSet,
         CollectionType::List => Value::List,
         CollectionType::Stream => Value::Stream,
     };
-    look(value(Members::new(of, Some(found), now, offset)))
+    look(value(Members::new(of, Some(found.into_snapshot()), now, offset)))
 }
 
 /// Calls `look` with the value that was set last, plus all increments since.
@@ -186,7 +186,7 @@ impl Transaction<'_> {
         used: impl FnOnce(usize) -> usize,
         look: impl FnOnce(Value<'_>) -> R,
     ) -> R {
-        if self.is_reserved(key) || self.charge(LOOKUP, key.len()).is_err() {
+        if self.is_reserved(key) || self.charge_lookup(key).is_err() {
             return look(Value::Missing);
         }
         if self.has_sets() {
@@ -195,15 +195,11 @@ impl Transaction<'_> {
         }
         let now = self.start.now;
         let offset = self.offset();
-        let found = self.collection(key);
-        self.earn_for(key, found.as_deref());
-        // The lookup borrows the whole transaction.
-        let meter = self.meter.take();
-        let look =
-            |value: Value<'_>| (value.is_missing(), look(value.charged_to(meter.as_ref(), used)));
-        let (is_missing, result) =
-            self.record(key, |string| show(string, found, now, offset, look));
-        self.meter = meter;
+        let (is_missing, result) = self.read_key(key, |string, found, meter| {
+            show(string, found, now, offset, |value| {
+                (value.is_missing(), look(value.charged_to(meter, used)))
+            })
+        });
         self.hits += u64::from(!is_missing);
         self.misses += u64::from(is_missing);
         result
@@ -212,7 +208,7 @@ impl Transaction<'_> {
     /// Raises a proportional allowance for what `key` holds.
     #[inline]
     pub(crate) fn earn_for(&mut self, key: &[u8], found: Option<&dyn Collection>) {
-        if !self.meter.as_ref().is_some_and(Meter::is_proportional) {
+        if !self.meter.as_ref().is_some_and(Meter::is_proportional) || !self.stage() {
             return;
         }
         let mut length = None;
@@ -242,7 +238,7 @@ impl Transaction<'_> {
 }
 
 /// Returns the members of a value that must be missing or of the type `of`.
-pub(crate) fn members_of(
+fn members_of(
     value: Value<'_>,
     of: CollectionType,
     now: Millis,

@@ -3,10 +3,10 @@
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    BTreeStore, Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
+    BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_core::{Replacement, Takes, VisibleOwners};
-use tombolo_data::Arrivals;
+use tombolo_data::{Arrivals, KeyView, OpenKeys};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// A store that writes to both the shipping store and the reference store.
@@ -17,15 +17,21 @@ pub struct SimStore {
     reference: BTreeStore,
     /// False if the core walks the reference store, which takes several steps even for a few keys.
     walks_shipped: bool,
+    /// The changes of a direct transaction. `None` outside of one.
+    journal: Option<Vec<SavedKey>>,
     /// Number of changes so far.
     pub(crate) changes: u64,
 }
+
+/// A key, with the entries that the reference store had for it before a change.
+type SavedKey = (Box<[u8]>, Vec<Entry>);
 
 impl SimStore {
     /// Returns an empty store, and the handle by which transactions read it.
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
         let (shipped, reader) = Records::open(Order::Hashed, 0);
-        (SimStore { shipped, reference: BTreeStore::default(), walks_shipped, changes: 0 }, reader)
+        let reference = BTreeStore::default();
+        (SimStore { shipped, reference, walks_shipped, journal: None, changes: 0 }, reader)
     }
 
     /// Calls `see` with every entry of the reference store.
@@ -52,6 +58,16 @@ impl BorrowMut<ConcurrentStore> for SimStore {
     }
 }
 
+impl OpenKeys for SimStore {
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        self.shipped.open(key, now)
+    }
+
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        self.shipped.note_use_of_string(key);
+    }
+}
+
 impl Store for SimStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
         self.shipped.entries(key, see);
@@ -60,6 +76,7 @@ impl Store for SimStore {
     fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
         let mut expected = Vec::new();
         self.reference.entries(key, &mut |entry| expected.push(entry.to_entry()));
+        self.journal.iter_mut().for_each(|journal| journal.push((key.into(), expected.clone())));
         let mut gone = Vec::new();
         let mut checked = |entry: EntryRef<'_>| {
             let at = expected.iter().position(|it| it.as_ref() == entry);
@@ -76,7 +93,36 @@ impl Store for SimStore {
         self.shipped.begin();
     }
 
+    fn begin_edits(&mut self) -> bool {
+        self.journal = self.shipped.begin_edits().then(Vec::new);
+        self.journal.is_some()
+    }
+
+    fn savepoint(&self) -> usize {
+        self.shipped.savepoint()
+    }
+
+    fn roll_back(&mut self, savepoint: usize) {
+        self.shipped.roll_back(savepoint);
+        let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
+        for (key, entries) in undone.iter().rev() {
+            self.reference.exchange(key, &mut |_| true, None);
+            entries.iter().for_each(|entry| self.reference.replace(key, &[], Some(entry.as_ref())));
+        }
+        for (key, _) in &undone {
+            let [shipped, reference] =
+                [&self.shipped as &dyn Store, &self.reference].map(|store| {
+                    let mut entries = Vec::new();
+                    store.entries(key, &mut |entry| entries.push(entry.to_entry()));
+                    entries.sort_by_key(|entry| entry.dot);
+                    entries
+                });
+            assert_eq!(shipped, reference, "a rollback restores the entries of each key");
+        }
+    }
+
     fn commit(&mut self) {
+        self.journal = None;
         self.shipped.commit();
     }
 

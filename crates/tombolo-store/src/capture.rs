@@ -7,6 +7,7 @@
 //!
 //! The walk needs no lock of the table: a key that it reads has not changed, and cannot change
 //! while the walk holds the capture's lock. That lock comes before those of large collections.
+//! The walk never waits for a busy entry, because it skips the keys that have changed.
 //!
 //! A capture also keeps the policy and the visible owners of its moment. If a lease ends while a
 //! backup is being read, the backup still has all records of that lease, and not only some.
@@ -29,7 +30,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The position behind all keys.
 const END: u128 = 1 << 64;
 
-/// Number of collections after which a step of the walk ends.
+/// Number of a collection's records after which [`Captured::step`] ends.
 const STEP: usize = 256;
 
 /// Bytes of records after which a step of the walk ends.
@@ -58,18 +59,18 @@ pub struct Captured {
 }
 
 impl Captured {
+    /// Takes the content of a key entry.
+    fn new(records: &Records, entry: &Record) -> Captured {
+        let collection = records.map.collection_in(entry).map(|it| Stored::of(Some(&it)));
+        Captured { record: entry.string().cloned(), collection }
+    }
+
     /// The key. `None` if it held nothing.
     fn key(&self) -> Option<&[u8]> {
         self.record
             .as_ref()
             .map(Record::key)
             .or_else(|| Some(self.collection.as_ref()?.record()?.key()))
-    }
-
-    /// Adds another part of the same key's content.
-    fn add(&mut self, other: Captured) {
-        self.record = self.record.take().or(other.record);
-        self.collection = self.collection.take().or(other.collection);
     }
 
     /// Bytes that the content keeps from being freed, without the pages of a large collection.
@@ -202,24 +203,29 @@ impl Capture {
 impl Progress {
     /// Does the step of the walk that begins at the position `from`.
     fn walk(&mut self, records: &Records, from: u64) {
-        let (mut found, mut end) = find(records, self.grain, from);
-        found.retain(|(position, captured)| {
-            let is_changed = |key| self.changed.contains(&(*position, xxh3_64(key)));
-            u128::from(*position) < end && !captured.key().is_some_and(is_changed)
-        });
+        let pin = records.map.pin();
+        let step = pin.step(from);
+        let mut end = step.next.map_or(END, u128::from);
+        let mut found: Vec<_> = step.items.collect();
+        // A changed entry may be busy, and its writer may be waiting for the capture's lock.
+        found
+            .retain(|(position, entry)| !self.changed.contains(&(*position, xxh3_64(entry.key()))));
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
         let mut bytes = 0;
         let mut last = from;
-        for (position, captured) in found {
+        for (position, entry) in found {
             if bytes >= STEP_BYTES && position != last {
                 end = position.into();
                 break;
             }
             last = position;
-            bytes += captured.size();
-            match self.ready.back_mut().filter(|(before, _)| before.key() == captured.key()) {
-                Some((before, _)) => before.add(captured),
-                None => self.ready.push_back((captured, 0)),
+            let mut captured = Captured::new(records, &entry);
+            if self.grain == Grain::Keys && entry.key().starts_with(&RESERVED) {
+                captured.record = None;
+            }
+            if captured.key().is_some() {
+                bytes += captured.size();
+                self.ready.push_back((captured, 0));
             }
         }
         assert!(end > self.passed, "every step of the walk advances");
@@ -244,20 +250,14 @@ impl Progress {
     /// Queues the content of `key`, unless the reader has it or will get it already.
     fn keep(&mut self, records: &Records, key: &[u8]) {
         let position = records.map.position(key);
-        debug_assert_eq!(
-            position,
-            records.collections.map.position(key),
-            "both maps have one order"
-        );
         let is_passed = u128::from(position) < self.passed;
         if is_passed && !self.reader_keeps_records || !self.changed.insert((position, xxh3_64(key)))
         {
             return;
         }
-        let captured = Captured {
-            record: records.map.pin().get(key).as_deref().cloned(),
-            collection: records.collections.stored(key),
-        };
+        let pin = records.map.pin();
+        let Some(entry) = pin.get(key) else { return };
+        let captured = Captured::new(records, &entry);
         if captured.key().is_none() {
             return;
         }
@@ -275,33 +275,6 @@ impl Progress {
 /// them for a moment after a table was altered to hide nothing.
 fn is_of_lease(key: &[u8]) -> bool {
     key.starts_with(&LeaseId::RECORDS)
-}
-
-/// Finds some records and collections from the position `from` on, each by itself. Also returns
-/// the position before which none is missing.
-fn find(records: &Records, grain: Grain, from: u64) -> (Vec<(u64, Captured)>, u128) {
-    let map = records.map.pin();
-    let step = map.step(from);
-    let end = step.next.map_or(END, u128::from);
-    let wanted = |record: &Record| grain == Grain::Records || !record.key().starts_with(&RESERVED);
-    let mut found = Vec::new();
-    for (position, record) in step.items.filter(|(_, record)| wanted(record)) {
-        found.push((position, Captured { record: Some(record.clone()), collection: None }));
-    }
-    let pages = records.collections.map.pin();
-    let enough = found.len() + STEP;
-    let mut next = u128::from(from);
-    while next < end && found.len() < enough {
-        let step = pages.step(next as u64);
-        for (position, page) in step.items {
-            found.push((
-                position,
-                Captured { record: None, collection: Some(Stored::shown(&page)) },
-            ));
-        }
-        next = step.next.map_or(END, u128::from);
-    }
-    (found, end.min(next))
 }
 
 fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
@@ -332,10 +305,16 @@ impl Captures {
     }
 
     /// Hands to each capture what a change under `key` would destroy. Call this before the change,
-    /// and without the lock of a collection.
+    /// before the key's entry is marked as busy, and without the lock of a collection.
     #[inline]
     pub(crate) fn keep(&self, records: &Records, key: &[u8]) {
         self.each(|progress| progress.keep(records, key));
+    }
+
+    /// Returns true if no capture is open.
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|progress| progress.strong_count() == 0)
     }
 
     /// Counts `bytes` of pages that were replaced while others had them.

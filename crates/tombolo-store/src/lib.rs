@@ -4,15 +4,17 @@
 //! replication core writes under the table's lock, and a [`Reader`], which any number of threads
 //! use without a lock.
 //!
-//! Records are stored in a hash map with [`SHARDS`] shards. The shards allow walks over the table
-//! in short steps, and let a growing table move to larger arrays one shard at a time. A table
-//! opened with [`Order::Ordered`] also has an index of its keys, which only changes when a key is
-//! added or removed. Members of [`Collections`] are records too, which lie packed in pages. A
-//! [`Capture`] reads a table as it was at one moment.
+//! Records are stored in a hash map with [`SHARDS`] shards. One entry of the map holds all records
+//! of a key: its string, its collection, or both. The shards allow walks over the table in short
+//! steps, and let a growing table move to larger arrays one shard at a time. A table opened with
+//! [`Order::Ordered`] also has an index of its keys, which only changes when a key is added or
+//! removed. Members of [`Collections`] are records too, which lie packed in pages. A [`Capture`]
+//! reads a table as it was at one moment.
 //!
 //! Types that show a record to users, such as [`Sibling`], are here and not in the core, because
 //! their times are `SystemTime` and the core is `no_std`.
 
+mod backoff;
 mod block;
 mod capture;
 mod collections;
@@ -20,6 +22,7 @@ mod fetch;
 mod heap;
 mod index;
 mod kept;
+mod lookup;
 mod map;
 mod page;
 mod reader;

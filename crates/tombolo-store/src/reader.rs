@@ -1,9 +1,8 @@
 //! The read handle of a table.
 
-use crate::collections::{Collections, Parts, Stored};
+use crate::collections::{Collection, Collections, Parts, Stored};
 use crate::kept::Kept;
-use crate::map::TOUCHED;
-use crate::map::{POSITIONS, UNWALKED_BITS};
+use crate::map::POSITIONS;
 use crate::record::Record;
 use crate::records::Records;
 use crate::view::View;
@@ -14,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
 use tombolo_core::{Cursor, EntryRef, Millis};
-use tombolo_data::encoding::{PartKey, RESERVED};
+use tombolo_data::encoding::PartKey;
 
 /// Number of keys of a range that are looked up in parallel.
 const BATCH: usize = 8;
@@ -22,7 +21,8 @@ const BATCH: usize = 8;
 /// Number of invisible keys after which one call of a scan returns.
 const UNSEEN: usize = 4_096;
 
-/// The read handle of a table. Reads take no lock, except for a short one of a large collection.
+/// The read handle of a table. Reads take no lock, except for a short one of a large collection. A
+/// read of a key waits while a transaction is editing that key.
 ///
 /// A reader sees at most one entry per key: the one that the table's [`View`] makes of the visible
 /// siblings. An entry is visible if it has a value, has not expired at `now`, and its owner is not
@@ -83,9 +83,10 @@ impl Reader {
         look: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         let pin = self.records.map.pin();
-        let record = pin.get(key);
-        self.note_use_of_record(record.as_deref());
-        self.records.lens.show(key, record.as_deref(), now, look)
+        let entry = pin.entry(key);
+        let string = entry.as_deref().and_then(Record::string);
+        self.note_use_of_record(string);
+        self.records.lens.show(key, string, now, look)
     }
 
     /// The visible entry of `key`, as a record that outlives the read.
@@ -94,9 +95,10 @@ impl Reader {
             return self.records.lens.look(now).take(key, &record);
         }
         let pin = self.records.map.pin();
-        let record = pin.get(key);
-        self.note_use_of_record(record.as_deref());
-        self.records.lens.look(now).take(key, &*record?)
+        let entry = pin.entry(key);
+        let string = entry.as_deref().and_then(Record::string);
+        self.note_use_of_record(string);
+        self.records.lens.look(now).take(key, string?)
     }
 
     /// Memory use of all values in bytes, including keys and per-record overhead.
@@ -135,24 +137,16 @@ impl Reader {
         }
         let pin = self.records.map.pin();
         let look = self.records.lens.look(|| now);
-        pin.get(key).map_or_else(Vec::new, |record| look.siblings(&record))
+        let entry = pin.entry(key);
+        let string = entry.as_deref().and_then(Record::string);
+        string.map_or_else(Vec::new, |string| look.siblings(string))
     }
 
     /// Prefetches the records of several keys, so that reading them is fast and a table's lock is
     /// held for a shorter time. For some dozens of keys this takes little longer than for one.
     pub fn touch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        if self.collections().is_empty() {
-            return self.records.map.pin().touch(keys);
-        }
-        let mut keys = keys.into_iter().peekable();
-        let mut some = [&[][..]; TOUCHED];
-        while keys.peek().is_some() {
-            let count = some.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();
-            let some = some[..count].iter().copied();
-            self.records.map.pin().touch(some.clone().filter(|key| !key.starts_with(&RESERVED)));
-            let collection = |key| PartKey::parse(key).map_or(key, |part| part.key);
-            self.collections().map.pin().touch(some.map(collection));
-        }
+        let key_of_entry = |key| PartKey::parse(key).map_or(key, |part| part.key);
+        self.records.map.pin().touch(keys.into_iter().map(key_of_entry));
     }
 
     /// Prefetches the slots of `key`. Useful for a writer that has other work to do before the
@@ -172,15 +166,15 @@ impl Reader {
     /// passed exactly once. Keys that are added or removed meanwhile may be missing.
     pub fn for_each(&self, now: Millis, mut see: impl FnMut(&[u8], EntryRef<'_>)) {
         let look = self.records.lens.look(|| now);
-        walk::each(&self.collections().map, |found| {
-            Stored::shown(found).walk(Parts::All, None, |key, events| {
+        let map = &self.records.map;
+        walk::each(map, |found| {
+            look.show(found.key(), found.string(), |entry| {
+                entry.into_iter().for_each(|entry| see(found.key(), entry));
+            });
+            let Some(collection) = map.collection_in(found) else { return };
+            Stored::of(Some(&collection)).walk(Parts::All, None, |key, events| {
                 look.show_part(key, events, |entry| see(key, entry));
                 ControlFlow::Continue(())
-            });
-        });
-        walk::each(&self.records.map, |record| {
-            look.show(record.key(), Some(record), |entry| {
-                entry.into_iter().for_each(|entry| see(record.key(), entry));
             });
         });
     }
@@ -214,10 +208,8 @@ impl Reader {
         now: Millis,
         mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
-        // The lowest bit of a cursor says that the scan is past the collections.
-        let from = Cursor::at((cursor >> 1) | ((cursor & 1) * walk::RECORDS));
-        let next = self.scan_from(&from, parts, false, now, &mut see);
-        next.map_or(0, |next| next.place << 1 | u64::from(next.place >= walk::RECORDS))
+        let next = self.scan_from(&Cursor::at(cursor), parts, false, now, &mut see);
+        next.map_or(0, |next| next.place)
     }
 
     /// Continues a scan of all visible records until `see` breaks, also within a collection.
@@ -231,7 +223,7 @@ impl Reader {
         self.scan_from(from, Parts::All, true, now, &mut see)
     }
 
-    /// Not generic, because each caller would get its own copy of both walks and their sorts.
+    /// Not generic, because each caller would get its own copy of the walk and its sort.
     fn scan_from(
         &self,
         from: &Cursor,
@@ -243,70 +235,59 @@ impl Reader {
         let look = self.records.lens.look(|| now);
         let mut enough = false;
         let mut unseen = 0;
-        let mut place = from.place;
-        if place < walk::RECORDS {
-            let next = walk::collections(&self.collections().map, from, |found, after| {
-                let last = Stored::shown(found).walk(parts, after, |key, events| {
+        let map = &self.records.map;
+        walk::resume(map, from, |found, after| {
+            if let Some(string) = found.string().filter(|_| after.is_none()) {
+                look.show(string.key(), Some(string), |entry| match entry {
+                    Some(entry) => enough |= see(string.key(), entry).is_break(),
+                    None => unseen += 1,
+                });
+            }
+            let last = map.collection_in(found).and_then(|collection| {
+                Stored::of(Some(&collection)).walk(parts, after, |key, events| {
                     look.show_part(key, events, |entry| enough |= see(key, entry).is_break());
                     unseen += 1;
                     enough |= unseen >= UNSEEN;
-                    if enough && stops_within {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                });
-                unseen += 1;
-                enough |= unseen >= UNSEEN;
-                if enough { ControlFlow::Break(last) } else { ControlFlow::Continue(()) }
+                    let stops = enough && stops_within;
+                    if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                })
             });
-            if enough {
-                return Some(next);
-            }
-            place = next.place;
-        }
-        let next = walk::scan(&self.records.map, place - walk::RECORDS, |record| {
-            look.show(record.key(), Some(record), |entry| match entry {
-                Some(entry) => enough |= see(record.key(), entry).is_break(),
-                None => unseen += 1,
-            });
-            enough || unseen >= UNSEEN
-        });
-        (next > 0).then(|| Cursor::at(walk::RECORDS + next))
+            unseen += usize::from(found.is_collection());
+            enough |= unseen >= UNSEEN;
+            if enough { ControlFlow::Break(last) } else { ControlFlow::Continue(()) }
+        })
     }
 
-    /// Continues a scan of the visible records that belong to no collection. Passes the keys of
-    /// about `count` of them to `see`, and returns the next cursor, 0 at the end.
-    pub(crate) fn scan_strings(
+    /// Does what [`Records::scan_keys`](tombolo_data::Records::scan_keys) describes.
+    pub(crate) fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
         now: Millis,
-        mut see: impl FnMut(&[u8]),
+        see: &mut dyn FnMut(&[u8], bool),
     ) -> u64 {
         let look = self.records.lens.look(|| now).without_asking();
         let mut seen = 0;
         let mut unseen = 0;
-        let next = walk::scan(&self.records.map, cursor, |record| {
-            let key = record.key();
-            if look.show(key, Some(record), |it| it.is_some()) {
-                see(key);
+        walk::scan(&self.records.map, cursor, |entry| {
+            let has_string = look.show(entry.key(), entry.string(), |it| it.is_some());
+            if has_string || entry.is_collection() {
+                see(entry.key(), has_string);
                 seen += 1;
             } else {
                 unseen += 1;
             }
             seen >= count || unseen >= UNSEEN
-        });
-        if next < POSITIONS >> UNWALKED_BITS { next } else { 0 }
+        })
     }
 
-    /// The cursor at which a scan of strings or of collections meets `key`.
+    /// The cursor at which a scan meets `key`.
     pub(crate) fn cursor_of(&self, key: &[u8]) -> u64 {
-        self.records.map.position(key) >> UNWALKED_BITS
+        walk::place(self.records.map.position(key))
     }
 
-    /// A visible key, selected by `dice`. For a random key, pass a random number. Members of
-    /// collections are hardly ever chosen if there is another key.
+    /// The key of a visible record, selected by `dice`. For a random key, pass a random number. A
+    /// collection has the same chance as a string, and yields its first visible record.
     ///
     /// [`Records::any_key`](tombolo_data::Records::any_key) explains `may_go_on`.
     pub fn any_key(
@@ -316,22 +297,48 @@ impl Reader {
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>> {
         let look = self.records.lens.look(|| now).without_asking();
-        let pick = |record: &Record| {
-            look.show(record.key(), Some(record), |entry| entry.map(|_| record.key().into()))
-        };
-        let in_collection = |found: &Record| {
+        self.select_key(dice, now, may_go_on, &|collection| {
             let mut first = None;
-            Stored::shown(found).walk(Parts::All, None, |key, events| {
+            Stored::of(Some(&collection)).walk(Parts::All, None, |key, events| {
                 look.show_part(key, events, |_| first = Some(key.into()));
                 let is_done = first.is_some() || !may_go_on(1);
                 if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             first
+        })
+    }
+
+    /// Does what [`Records::any_key`](tombolo_data::Records::any_key) describes.
+    pub(crate) fn any_user_key(
+        &self,
+        dice: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+    ) -> Option<Box<[u8]>> {
+        self.select_key(dice, now, may_go_on, &|collection| {
+            let key = collection.key().into();
+            Collection::unexpired(collection).map(|_| key)
+        })
+    }
+
+    /// Selects an entry by `dice`. Returns the key of its string if that is visible, or else the
+    /// result of `of_collection`. Without either, the search moves on to the next entry.
+    fn select_key(
+        &self,
+        dice: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+        of_collection: &dyn Fn(Record) -> Option<Box<[u8]>>,
+    ) -> Option<Box<[u8]>> {
+        let look = self.records.lens.look(|| now).without_asking();
+        let map = &self.records.map;
+        let is_candidate = |entry: &Record| entry.is_collection() || look.sees_any(entry);
+        // Apply the view only to the selected string, because that may be slow.
+        let pick = |entry: &Record| {
+            let key = look.show(entry.key(), entry.string(), |it| it.map(|_| entry.key().into()));
+            key.or_else(|| of_collection(map.collection_in(entry)?))
         };
-        let dice = dice % POSITIONS;
-        // Apply the view only to the selected record, and move on to the next if the view hides it.
-        let found = self.records.map.any(dice, |record| look.sees_any(record), pick, may_go_on);
-        found.or_else(|| self.collections().map.any(dice, |_| true, in_collection, may_go_on))
+        map.any(dice % POSITIONS, is_candidate, pick, may_go_on)
     }
 }
 
@@ -397,8 +404,9 @@ impl Ordered<'_> {
             pin.touch(batch.keys());
             for key in batch.keys() {
                 let part = self.records.part(key);
-                let plain = pin.get(key);
-                look.show(key, part.as_ref().or(plain.as_deref()), |entry| match entry {
+                let found = pin.entry(key);
+                let string = found.as_deref().and_then(Record::string);
+                look.show(key, part.as_ref().or(string), |entry| match entry {
                     Some(entry) => see(key, entry),
                     None => ControlFlow::Continue(()),
                 })?;

@@ -14,7 +14,7 @@ use tombolo_data::encoding::PartKey;
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
-    /// The records that belong to no collection.
+    /// The key entries. Each has the string of its key, the collection, or both.
     pub(crate) map: Arc<Map<Record>>,
     /// The keys of an ordered table that hold a value. Without tombstones, a range does not have to
     /// pass millions of them. A key is added after its first value, and removed after its last. So
@@ -28,7 +28,7 @@ pub struct Records {
     pub(crate) bytes: AtomicUsize,
     /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
     pub(crate) strings: AtomicUsize,
-    /// Number of keys in `map` that have more than one entry. Only the writer changes it.
+    /// Number of strings that have more than one version. Only the writer changes it.
     pub(crate) keys_with_siblings: AtomicUsize,
     /// Sequence lock of single changes: increased before and after each of a record.
     pub(crate) changes: AtomicU64,
@@ -53,8 +53,8 @@ impl Records {
     fn with_record<R>(&self, key: &[u8], look: impl FnOnce(Option<&Record>) -> R) -> R {
         let part = self.part(key);
         let pin = self.map.pin();
-        let plain = pin.get(key);
-        look(part.as_ref().or(plain.as_deref()))
+        let entry = pin.entry(key);
+        look(part.as_ref().or(entry.as_deref().and_then(Record::string)))
     }
 
     /// Notes the beginning or the end of a change. Only the writer calls this. The changes of a

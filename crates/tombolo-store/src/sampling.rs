@@ -1,8 +1,11 @@
 //! The reader's part in eviction: it notes uses, and samples keys.
 
+use crate::collections::Collection;
+use crate::lookup::visible_collection;
 use crate::map::POSITIONS;
 use crate::reader::Reader;
 use crate::record::Record;
+use crate::records::Records;
 use crate::uses::{LEVEL, dice, used_again};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,8 +15,21 @@ use tombolo_data::{PLACES, Sampled, Usage};
 /// Number of positions of a map for each place of a sample.
 const WIDTH: u64 = POSITIONS / PLACES;
 
-/// Number of records without a value after which a sample ends early.
+/// Number of entries without a visible key after which a sample ends early.
 const UNSEEN: usize = 4_096;
+
+impl Records {
+    /// Notes the use of a string, if uses are noted.
+    #[inline]
+    pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
+        if self.uses.is_on.load(Relaxed)
+            && let Some(string) = string
+        {
+            string.change_usage(used_again);
+            self.uses.note(self.map.hash(string.key()));
+        }
+    }
+}
 
 impl Reader {
     /// Turns the noting of uses on or off.
@@ -30,12 +46,7 @@ impl Reader {
     /// Notes the use of a string, if uses are noted.
     #[inline]
     pub(crate) fn note_use_of_record(&self, record: Option<&Record>) {
-        if self.records.uses.is_on.load(Relaxed)
-            && let Some(record) = record
-        {
-            record.change_usage(used_again);
-            self.note_use_of_key(record.key());
-        }
+        self.records.note_use_of_string(record);
     }
 
     /// Notes the use of a key for the other nodes.
@@ -62,15 +73,16 @@ impl Reader {
     pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | LEVEL == hash | LEVEL;
-        let [string, page] = [&records.map, &records.collections.map].map(|map| {
-            let pin = map.pin();
-            let record = pin.find(hash, |record| is_meant(record.key()))?;
-            Some(record.change_usage(&change))
-        });
-        string.max(page)
+        let pin = records.map.pin();
+        let entry = pin.find(hash, |entry| is_meant(entry.key()))?;
+        let parts = entry.string().into_iter().chain(entry.collection());
+        parts.map(|part| part.change_usage(&change)).max()
     }
 
     /// Does what [`tombolo_data::Records::sample`] describes.
+    ///
+    /// A busy collection is left out. It is in use, and the caller may be the writer that is
+    /// editing it.
     pub(crate) fn sample(
         &self,
         places: Range<u64>,
@@ -79,35 +91,33 @@ impl Reader {
         see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
         let look = self.records.lens.look(|| now).without_asking();
-        let first = places.start * WIDTH;
         let mut end = places.end * WIDTH;
         let mut unseen = 0;
-        let mut from = first;
-        while from < end && self.strings() > 0 {
+        let mut from = places.start * WIDTH;
+        while from < end && (self.strings() > 0 || !self.collections().is_empty()) {
             let pin = self.records.map.pin();
             let step = pin.step(from);
-            for (_, record) in step.items.filter(|(position, _)| *position < end) {
-                look.show(record.key(), Some(&record), |entry| {
-                    let Some(entry) = entry else { return unseen += 1 };
-                    let bytes = record.size();
-                    let usage = record.change_usage(age);
-                    let written = entry.stamp.millis();
-                    see(Sampled {
-                        key: record.key(),
-                        usage,
-                        written,
-                        expires: entry.expires,
-                        bytes,
-                    });
+            for (_, entry) in step.items.filter(|(position, _)| *position < end) {
+                let key = entry.key();
+                let string = look.show(key, entry.string(), |shown| {
+                    let (shown, string) = shown.zip(entry.string())?;
+                    let usage = string.change_usage(age);
+                    let written = shown.stamp.millis();
+                    let bytes = string.size();
+                    Some(Sampled { key, usage, written, expires: shown.expires, bytes })
                 });
+                let shared = entry.collection().and_then(Record::try_share);
+                let collection = shared
+                    .and_then(|shared| Collection::at(visible_collection(shared)?, now))
+                    .filter(Collection::has_members);
+                unseen += usize::from(string.is_none() && collection.is_none());
+                let collection = collection.as_ref().map(|found| found.sampled(age));
+                string.into_iter().chain(collection).for_each(&mut *see);
             }
             from = step.next.unwrap_or(end);
             if unseen >= UNSEEN {
                 end = end.min(from.next_multiple_of(WIDTH));
             }
-        }
-        for found in self.records.collections.between(first, end - 1, now) {
-            see(found.sampled(age));
         }
         end / WIDTH
     }

@@ -2,18 +2,41 @@
 
 use crate::collections::{BagRecords, BagView, Collection};
 use crate::reader::Reader;
+use crate::record::Record;
 use crate::view::Shown;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tombolo_core::{Entry, EntryRef, Millis, VisibleOwners};
 use tombolo_data::Objects;
-use tombolo_data::{self as data, Collection as _, Due, Sampled, Subject, TransactionError, Usage};
+use tombolo_data::encoding::PartKey;
+use tombolo_data::{self as data, Due, Sampled, TransactionError, Usage};
 
 impl data::Records for Reader {
     #[inline]
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>)) {
         self.read(key, || now, |entry| entry.into_iter().for_each(see));
+    }
+
+    #[inline]
+    fn key(
+        &self,
+        key: &[u8],
+        now: Millis,
+        see: &mut dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn data::Collection>>),
+    ) {
+        if PartKey::parse(key).is_some() {
+            // Such a record lies in the entry of another key.
+            let collection = self.collection(key, now);
+            return self.read(key, || now, |string| see(string, collection));
+        }
+        let pin = self.records.map.pin();
+        let (entry, collection) = pin.entry_and_collection(key);
+        let collection = collection.and_then(|record| Collection::at(record, now));
+        let collection = collection.map(|found| Arc::new(found) as _);
+        let string = entry.as_deref().and_then(Record::string);
+        self.note_use_of_record(string);
+        self.records.lens.show(key, string, || now, |string| see(string, collection));
     }
 
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>> {
@@ -85,8 +108,14 @@ impl data::Records for Reader {
         self.change_usage(self.records.map.hash(key), |usage| usage)
     }
 
-    fn scan_strings(&self, at: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64 {
-        self.scan_strings(at, count, now, see)
+    fn scan_keys(
+        &self,
+        cursor: u64,
+        count: usize,
+        now: Millis,
+        see: &mut dyn FnMut(&[u8], bool),
+    ) -> u64 {
+        self.scan_keys(cursor, count, now, see)
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
@@ -126,12 +155,7 @@ impl data::Records for Reader {
         now: Millis,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>> {
-        // The high bits choose between strings and collections, the low ones among them.
-        let rank = (dice >> 32) as usize % data::Records::keys(self).max(1);
-        if rank >= self.strings() {
-            return Some(self.collections().any(dice)?.key().into());
-        }
-        Some(Subject::of(&self.any_key(dice, now, may_go_on)?).key.into())
+        self.any_user_key(dice, now, may_go_on)
     }
 
     fn version(&self) -> Option<u64> {

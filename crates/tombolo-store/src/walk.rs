@@ -1,32 +1,42 @@
-//! Walks over a table: first the collections, then all other records.
+//! Walks and scans over the key entries of a table.
+//!
+//! All of them meet the entries in the order of their positions in the map. A cursor holds a
+//! *place*: a position without its lowest bits. Within one entry the string comes first, and then
+//! the records of the collection. A step may end within a collection, and the cursor then also
+//! names the last record that was visited.
 
-use crate::map::{Map, Ref, UNWALKED_BITS};
+use crate::map::{Map, POSITIONS, Ref, UNWALKED_BITS};
 use crate::record::Record;
 use crate::visits::note_visits;
+use std::cell::Cell;
 use std::ops::ControlFlow;
 use tombolo_core::Cursor;
 use tombolo_data::encoding::PartKey;
 
-/// The cursor at which a walk moves from the collections to the other records.
-pub(crate) const RECORDS: u64 = 1 << 63;
+/// Number of strings that a scan of collections may pass over for each collection that it is asked
+/// for. It only reads their pointers, so this takes about as long as a visit of one collection.
+const STRINGS_PER_COLLECTION: usize = 256;
 
-/// Splits a walk cursor into a flag, true for the collections, and the position in that map.
-pub(crate) fn split(place: u64) -> (bool, u64) {
-    (place < RECORDS, place << 1)
+/// Number of strings that a scan of collections may pass over, however few it is asked for.
+const MIN_SKIPPED_STRINGS: usize = 16_384;
+
+/// The cost of beginning a step of the map, in strings that are passed over.
+const STEP_COST: usize = 32;
+
+/// Returns the place of a position.
+pub(crate) fn place(position: u64) -> u64 {
+    position >> UNWALKED_BITS
 }
 
-/// The walk cursor of a map position. The lowest bit is dropped, which is safe because steps begin
-/// at even positions.
-pub(crate) fn place(is_page: bool, position: u64) -> u64 {
-    position >> 1 | if is_page { 0 } else { RECORDS }
+/// Returns the place of the position at which a step has ended, or `None` if no key follows.
+pub(crate) fn next_place(position: u64) -> Option<u64> {
+    (position < POSITIONS).then(|| place(position))
 }
 
-/// The cursor at which a walk continues after a step that ended before the position `next`.
-pub(crate) fn after(is_page: bool, next: Option<u64>) -> Option<u64> {
-    match next {
-        Some(next) => Some(place(is_page, next)),
-        None => is_page.then_some(RECORDS),
-    }
+/// Returns the first position of a place, or `None` if no key has such a place. A cursor that did
+/// not come from a scan may be too large.
+pub(crate) fn position(place: u64) -> Option<u64> {
+    place.checked_mul(1 << UNWALKED_BITS).filter(|position| *position < POSITIONS)
 }
 
 /// Passes every item of a map to `see`, in no particular order.
@@ -43,15 +53,44 @@ pub(crate) fn each(map: &Map<Record>, mut see: impl FnMut(&Record)) {
 /// Continues a scan of a map from `cursor` (0 starts one) until `see` returns true. Returns the
 /// next cursor, 0 at the end. Items with the same cursor, which practically never occur, are still
 /// passed together.
-pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) -> bool) -> u64 {
+pub(crate) fn scan(map: &Map<Record>, cursor: u64, see: impl FnMut(&Record) -> bool) -> u64 {
+    scan_among(map, cursor, |_| true, || true, see)
+}
+
+/// Does [`scan`] for the entries that have a collection. Also ends once it has passed over as many
+/// strings as cost the same time as `count` collections.
+pub(crate) fn scan_collections(
+    map: &Map<Record>,
+    cursor: u64,
+    count: usize,
+    see: impl FnMut(&Record) -> bool,
+) -> u64 {
+    let limit = count.saturating_mul(STRINGS_PER_COLLECTION).max(MIN_SKIPPED_STRINGS);
+    let cost = Cell::new(0);
+    let is_wanted = |is_collection| {
+        cost.set(cost.get() + 1);
+        is_collection
+    };
+    let may_go_on = || cost.replace(cost.get() + STEP_COST) < limit;
+    scan_among(map, cursor, is_wanted, may_go_on, see)
+}
+
+/// Does [`scan`] for the entries that `is_wanted` accepts; it gets true for an entry with a
+/// collection. Calls `may_go_on` before each step of the map, and ends if that returns false.
+fn scan_among(
+    map: &Map<Record>,
+    cursor: u64,
+    is_wanted: impl Fn(bool) -> bool,
+    may_go_on: impl Fn() -> bool,
+    mut see: impl FnMut(&Record) -> bool,
+) -> u64 {
     let mut enough = false;
-    // A cursor that did not come from a scan may be too large.
-    let mut next = cursor.checked_mul(1 << UNWALKED_BITS);
-    while let Some(from) = next.filter(|_| !enough) {
+    let mut next = position(cursor);
+    while let Some(from) = next.filter(|_| !enough && may_go_on()) {
         let pin = map.pin();
-        let step = pin.step(from);
-        let place = |(position, item)| (position >> UNWALKED_BITS, item);
-        let mut found: Vec<(u64, Ref<'_, Record>)> = step.items.map(place).collect();
+        let step = pin.step_among(from, &is_wanted);
+        let placed = step.items.map(|(position, item)| (place(position), item));
+        let mut found: Vec<(u64, Ref<'_, Record>)> = placed.collect();
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
         note_visits(found.len());
         let mut last = None;
@@ -63,22 +102,25 @@ pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) 
             last = Some(cursor);
             enough |= see(&item);
         }
-        next = step.next;
+        next = step.next.filter(|next| *next < POSITIONS);
     }
-    next.map_or(0, |next| next >> UNWALKED_BITS)
+    next.map_or(0, place)
 }
 
-/// Continues a walk over the collections in `map` until `see` breaks. It gets each collection, and
-/// the record after which to go on there. It may break with the record at which it has stopped.
-pub(crate) fn collections(
+/// Continues a walk until `see` breaks. Returns the cursor at which to go on, or `None` at the end.
+///
+/// `see` gets each entry. If the previous step ended within the entry's collection, `see` also gets
+/// the record after which to go on, and must skip the string. It may break with the record at which
+/// it has stopped.
+pub(crate) fn resume(
     map: &Map<Record>,
     from: &Cursor,
     mut see: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
-) -> Cursor {
+) -> Option<Cursor> {
     let after = from.after.as_deref().and_then(PartKey::parse);
     let mut stopped = None;
     let next = scan(map, from.place, |found| {
-        let place = || map.position(found.key()) >> UNWALKED_BITS;
+        let place = || place(map.position(found.key()));
         let after = after.filter(|_| place() == from.place);
         if stopped.is_some() || after.is_some_and(|after| found.key() < after.key) {
             return stopped.is_some();
@@ -88,5 +130,5 @@ pub(crate) fn collections(
         stopped = last.flatten().map(|last| Cursor { place: place(), after: Some(last) });
         is_enough
     });
-    stopped.unwrap_or(Cursor::at(if next == 0 { RECORDS } else { next }))
+    stopped.or((next > 0).then(|| Cursor::at(next)))
 }

@@ -21,13 +21,17 @@ fn resident() -> usize {
     pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-/// The key of a plain record, a member of a large collection, or the member of a small one.
+/// The key of a string, a member of a large collection, or the member of a small one. Half of the
+/// small collections share their key with a string, and both parts stay or go together.
 fn key(number: usize) -> Vec<u8> {
     let name = number.to_be_bytes();
     match number % 3 {
         0 => name.to_vec(),
         1 => PartKey::member(CollectionType::Hash, b"large", &name).to_bytes(),
-        _ => PartKey::member(CollectionType::Hash, &name, &name).to_bytes(),
+        _ => {
+            let owner = if number % 20 < 10 { number + 10 } else { number };
+            PartKey::member(CollectionType::Hash, &owner.to_be_bytes(), &name).to_bytes()
+        }
     }
 }
 

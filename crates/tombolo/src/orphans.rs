@@ -208,8 +208,8 @@ impl Cleaner {
     /// Returns the orphans among the records from `cursor` on, and the next cursor.
     fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        let see = &mut |key: &[u8]| keys.push(key.into());
-        let next = self.raw.records().scan_strings(cursor, PAGE, self.raw.now(), see);
+        let see = &mut |key: &[u8], has_string: bool| keys.extend(has_string.then(|| key.into()));
+        let next = self.raw.records().scan_keys(cursor, PAGE, self.raw.now(), see);
         let orphans = keys.into_iter().filter_map(|key| {
             let siblings = self.raw.records().siblings(&key, self.raw.now());
             let is_orphan = self.is_orphan(plan, &key, &siblings);

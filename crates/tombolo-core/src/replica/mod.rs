@@ -13,6 +13,7 @@ mod hidden_keys;
 mod horizon;
 mod leases;
 mod owners;
+mod pending;
 mod precedence;
 mod reclaimed;
 mod reclaiming;
@@ -28,6 +29,8 @@ pub use expiry::{End, Sweep};
 use hidden_keys::KeyGroups;
 use horizon::Horizon;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
+pub use pending::NeedsStaging;
+use pending::PendingWrites;
 pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
 pub use write::Written;
@@ -82,6 +85,7 @@ pub struct Replica<S> {
     /// True if records, their owners or `seen` changed.
     stirred: bool,
     delta: Delta,
+    pending: PendingWrites,
 }
 
 impl<S: Store> Replica<S> {
@@ -111,6 +115,7 @@ impl<S: Store> Replica<S> {
             skips: 0,
             stirred: false,
             delta: Delta::default(),
+            pending: PendingWrites::default(),
         }
     }
 
@@ -510,7 +515,10 @@ impl<S: Store> Replica<S> {
         self.recount(before, after);
         self.index_leases(key, new);
         self.regroup_key(key, kept, new);
-        debug_assert_eq!(self.count_values(key), after, "the store holds what was counted");
+        debug_assert!(
+            self.pending.is_committing() || self.count_values(key) == after,
+            "the store holds what was counted"
+        );
     }
 
     fn count_values(&self, key: &[u8]) -> usize {

@@ -58,6 +58,17 @@ fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation)
     entry.value == change.value() && entry.owner() != owner
 }
 
+/// A local write that the store has, and that the derived state does not count yet. The replica's
+/// delta has the events that the write has removed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Edit<'c> {
+    pub(super) event: EntryRef<'c>,
+    /// False for a delete that leaves no tombstone.
+    pub(super) is_stored: bool,
+    /// Number of the key's values that stay beside the event.
+    pub(super) kept: usize,
+}
+
 impl<S: Store> Replica<S> {
     /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
     /// value.
@@ -67,25 +78,48 @@ impl<S: Store> Replica<S> {
         key: &[u8],
         change: Change<'c>,
     ) -> Option<EntryRef<'c>> {
+        let edit = self.edit(now, key, change)?;
+        self.account(key, &edit);
+        Some(edit.event)
+    }
+
+    /// Does the first half of a write: changes the store, and describes the change in the delta.
+    #[inline]
+    pub(super) fn edit<'c>(
+        &mut self,
+        now: Millis,
+        key: &[u8],
+        change: Change<'c>,
+    ) -> Option<Edit<'c>> {
         self.time = now;
         self.delta.clear();
         // Unless an entry may outlast the write or is recorded, the key is looked up once.
         let is_plain = !self.owners.are_watched() && !self.delta.is_recording();
-        let event = match change {
+        match change {
             Change::Put { value, expires, owner } if is_plain => {
                 let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
                 let event = self.new_event(now, Some(value), expires, mark);
                 self.take(key, |_| true, Some(event));
-                self.count(key, 0, Some(event));
-                event
+                Some(Edit { event, is_stored: true, kept: 0 })
             }
-            Change::Delete if is_plain && !self.remembers_deletes() => self.delete(now, key)?,
-            _ => self.write_over_entries(now, key, change)?,
-        };
+            Change::Delete if is_plain && !self.remembers_deletes() => {
+                Some(Edit { event: self.delete(now, key)?, is_stored: false, kept: 0 })
+            }
+            _ => self.write_over_entries(now, key, change),
+        }
+    }
+
+    /// Does the second half of a write: brings the derived state in line with the store.
+    #[inline]
+    pub(super) fn account(&mut self, key: &[u8], &Edit { event, is_stored, kept }: &Edit<'_>) {
+        self.basis.on_write(self.me, &self.origins);
+        self.count(key, kept, is_stored.then_some(event));
+        if event.value.is_none() && event.expires.is_some() {
+            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
+        }
         // `seen` advances last, because a dot that is covered and not live counts as dead.
         self.origins.advance(self.me, event.dot.seq);
         debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
-        Some(event)
     }
 
     /// Moves the entries of `key` that `takes` chooses from the store to the delta, and adds `new`.
@@ -118,7 +152,6 @@ impl<S: Store> Replica<S> {
         if has_expired {
             self.take(key, |_| true, None);
         }
-        self.count(key, 0, None);
         Some(self.new_event(now, None, None, mark))
     }
 
@@ -133,7 +166,7 @@ impl<S: Store> Replica<S> {
         now: Millis,
         key: &[u8],
         change: Change<'c>,
-    ) -> Option<EntryRef<'c>> {
+    ) -> Option<Edit<'c>> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
@@ -190,11 +223,10 @@ impl<S: Store> Replica<S> {
         let mark = Mark { epoch, owner, original, outcome: false };
         let event = self.new_event(now, change.value(), expires, mark);
         // No need for `merge`: no event of the key has a higher stamp.
-        self.substitute(key, kept, self.precedence.to_keep(event));
-        if event.value.is_none() && event.expires.is_some() {
-            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
-        }
-        Some(event)
+        let stored = self.precedence.to_keep(event);
+        self.record_values(key, stored);
+        self.store.replace(key, self.delta.removed(), stored);
+        Some(Edit { event, is_stored: stored.is_some(), kept })
     }
 
     /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `mark` supplies the
@@ -209,6 +241,7 @@ impl<S: Store> Replica<S> {
         mark: Mark,
     ) -> EntryRef<'v> {
         self.time = now;
+        self.basis.on_write(self.me, &self.origins);
         let event = self.new_event(now, value, expires, Mark { outcome: true, ..mark });
         // Advance `seen` after the merge, because `merge` refuses a dot that `seen` covers.
         self.merge(key, &dots, Some(event), true);
@@ -257,11 +290,10 @@ impl<S: Store> Replica<S> {
         if !self.precedence.removes_unseen(self.precedence.epoch()) {
             self.clock.rewind_to(now);
         }
-        self.basis.on_write(self.me, &self.origins);
         // Omit the owner if it is this process, which the dot names already.
         let owner = mark.owner.filter(|owner| *owner != self.me);
         EntryRef {
-            dot: Dot { origin: self.me, seq: self.last_written() + 1 },
+            dot: Dot { origin: self.me, seq: self.last_written() + self.pending.len() as u64 + 1 },
             stamp: self.clock.next(now),
             mark: Mark { owner, ..mark },
             expires,

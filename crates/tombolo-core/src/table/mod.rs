@@ -4,6 +4,7 @@ mod arrivals;
 mod atomic;
 mod clearing;
 mod conflicts;
+mod direct;
 mod hidden_records;
 mod leases;
 mod links;
@@ -14,6 +15,7 @@ mod upkeep;
 mod view;
 
 pub use arrivals::Arrival;
+pub use direct::Savepoint;
 pub use logged::Installed;
 pub use snapshot::Replayed;
 

@@ -60,7 +60,7 @@ impl<'a> Transaction<'a> {
             reads.note_leader(self.start.leader);
         }
         let mut editor = Editor::open(self, key, CollectionType::Stream)?;
-        let stream = Stream::from(editor.members()?.clone());
+        let stream = Stream::from(editor.members()?);
         let has_holes = editor.transaction.records.is_catching_up();
         let runs: Vec<_> = stream.runs().collect();
         let head = stream.head_of(runs.iter().map(|(_, run)| *run));
@@ -86,12 +86,12 @@ fn tag_of(id: StreamId) -> Option<u32> {
 impl StreamMut<'_, '_> {
     /// Returns the stream as it is now. The first call after a change copies part of its index.
     pub fn stream(&mut self) -> Done<Stream> {
-        Ok(Stream { records: self.editor.members()?.clone(), has_holes: self.has_holes })
+        Ok(Stream { records: self.editor.members()?, has_holes: self.has_holes })
     }
 
     /// Returns false if the key is missing.
     pub fn exists(&self) -> bool {
-        !self.runs.is_empty() || !self.editor.before.is_empty()
+        !self.runs.is_empty() || self.editor.had_members()
     }
 
     /// Makes the key exist.

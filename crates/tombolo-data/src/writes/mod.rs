@@ -1,4 +1,8 @@
-//! The writes that a transaction has gathered, and its collections as these writes leave them.
+//! The change list of a staged transaction, and the clones of the collections that it has changed.
+//!
+//! A staged transaction cannot edit the table (see `direct.rs`). It lists its changes instead, one
+//! for each record, and its commit makes them. A string is read back from the list. A collection is
+//! cloned when the transaction reads it again after a change, and the change is applied to the clone.
 
 mod copies;
 #[cfg(test)]
@@ -14,7 +18,7 @@ use std::sync::Arc;
 use tombolo_core::{Change, Dot, EntryRef, Incarnation, LeaseId, Mark, Millis, Original, Stamp};
 
 /// Memory in bytes that a write takes beside its key and value.
-const OVERHEAD: usize = 128;
+pub(crate) const OVERHEAD: usize = 128;
 
 /// The last write of a transaction to one record.
 #[derive(Clone, Default)]
@@ -49,6 +53,42 @@ pub(crate) enum Kind {
     Renew(Incarnation, Original),
 }
 
+impl Kind {
+    /// Returns the change that a write of this kind makes to `record`.
+    #[inline]
+    pub(crate) fn change<'c>(
+        self,
+        record: &[u8],
+        value: &'c [u8],
+        expires: Option<Millis>,
+    ) -> Change<'c> {
+        match self {
+            Kind::Delete => expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline }),
+            Kind::Put(owner) => Change::Put { value, expires, owner },
+            Kind::Renew(owner, original) => {
+                // The newest sibling of a sum may be a reset, from after the deadline of its key.
+                // The original of a lifetime is its birth.
+                let is_given =
+                    |part: PartKey<'_>| part.role.is_sum() || part.role == Role::Lifetime;
+                let original = PartKey::parse(record).is_some_and(is_given).then_some(original);
+                Change::Renew { value, expires, owner, original }
+            }
+        }
+    }
+}
+
+/// Returns true if a write of `value` to `part` removes a member, or begins a collection in place of
+/// one that has expired. The key may then have records that no reader sees. `None` is a delete.
+#[inline]
+pub(crate) fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
+    let Some(value) = value else { return true };
+    match part.role {
+        Role::Cleared => true,
+        Role::Lifetime => Lifetime::parse(value).is_some_and(|it| it.floor > Millis(0)),
+        Role::Member(_) | Role::Increments(_) => part.is_reset(value),
+    }
+}
+
 impl Reusable for Write {
     fn reset(&mut self) {
         self.value.reset();
@@ -60,22 +100,10 @@ impl Write {
     /// The change to make to `record`. A new value belongs to `owner`.
     #[inline]
     pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
-        let Write { ref value, expires, .. } = *self;
-        match self.kind {
-            Kind::Delete => match (self.only_of, expires) {
-                (Some(owner), _) => Change::Withdraw { owner },
-                (None, Some(deadline)) => Change::Reclaim { deadline },
-                (None, None) => Change::Delete,
-            },
-            Kind::Put(own) => Change::Put { value, expires, owner: own.or(owner) },
-            Kind::Renew(owner, original) => {
-                // The newest sibling of a sum may be a reset, from after the deadline of its key.
-                // The original of a lifetime is its birth.
-                let is_given =
-                    |part: PartKey<'_>| part.role.is_sum() || part.role == Role::Lifetime;
-                let original = PartKey::parse(record).is_some_and(is_given).then_some(original);
-                Change::Renew { value, expires, owner, original }
-            }
+        match (self.kind, self.only_of) {
+            (Kind::Delete, Some(owner)) => Change::Withdraw { owner },
+            (Kind::Put(None), _) => Kind::Put(owner).change(record, &self.value, self.expires),
+            (kind, _) => kind.change(record, &self.value, self.expires),
         }
     }
 
@@ -574,12 +602,8 @@ fn touch(
     let Some(part) = PartKey::parse(record) else { return };
     let known = touched.find(part.key).unwrap_or_else(|| touched.push(part.key));
     let (_, touched) = touched.get_mut(known);
-    let follows_another = |lifetime: Lifetime| lifetime.floor > Millis(0);
-    touched.has_shrunk |= write.kind == Kind::Delete
-        || part.role == Role::Cleared
-        || part.is_reset(&write.value)
-        || part.role == Role::Lifetime
-            && Lifetime::parse(&write.value).is_some_and(follows_another);
+    let value = (write.kind != Kind::Delete).then_some(&write.value[..]);
+    touched.has_shrunk |= may_leave_garbage(part, value);
     if part.role == Role::Lifetime {
         touched.lifetime = Some(at);
     }

@@ -9,6 +9,7 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::world::World;
+use std::convert::Infallible;
 use tombolo_core::{Dot, Evict, Tables as _};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
@@ -111,9 +112,12 @@ impl World {
     fn transact(&mut self, process: usize, work: &Work) {
         let before = self.before_commit(process, None);
         let done = self.with_writer(process, self.database(), (Cause::Client, None), |writer| {
-            let mut transaction = writer.begin();
-            let answer = serve(&mut transaction, &work.call());
-            (answer, writer.commit(transaction.finish(), work.order()))
+            let mut answer = None;
+            let Ok(committed) = writer.transact(work.order(), |transaction| {
+                answer = Some(serve(transaction, &work.call()));
+                Ok::<_, Infallible>(())
+            });
+            (answer.unwrap_or_default(), committed.map(|((), last)| last))
         });
         let ((answer, committed), packets) = done.expect("the process has the database");
         let ending = match committed {

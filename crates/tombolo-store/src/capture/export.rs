@@ -230,7 +230,9 @@ impl ExportReader {
     fn end_of_term(&self, lease: LeaseId) -> Millis {
         let map = self.capture.records.map.pin();
         let found = ClientLease::read(lease, &|key, see| {
-            map.get(key).iter().flat_map(|record| record.shown()).for_each(|it| see(it.entry()));
+            let entry = map.entry(key);
+            let string = entry.as_deref().and_then(Record::string);
+            string.into_iter().flat_map(Record::shown).for_each(|it| see(it.entry()));
         });
         found.map_or(self.now, |lease| lease.until)
     }

@@ -71,6 +71,7 @@ pub(crate) struct BagTrees {
 }
 
 /// A key of a bag, in the form in which the rows of its objects begin.
+#[derive(Clone)]
 pub(super) struct BagKey {
     /// The cursor at which a scan of the keys meets this key. It is the same on every node.
     order: u64,

@@ -127,6 +127,7 @@ impl BagSnapshot for BagView {
 }
 
 /// The visible objects of one key, as a set. Its ranks are in the order of the deadlines.
+#[derive(Clone)]
 struct BagObjects {
     trees: Arc<BagTrees>,
     records: Arc<dyn BagRecords>,
@@ -188,6 +189,10 @@ impl BagObjects {
 }
 
 impl Collection for BagObjects {
+    fn snapshot(&self) -> Arc<dyn Collection> {
+        Arc::new(self.clone())
+    }
+
     fn key(&self) -> &[u8] {
         &self.name
     }

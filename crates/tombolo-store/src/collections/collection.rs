@@ -63,19 +63,40 @@ impl Collection {
     }
 
     /// The collection in `record` as it is before its deadline, or as the last reader has left it.
-    pub(super) fn unexpired(record: Record) -> Option<Collection> {
+    pub(crate) fn unexpired(record: Record) -> Option<Collection> {
         let large = Slot::of(&record).map(Slot::get);
         Collection::of(record, large, |lifetime| lifetime.floor).unless_bare()
     }
 
     /// Does the same as [`Collection::at`] for a snapshot.
-    pub(crate) fn captured(
-        Stored { record, mut large }: Stored,
+    pub(crate) fn captured(Stored { record, large }: Stored, now: Millis) -> Option<Collection> {
+        Collection::from_parts(record?, large, now).unless_bare()
+    }
+
+    /// Returns the collection as it is at `now`, even if it [is bare](Collection::is_bare). `large`
+    /// is the content of the slot of `record`, if that has one.
+    #[inline]
+    pub(super) fn from_parts(
+        record: Record,
+        mut large: Option<Arc<Large>>,
         now: Millis,
-    ) -> Option<Collection> {
-        let unsettled = large.as_mut().filter(|large| !large.is_settled(now));
-        unsettled.into_iter().for_each(|large| Arc::make_mut(large).settle(now));
-        Collection::of(record?, large, |_| now).without_expired_hash(now).unless_bare()
+    ) -> Collection {
+        if let Some(unsettled) = large.as_mut().filter(|large| !large.is_settled(now)) {
+            Arc::make_mut(unsettled).settle(now);
+        }
+        Collection::of(record, large, |_| now).without_expired_hash(now)
+    }
+
+    /// Returns what [`Collection::from_parts`] was given.
+    #[inline]
+    pub(super) fn into_parts(self) -> (Record, Option<Arc<Large>>) {
+        (self.record, if let Form::Large(large) = self.form { Some(large) } else { None })
+    }
+
+    /// Borrows what [`Collection::from_parts`] was given.
+    #[inline]
+    pub(super) fn parts(&self) -> (&Record, Option<&Large>) {
+        (&self.record, if let Form::Large(large) = &self.form { Some(large) } else { None })
     }
 
     /// `now` gives the time for a small collection with a lifetime.
@@ -122,9 +143,14 @@ impl Collection {
 
     #[inline]
     fn unless_bare(self) -> Option<Collection> {
+        (!self.is_bare()).then_some(self)
+    }
+
+    /// Returns true if there are neither members, not even hidden ones, nor a lifetime.
+    #[inline]
+    pub(super) fn is_bare(&self) -> bool {
         let has_members = |large: &Large| large.shelves().iter().any(|it| it.state != State::Spare);
-        (self.first.is_some() || self.lifetime.is_some() || self.large().is_none_or(has_members))
-            .then_some(self)
+        self.first.is_none() && self.lifetime.is_none() && !self.large().is_none_or(has_members)
     }
 
     #[inline]
@@ -186,7 +212,7 @@ impl Collection {
     }
 
     /// Returns true if the lifetime leaves a member, even one whose own expiry has passed.
-    pub(super) fn has_members(&self) -> bool {
+    pub(crate) fn has_members(&self) -> bool {
         self.find(|_| true).is_some()
     }
 
@@ -377,6 +403,15 @@ impl data::Collection for Collection {
         self.record.change_usage(used_again);
     }
 
+    fn snapshot(&self) -> Arc<dyn data::Collection> {
+        // A lent record is about to change in place.
+        let record = match self.record.is_busy() {
+            true => self.record.copy_of_collection(None),
+            false => self.record.clone(),
+        };
+        Arc::new(Collection { record, form: self.form.clone(), ..*self })
+    }
+
     fn with(
         self: Arc<Self>,
         part: PartKey<'_>,
@@ -386,15 +421,16 @@ impl data::Collection for Collection {
         let Collection { record, form, .. } = Arc::unwrap_or_clone(self);
         let mut large = match form {
             Form::Large(large) => large,
-            _ => match small::replaced(Some(&record), part, &mut { Gone::ALL }, entry) {
-                Ok(small) => {
+            _ => {
+                let mut small = Some(record.clone());
+                if small::edit(&mut small, part, &mut { Gone::ALL }, entry).is_ok() {
                     let record = small.unwrap_or_else(|| Small::empty(part.key));
                     return Arc::new(
                         Collection::of(record, None, |_| now).without_expired_hash(now),
                     );
                 }
-                Err(_) => Arc::new(Small::of(&record).to_large()),
-            },
+                Arc::new(Small::of(&record).to_large())
+            }
         };
         let own = Arc::make_mut(&mut large);
         own.overlay(part, entry);

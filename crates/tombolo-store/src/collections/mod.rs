@@ -1,8 +1,8 @@
 //! The collections of a table: for each key, the count, order and lifetime of its members.
 //!
 //! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`), and stored as a
-//! row of a page. A key has one item in the map of collections. Readers get a collection as a
-//! consistent snapshot, and can keep it for as long as they like
+//! row of a page. The collection of a key is part of the key's entry in the table's map. Readers
+//! get a collection as a consistent snapshot, and can keep it for as long as they like
 //! (`docs/internals/decisions/members-are-rows-of-pages.md`).
 
 mod bag_index;
@@ -13,6 +13,7 @@ mod deadlines;
 mod large;
 mod member;
 mod members;
+mod open;
 mod rows;
 mod shelf;
 mod small;
@@ -23,28 +24,30 @@ pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
 pub(crate) use bag_view::BagView;
 pub(crate) use cleared::Cleared;
 pub use collection::Collection;
-pub(crate) use small::replaced as replaced_in_small;
+pub(crate) use open::{Closed, OpenCollection};
+pub(crate) use small::edit as edit_small;
 pub use stored::Parts;
 pub(crate) use stored::{Changed, Slot, Standing, Stored, events, growth};
 
 use crate::heap::Compaction;
-use crate::map::{Map, POSITIONS, UNWALKED_BITS};
+use crate::map::Map;
 use crate::record::{Gone, Record};
+use crate::store::adjust;
 use crate::walk;
 use deadlines::Deadlines;
 use parking_lot::RwLock;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::Millis;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{Collection as _, Due};
 
 /// The collections of one table.
 pub struct Collections {
-    /// The records of the collections, by their keys. They are walked in the order of the strings.
-    pub(crate) map: Arc<Map<Record>>,
-    /// Number of items in the map. While it is 0, readers skip the lookup.
+    /// The key entries of the table, also those without a collection.
+    map: Arc<Map<Record>>,
+    /// Number of entries with a collection. While it is 0, readers skip the lookup.
     items: AtomicUsize,
     /// Number of keys without a string that have members which readers see.
     shown: AtomicUsize,
@@ -74,83 +77,57 @@ impl Collections {
         self.shown.load(Ordering::Relaxed)
     }
 
-    /// Counts an item of the map. Call this before one is added, and after one was removed.
-    pub(crate) fn count_item(&self, is_added: bool) {
-        let items = self.items.load(Ordering::Relaxed);
-        self.items.store(if is_added { items + 1 } else { items - 1 }, Ordering::Release);
-    }
-
-    /// Follows a change of the collection `key` with the counts and the deadlines.
-    #[inline]
-    pub(crate) fn count(
+    /// Updates the counts and the deadlines for a change of `key`. Both arguments describe the key
+    /// before and after the change.
+    pub(crate) fn account(
         &self,
         key: &[u8],
-        [before, after]: [Standing; 2],
-        has_string: impl FnOnce() -> bool,
+        standings: [Option<Standing>; 2],
+        [had_string, has_string]: [bool; 2],
     ) {
-        if before == (Standing { bytes: before.bytes, ..after }) {
-            return;
+        let [existed, exists] = standings.map(|standing| usize::from(standing.is_some()));
+        if existed != exists {
+            let items = self.items.load(Ordering::Relaxed);
+            self.items.store(items + exists - existed, Ordering::Release);
         }
-        let counted = self.counts(key, before);
+        let [before, after] = standings.map(Option::unwrap_or_default);
+        // `Standing::of` omits an unchanged deadline, which matters if the string changes.
+        let may_be_noted = |it: Standing| it.deadline.is_some() || had_string != has_string;
+        // A counter that was set has a string too, and is one key with it.
+        let counted = !had_string && self.counts(key, before, may_be_noted(before));
         if before.deadline != after.deadline {
             self.deadlines.write().change(key, before.deadline, after.deadline);
         }
-        let counts = self.counts(key, after);
-        // A counter that was set has a string too, and is one key with it.
-        if counted != counts && !has_string() {
-            self.count_key(counts);
-        }
+        let counts = !has_string && self.counts(key, after, may_be_noted(after));
+        adjust(&self.shown, counted.into(), counts.into());
     }
 
     /// Returns true if a collection with this standing is a key, unless it has a string.
-    fn counts(&self, key: &[u8], Standing { shows, is_late, deadline, .. }: Standing) -> bool {
-        shows && (deadline.is_none() || is_late || !self.deadlines.read().is_noted(key))
+    /// `may_be_noted` is false if the collection has no deadline, which saves a lock.
+    fn counts(&self, key: &[u8], standing: Standing, may_be_noted: bool) -> bool {
+        let is_noted = || may_be_noted && self.deadlines.read().is_noted(key);
+        standing.shows && (standing.is_late || !is_noted())
     }
 
-    fn count_key(&self, is_added: bool) {
-        let shown = self.shown.load(Ordering::Relaxed);
-        self.shown.store(if is_added { shown + 1 } else { shown - 1 }, Ordering::Relaxed);
-    }
-
-    fn is_counted(&self, key: &[u8]) -> bool {
-        self.item(key).is_some_and(|record| self.counts(key, Standing::of_record(&record)))
-    }
-
-    /// Stops counting a collection that has expired at `now`. Returns its deadline, only once.
-    pub(crate) fn note_expiry(
-        &self,
-        key: &[u8],
-        now: Millis,
-        has_string: impl FnOnce() -> bool,
-    ) -> Option<Millis> {
+    /// Stops counting the collection in the key entry `entry`, if it has expired at `now`. Returns
+    /// its deadline, only once. Only the writer calls this.
+    pub(crate) fn note_expiry(&self, entry: &Record, now: Millis) -> Option<Millis> {
+        let key = entry.key();
         if self.deadlines.read().is_noted(key) {
             return None;
         }
-        let deadline = self.get(key, now).and_then(|found| {
-            let deadline = found.lifetime()?.deadline;
-            (deadline <= now && found.has_hidden_members()).then_some(deadline)
-        })?;
-        let counted = self.is_counted(key);
+        let found = Collection::at(entry.clone(), now)?;
+        let deadline = found.lifetime()?.deadline;
+        if deadline > now || !found.has_hidden_members() {
+            return None;
+        }
+        let standing = Standing::of_record(entry);
+        let has_string = entry.string().is_some_and(Record::has_value);
+        let counts = || !has_string && self.counts(key, standing, standing.deadline.is_some());
+        let counted = counts();
         self.deadlines.write().note(key);
-        if counted && !self.is_counted(key) && !has_string() {
-            self.count_key(false);
-        }
+        adjust(&self.shown, counted.into(), counts().into());
         Some(deadline)
-    }
-
-    /// Returns true if the lifetime of a key hides a member at `now`, or will at its deadline.
-    pub(crate) fn hides(&self, key: &[u8], now: Millis) -> bool {
-        let Some(found) = self.get(key, now) else { return false };
-        let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
-        found.has_hidden_members() || is_ahead && found.has_members()
-    }
-
-    /// Notes that a key has gained or lost its string. The caller must hold no collection's lock.
-    #[inline]
-    pub(crate) fn note_string(&self, key: &[u8], has_string: bool) {
-        if !self.is_empty() && self.is_counted(key) {
-            self.count_key(!has_string);
-        }
     }
 
     /// The record of a collection, as readers see it.
@@ -159,12 +136,7 @@ impl Collections {
         if self.is_empty() {
             return None;
         }
-        self.map.pin().get(key)?.shown().first().cloned()
-    }
-
-    /// A snapshot of all events under `key`.
-    pub(crate) fn stored(&self, key: &[u8]) -> Option<Stored> {
-        self.item(key).map(|record| Stored::of(Some(&record)))
+        self.map.pin().entry_and_collection(key).1
     }
 
     /// A copy of the record `part`, whose key is `key`. Omits events that a clear marker removed.
@@ -181,16 +153,11 @@ impl Collections {
         record
     }
 
-    /// Returns true if a clear marker has removed `event` of the record `part`.
-    pub(crate) fn is_cleared(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
-        let record = self.item(part.key);
-        record.as_ref().and_then(Slot::of).is_some_and(|slot| slot.get().is_cleared(part, event))
-    }
-
     /// Returns true if a key has records of a collection, visible or not.
     #[inline]
     pub fn has(&self, key: &[u8]) -> bool {
-        self.item(key).is_some()
+        let has_collection = |entry: &Record| entry.is_collection() && !entry.shown().is_empty();
+        !self.is_empty() && self.map.pin().entry(key).as_deref().is_some_and(has_collection)
     }
 
     /// The collection of a key as it is at `now`. `None` if the key has no members, and no lifetime
@@ -203,39 +170,20 @@ impl Collections {
     /// Continues a scan of the collections from `cursor` (0 starts one). Passes about `count` of
     /// them to `see`, which may have expired. Returns the next cursor, 0 at the end. The cursor is
     /// also valid on another node.
+    ///
+    /// Among very many strings a call passes fewer collections, or none, so that it is never long.
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(&Collection)) -> u64 {
+        if self.is_empty() {
+            return 0;
+        }
         let mut found = Vec::new();
-        let next = walk::scan(&self.map, cursor, |item| {
-            found.extend(item.shown().first().cloned());
+        let next = walk::scan_collections(&self.map, cursor, count, |entry| {
+            found.extend(self.map.collection_in(entry));
             found.len() >= count
         });
         // Call `see` without the pin, because it may take long.
         found.into_iter().filter_map(Collection::unexpired).for_each(|found| see(&found));
-        if next < POSITIONS >> UNWALKED_BITS { next } else { 0 }
-    }
-
-    /// The collections that have members at `now`, from the position `first` to `last`.
-    pub(crate) fn between(&self, first: u64, last: u64, now: Millis) -> Vec<Collection> {
-        let mut found = Vec::new();
-        let mut next = (!self.is_empty()).then_some(first);
-        while let Some(from) = next.filter(|from| *from <= last) {
-            let pin = self.map.pin();
-            let step = pin.step(from);
-            let items = step.items.filter(|(position, _)| *position <= last);
-            let records = items.filter_map(|(_, item)| item.shown().first().cloned());
-            found.extend(
-                records.filter_map(|it| Collection::at(it, now)).filter(Collection::has_members),
-            );
-            next = step.next;
-        }
-        found
-    }
-
-    /// A collection that `dice` selects. For a random one, pass a random number. `None` if there is
-    /// no collection, or only leftover records of one.
-    pub fn any(&self, dice: u64) -> Option<Collection> {
-        let pick = |item: &Record| Collection::unexpired(item.shown().first()?.clone());
-        self.map.any(dice % POSITIONS, |item| !item.shown().is_empty(), pick, &|_| true)
+        next
     }
 
     /// Does what [`Records::due`](tombolo_data::Records::due) describes.
@@ -248,4 +196,12 @@ impl Collections {
     pub(crate) fn compact(&self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
         self.deadlines.write().compact(rank, compaction)
     }
+}
+
+/// Returns true if the lifetime of the collection in `record` hides a member at `now`, or will at
+/// its deadline.
+pub(crate) fn hides_members(record: &Record, now: Millis) -> bool {
+    let Some(found) = Collection::at(record.clone(), now) else { return false };
+    let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
+    found.has_hidden_members() || is_ahead && found.has_members()
 }

@@ -1,7 +1,7 @@
 //! Small collections, each in the value of one record: two bytes, the page of the lifetime, and the
 //! page of the members.
 //!
-//! A change copies the record, so that readers need no lock.
+//! A change edits the record in place if nobody else has it, and otherwise makes a copy.
 
 use super::cleared::Cleared;
 use super::large::{Large, is_member};
@@ -11,6 +11,7 @@ use crate::page::{Address, Anchor, Built, Change, Kind, Page, Row, RowRef};
 use crate::record::{Edit, Gone, Record};
 use std::iter;
 use tombolo_core::{EntryRef, Millis};
+use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
 
 /// Size limit of the members' page, in bytes.
@@ -205,8 +206,7 @@ impl<'a> Small<'a> {
             _ => return Err(Unfit),
         };
         for part in lifetimes.iter().flat_map(|shelf| shelf.rows().parts(key)) {
-            record =
-                replaced(record.as_ref(), part.key(), &mut Gone::These(&[]), Some(part.entry()))?;
+            edit(&mut record, part.key(), &mut Gone::These(&[]), Some(part.entry()))?;
         }
         Ok(record)
     }
@@ -284,32 +284,36 @@ impl Events {
     }
 }
 
-/// Returns the record of the small collection `old` after a change of its record `part`: the events
-/// `gone` are removed, and `new` is added. `None` if nothing is left.
+/// Changes the record `part` of the small collection in `record`: removes the versions `gone`, and
+/// adds `new`. `record` is `None` if the collection has no records, before or after.
+///
+/// A record without another owner changes in place if its block fits. Only its value changes then,
+/// and neither its key nor its anchor.
 ///
 /// # Errors
 ///
-/// If the collection must become large. The change can then be repeated with `gone`.
-pub(crate) fn replaced<'a>(
-    old: Option<&'a Record>,
+/// If the collection must become large. `record` may have the change already, and its [`SHOWS`] may
+/// be wrong. Either way, the caller converts it and repeats the change with the same `gone`.
+pub(crate) fn edit(
+    record: &mut Option<Record>,
     part: PartKey<'_>,
     gone: &mut Gone<'_>,
     new: Option<EntryRef<'_>>,
-) -> Result<Option<Record>, Unfit> {
-    let small = old.map_or(Small::EMPTY, Small::of);
+) -> Result<(), Unfit> {
+    let small = record.as_ref().map_or(Small::EMPTY, Small::of);
     let address = Address::of(part);
     let of = part.role.of().or(small.members_of());
     let is_long = |new: EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
     let is_foreign =
         part.role == Role::Cleared || small.members_of().is_some_and(|it| Some(it) != of);
     if is_foreign || new.is_some_and(is_long) {
-        return if new.is_none() { Ok(old.cloned()) } else { Err(Unfit) };
+        return if new.is_none() { Ok(()) } else { Err(Unfit) };
     }
     let page = small.page(address.kind);
     let found = page.find(address.spot);
     let [mut before, mut after] = <[Events; 2]>::default();
     let mut kept = Vec::new();
-    let mut see = |row: RowRef<'_, 'a>| {
+    for row in found.iter().flat_map(|at| page.row(*at).rows()).filter(|row| row.is_of(&address)) {
         let value = row.value();
         let is_odd = small.odd() > 0 && !is_member(part.role, value.as_deref());
         before.add(is_odd);
@@ -317,13 +321,10 @@ pub(crate) fn replaced<'a>(
             after.add(is_odd);
             kept.push(row.to_row());
         }
-    };
-    if let Ok(at) = found {
-        page.row(at).rows().filter(|row| row.is_of(&address)).for_each(&mut see);
     }
     *gone = Gone::AllBut(kept.iter().map(|row| row.anchor().dot).collect());
     if new.is_none() && kept.len() == before.count {
-        return Ok(old.cloned());
+        return Ok(());
     }
     new.inspect(|new| after.add(!is_member(part.role, new.value)));
     let is_lifetime = part.role == Role::Lifetime;
@@ -333,25 +334,30 @@ pub(crate) fn replaced<'a>(
     }
     let head = of.map_or(0, |of| of as u8) | (odd as u8) << 3 | SHOWS;
     let mut new = new.map(|new| Row::new(&address, &new));
-    let rows = match kept.is_empty() {
-        true => new.as_mut_slice(),
-        false => {
-            kept.extend(new);
-            &mut kept
-        }
-    };
     let change = Change::new(&page, &address, found);
-    let mut record = match old.zip((!is_lifetime).then(|| change.splice(rows)).flatten()) {
-        Some((old, splice)) => {
-            old.spliced(&splice.edits(rows.first(), HEAD + small.lifetimes.len()))
-        }
-        None => change.with_rows(rows, |all| small.with_rows(part.key, head, address.kind, all))?,
-    };
-    let changed = Small::of(&record);
-    let head = if (Small { head, ..changed }).judge()? { head } else { head & !SHOWS };
+    let start = HEAD + small.lifetimes.len();
+    let splice = (kept.is_empty() && !is_lifetime).then(|| change.splice(new.as_mut_slice()));
+    if let Some(splice) = splice.flatten() {
+        let record = record.as_mut().expect("a page that is spliced has rows");
+        record.splice(&splice.edits(new.as_ref(), start));
+        record.change_usage(|usage| usage.max(Usage::ONCE));
+    } else {
+        kept.extend(new);
+        let built =
+            change.with_rows(&kept, |all| small.with_rows(part.key, head, address.kind, all))?;
+        record.iter().for_each(|old| built.continue_use(old));
+        *record = Some(built).filter(|built| built.value().len() > HEAD);
+    }
+    record.as_mut().map_or(Ok(()), |record| set_head(record, head))
+}
+
+/// Gives a changed record its `head`, without [`SHOWS`] unless readers see a member.
+fn set_head(record: &mut Record, head: u8) -> Result<(), Unfit> {
+    let changed = Small::of(record);
+    let shows = Small { head, ..changed }.judge();
+    let head = if matches!(shows, Ok(false)) { head & !SHOWS } else { head };
     if head != changed.head {
         record.splice(&[Edit { old: 0..1, new: [&[head], &[]] }]);
     }
-    old.inspect(|old| record.continue_use(old));
-    Ok(Some(record).filter(|record| record.value().len() > HEAD))
+    shows.map(drop)
 }

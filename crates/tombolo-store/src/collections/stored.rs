@@ -7,7 +7,8 @@ use super::cleared::Cleared;
 use super::large::Large;
 use super::rows::Rows;
 use super::shelf::{Shelf, State};
-use super::small::{Small, replaced};
+use super::small::{Small, edit};
+use crate::backoff::retry;
 use crate::heap::Compaction;
 use crate::page::{Address, Kind, Row};
 use crate::record::{Attachment, Gone, Rare, Record};
@@ -24,6 +25,8 @@ const CELL: usize = 3;
 
 /// Bytes that a large collection takes more than a small one.
 const TREES: i64 = 1_100;
+
+const TAKEN_ONCE: &str = "the writer puts a collection back before it changes it in another way";
 
 /// The records of collections that a walk passes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,18 +59,23 @@ impl Standing {
             before.shows() == after.shows() && before.has_lifetime_of(after)
         });
         records.map(|record| match record {
-            Some(record) if is_alike => Standing { bytes: record.length(), ..Standing::default() },
+            Some(record) if is_alike => Standing {
+                shows: Small::of(record).shows(),
+                bytes: record.collection_length(),
+                ..Standing::default()
+            },
             record => record.map(Standing::of_record).unwrap_or_default(),
         })
     }
 
-    pub(super) fn of_record(record: &Record) -> Standing {
+    pub(crate) fn of_record(record: &Record) -> Standing {
         if let Some(slot) = Slot::of(record) {
             return slot.0.read().counted;
         }
         let small = Small::of(record);
         let deadline = small.lifetime().and_then(Lifetime::expires);
-        Standing { shows: small.shows(), is_late: false, deadline, bytes: record.length() }
+        let bytes = record.collection_length();
+        Standing { shows: small.shows(), is_late: false, deadline, bytes }
     }
 }
 
@@ -76,7 +84,8 @@ pub(crate) struct Slot(RwLock<Held>);
 
 #[derive(Clone)]
 struct Held {
-    large: Arc<Large>,
+    /// `None` while the writer has [taken](Slot::take) the collection.
+    large: Option<Arc<Large>>,
     /// The standing after the last write. Readers may hide members since.
     counted: Standing,
 }
@@ -94,9 +103,10 @@ impl Slot {
     pub(crate) fn copy(key: &[u8], old: Option<&Record>) -> Record {
         let held = old.and_then(Slot::of).map(|slot| slot.0.read().clone()).unwrap_or_else(|| {
             let large = old.map_or(Small::EMPTY, Small::of).to_large();
-            Held { counted: standing(key, &large), large: Arc::new(large) }
+            Held { counted: standing(key, &large), large: Some(Arc::new(large)) }
         });
-        let record = Record::rare(key, Rare::Attached(Arc::new(Slot(RwLock::new(held)))));
+        let record =
+            Record::rare_collection(key, Rare::Attached(Arc::new(Slot(RwLock::new(held)))));
         old.inspect(|old| record.continue_use(old));
         record
     }
@@ -104,7 +114,7 @@ impl Slot {
     /// A snapshot of the collection.
     #[inline]
     pub(super) fn get(&self) -> Arc<Large> {
-        Arc::clone(&self.0.read().large)
+        retry(|| self.0.read().large.clone())
     }
 
     /// A snapshot of the collection as it is at `now`.
@@ -112,10 +122,31 @@ impl Slot {
     pub(super) fn at(&self, now: Millis) -> Arc<Large> {
         Some(self.get()).filter(|large| large.is_settled(now)).unwrap_or_else(|| {
             // The lifetime has ended since the last read. The first reader hides the members.
-            let mut held = self.0.write();
-            Arc::make_mut(&mut held.large).settle(now);
-            Arc::clone(&held.large)
+            retry(|| {
+                let mut held = self.0.write();
+                let large = held.large.as_mut()?;
+                Arc::make_mut(large).settle(now);
+                Some(Arc::clone(large))
+            })
         })
+    }
+
+    /// Takes the collection out, to edit it in place. Readers wait until [`Slot::put_back`].
+    #[inline]
+    pub(super) fn take(&self) -> (Arc<Large>, Standing) {
+        let mut held = self.0.write();
+        (held.large.take().expect(TAKEN_ONCE), held.counted)
+    }
+
+    /// Shows the collection to readers again, with the standing that the table has counted.
+    #[inline]
+    pub(super) fn put_back(&self, large: Arc<Large>, counted: Standing) {
+        *self.0.write() = Held { large: Some(large), counted };
+    }
+
+    /// Returns true if a clear marker has removed `event` of the record `part`.
+    pub(crate) fn is_cleared(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+        self.get().is_cleared(part, event)
     }
 
     /// Locks the collection for changes that readers see as a whole.
@@ -132,7 +163,8 @@ impl Slot {
         compaction: &mut Compaction,
     ) -> Option<(usize, usize)> {
         let mut held = self.0.write();
-        let next = Arc::make_mut(&mut held.large).trees_mut().nth(tree)?.compact(rank, compaction);
+        let large = held.large.as_mut().expect(TAKEN_ONCE);
+        let next = Arc::make_mut(large).trees_mut().nth(tree)?.compact(rank, compaction);
         Some(next.map_or((tree + 1, 0), |rank| (tree, rank)))
     }
 }
@@ -177,12 +209,20 @@ impl Changing<'_> {
         new: &[EntryRef<'_>],
         cleared: &mut Cleared,
     ) {
-        Arc::make_mut(&mut self.0.large).replace(part, gone, new, cleared);
+        Arc::make_mut(self.0.large.as_mut().expect(TAKEN_ONCE)).replace(part, gone, new, cleared);
     }
 
     /// Sums up the changes of the collection in `record`.
     pub(crate) fn finish(&mut self, record: &Record) -> Changed {
         let Held { large, counted } = &mut *self.0;
+        Changed::of(record, large.as_mut().expect(TAKEN_ONCE), counted)
+    }
+}
+
+impl Changed {
+    /// Sums up the changes of `large`, which belongs to `record`, and updates its standing.
+    #[inline]
+    pub(super) fn of(record: &Record, large: &mut Arc<Large>, counted: &mut Standing) -> Changed {
         let after = standing(record.key(), large);
         let shrunk = Small::of_large(record.key(), large).ok();
         shrunk.iter().flatten().for_each(|small| small.continue_use(record));
@@ -237,9 +277,8 @@ fn try_out(copy: &mut Option<Record>, change: &Replacement<'_>) -> i64 {
     };
     let mut gone = Gone::Chosen(&mut takes);
     for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None)) {
-        if copy.as_ref().and_then(Slot::of).is_none() {
-            *copy = replaced(copy.as_ref(), part, &mut gone, new)
-                .unwrap_or_else(|_| Some(Slot::copy(part.key, copy.as_ref())));
+        if copy.as_ref().and_then(Slot::of).is_none() && edit(copy, part, &mut gone, new).is_err() {
+            *copy = Some(Slot::copy(part.key, copy.as_ref()));
         }
         if let Some(slot) = copy.as_ref().and_then(Slot::of) {
             slot.change().replace(part, &mut gone, new.as_slice(), &mut Cleared::default());
@@ -259,11 +298,6 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    /// The collection that readers find in an item of the map.
-    pub(crate) fn shown(item: &Record) -> Stored {
-        Stored::of(item.shown().first())
-    }
-
     pub(crate) fn of(record: Option<&Record>) -> Stored {
         Stored { record: record.cloned(), large: record.and_then(Slot::of).map(Slot::get) }
     }

@@ -74,6 +74,12 @@ pub(crate) unsafe trait Keyed: Send + Sync + Sized {
     ///
     /// The pointer must come from `into_raw`, and must not have been converted back before.
     unsafe fn from_raw(raw: NonNull<Self::Target>) -> Self;
+
+    /// Returns true if `into_raw` has marked this pointer. [`Pin::step_among`] selects items by
+    /// their marks, without accessing their memory.
+    fn is_marked(_raw: NonNull<Self::Target>) -> bool {
+        false
+    }
 }
 
 /// A borrowed item of a map.
@@ -232,6 +238,7 @@ impl<T: Keyed> Map<T> {
         from: u64,
         array: Option<&'a Array<T::Target>>,
         load: impl Fn(&AtomicPtr<T::Target>) -> *mut T::Target + Copy + 'a,
+        is_wanted: impl Fn(bool) -> bool + 'a,
         borrow: impl Fn(NonNull<T::Target>) -> Ref<'a, T> + 'a,
     ) -> Step<impl Iterator<Item = (u64, Ref<'a, T>)>> {
         let shard = u64::MAX.checked_shr(self.shard_bits).unwrap_or(0);
@@ -247,6 +254,7 @@ impl<T: Keyed> Map<T> {
         };
         let (first, end) = hashes;
         let items = array.into_iter().flat_map(move |array| array.items_between(first, end, load));
+        let items = items.filter(move |item| is_wanted(T::is_marked(*item)));
         let items = near(items.map(borrow)).map(|item| (self.position(item.key()), item));
         let items = items.filter(move |(position, _)| (from..=last).contains(position));
         Step { items, next: last.checked_add(1) }
@@ -354,10 +362,20 @@ impl<T: Keyed> Pin<'_, T> {
     /// The step of a walk over the map that begins at the position `from`. What is in the map
     /// during the whole walk is met once.
     pub(crate) fn step(&self, from: u64) -> Step<impl Iterator<Item = (u64, Ref<'_, T>)>> {
+        self.step_among(from, |_| true)
+    }
+
+    /// Does [`Pin::step`] for the items that `is_wanted` accepts. It gets the result of
+    /// [`Keyed::is_marked`] for each item that the step examines.
+    pub(crate) fn step_among<'a>(
+        &'a self,
+        from: u64,
+        is_wanted: impl Fn(bool) -> bool + 'a,
+    ) -> Step<impl Iterator<Item = (u64, Ref<'a, T>)>> {
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
+        let array = self.array(self.map.shard_of(from));
         // SAFETY: As in `get`.
-        self.map
-            .step(from, self.array(self.map.shard_of(from)), load, |item| unsafe { Ref::new(item) })
+        self.map.step(from, array, load, is_wanted, |item| unsafe { Ref::new(item) })
     }
 
     #[inline]
@@ -409,7 +427,19 @@ pub(crate) struct Writer<T: Keyed> {
 impl<T: Keyed> Writer<T> {
     /// The item with this key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Ref<'_, T>> {
-        let found = self.find(self.map.hash(key), key);
+        self.get_hashed(self.hash(key), key)
+    }
+
+    /// The hash of a key.
+    #[inline]
+    pub(crate) fn hash(&self, key: &[u8]) -> u64 {
+        self.map.hash(key)
+    }
+
+    /// Does [`Writer::get`] for a key whose hash is known.
+    #[inline]
+    pub(crate) fn get_hashed(&self, hash: u64, key: &[u8]) -> Option<Ref<'_, T>> {
+        let found = self.find(hash, key);
         self.last.set(found);
         // SAFETY: Only the writer removes items, and removing needs exclusive access.
         found.map(|found| unsafe { Ref::new(found.item) })
@@ -426,6 +456,15 @@ impl<T: Keyed> Writer<T> {
         Place { found: self.find(hash, key), writer: self, hash }
     }
 
+    /// Does [`Writer::place`] for a key whose hash is known.
+    #[inline]
+    pub(crate) fn place_hashed<'w>(&'w mut self, hash: u64, key: &[u8]) -> Place<'w, T> {
+        // SAFETY: The item is still in the map; see `last`.
+        let is = |last: &Found<T>| unsafe { Ref::<T>::new(last.item) }.has_key(key);
+        let found = self.last.take().filter(is).or_else(|| self.find(hash, key));
+        Place { found, writer: self, hash }
+    }
+
     /// All items in a shard, in no particular order.
     pub(crate) fn items(&self, shard: usize) -> impl Iterator<Item = Ref<'_, T>> {
         let items = self.array(shard).into_iter().flat_map(|array| array.items(load));
@@ -435,9 +474,9 @@ impl<T: Keyed> Writer<T> {
 
     /// The step of a walk over the map that begins at the position `from`.
     pub(crate) fn step(&self, from: u64) -> Step<impl Iterator<Item = (u64, Ref<'_, T>)>> {
+        let array = self.array(self.map.shard_of(from));
         // SAFETY: As in `get`.
-        self.map
-            .step(from, self.array(self.map.shard_of(from)), load, |item| unsafe { Ref::new(item) })
+        self.map.step(from, array, load, |_| true, |item| unsafe { Ref::new(item) })
     }
 
     fn find(&self, hash: u64, key: &[u8]) -> Option<Found<T>> {

@@ -6,10 +6,12 @@
 //!
 //! A shared record is immutable. Its memory is managed by `count` alone, as in an `Arc`: the last
 //! owner frees the record. The highest bits of `count` say how much the record is used, for
-//! eviction.
+//! eviction. [`entry`] describes the records that are items of a table's map, and the one exception
+//! to immutability: a record that the map lends to its writer.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
 
+mod entry;
 mod pages;
 
 pub(crate) use pages::{Edit, Filler};
@@ -33,14 +35,22 @@ const TOMBSTONE: u8 = 2;
 const EXPIRES: u8 = 4;
 /// Flag: a pointer to a [`Rare`] precedes the key. The record has no event of its own.
 const RARE: u8 = 8;
-/// Flag: the key is too long for the header. Its length precedes it, in 4 bytes.
-const LONG: u8 = 16;
+/// Flag: the record holds a collection or one of its pages, and not a string.
+const COLLECTION: u8 = 16;
 /// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
 const OWNER: u8 = 32;
 /// Flag: the event is a renewal. Its original lies in 16 bytes after the owner.
 const ORIGINAL: u8 = 64;
+/// Flag of a collection: it owns the record of the string under the same key. A collection has no
+/// original, so the pointer takes that place.
+const STRING: u8 = ORIGINAL;
 /// Flag: the block has some room behind the value, which changes in place.
 const ROOMY: u8 = 128;
+
+/// The bit that is set in the map's pointer to a collection. A scan of collections then passes over
+/// strings without fetching them from memory. The bit is free because a header is aligned.
+const COLLECTION_MARK: usize = 1;
+const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Spacing of the lengths of roomy blocks, in bytes.
 const ROOM: usize = 128;
@@ -48,8 +58,15 @@ const ROOM: usize = 128;
 /// Place of the level of use in `count`. A field of its own would make every record longer.
 const USE: u32 = u32::BITS - Usage::BITS;
 
+/// The bit of `count` which says that the writer is changing the key, so readers must wait.
+const BUSY: u32 = 1 << (USE - 1);
+
 /// The bits of `count` that count references.
-const REFERENCES: u32 = (1 << USE) - 1;
+const REFERENCES: u32 = BUSY - 1;
+
+/// The value of `Header::key` for a key that is this long or longer. Its length then precedes it,
+/// in 4 bytes.
+const LONG_KEY: u16 = u16::MAX;
 
 /// The beginning of a record. The 64-bit numbers are byte arrays, which avoids padding: with a key
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
@@ -59,7 +76,8 @@ pub(crate) struct Header {
     stamp: [u8; 8],
     origin: [u8; 8],
     count: AtomicU32,
-    value: u32,
+    /// The length of the value. It is atomic because readers compare the key of a lent record.
+    value: AtomicU32,
     key: u16,
     epoch: u8,
     flags: u8,
@@ -72,11 +90,16 @@ impl Header {
             stamp: [0; 8],
             origin: [0; 8],
             count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USE),
-            value: 0,
+            value: AtomicU32::new(0),
             key: 0,
             epoch: 0,
             flags: 0,
         }
+    }
+
+    #[inline]
+    fn value_length(&self) -> usize {
+        self.value.load(Ordering::Relaxed) as usize
     }
 }
 
@@ -87,11 +110,14 @@ const _: () = assert!(HEADER == 36);
 enum Extra {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
     Event { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
-    /// Of anything else.
+    /// Of a string that has no event of its own.
     Rare(*mut Rare),
+    /// Of a collection: its content if that is not in the value, and the string under its key.
+    Collection { rare: Option<*mut Rare>, string: Option<Record> },
 }
 
 /// A reference-counted record. Clones refer to the same memory.
+#[repr(transparent)]
 pub(crate) struct Record(NonNull<Header>);
 
 // SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
@@ -121,7 +147,7 @@ impl Record {
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
-    /// Creates a record for a key that does not hold exactly one event.
+    /// Creates the record of a string that does not have exactly one event.
     pub(crate) fn rare(key: &[u8], rare: Rare) -> Record {
         let rare = Box::into_raw(Box::new(rare));
         Record::allocate(Header::empty(), Extra::Rare(rare), key, 0, |_| ())
@@ -142,14 +168,16 @@ impl Record {
                 expires | owner.map_or(0, |_| OWNER) | original.map_or(0, |_| ORIGINAL)
             }
             Extra::Rare(_) => RARE,
+            Extra::Collection { rare, ref string } => {
+                COLLECTION | rare.map_or(0, |_| RARE) | string.as_ref().map_or(0, |_| STRING)
+            }
         };
-        match u16::try_from(key.len()) {
-            Ok(length) => header.key = length,
-            Err(_) => header.flags |= LONG,
-        }
-        header.value = u32::try_from(length).expect("a value is shorter than 4 GiB");
-        let key_at = key_at(header.flags);
-        let record = block::take(block_length(header.flags, key_at + key.len() + length));
+        header.key = u16::try_from(key.len()).unwrap_or(LONG_KEY);
+        let is_long = header.key == LONG_KEY;
+        *header.value.get_mut() = u32::try_from(length).expect("a value is shorter than 4 GiB");
+        let flags = header.flags;
+        let key_at = key_at(flags) + if is_long { 4 } else { 0 };
+        let record = block::take(block_length(flags, key_at + key.len() + length));
         // SAFETY: The block has room for the header, the optional data included in `key_at`, the
         // key and the value. Nothing else refers to it yet.
         unsafe {
@@ -165,8 +193,17 @@ impl Record {
                     }
                 }
                 Extra::Rare(rare) => extra_at.cast::<*mut Rare>().write_unaligned(rare),
+                Extra::Collection { rare, string } => {
+                    if let Some(rare) = rare {
+                        extra_at.cast::<*mut Rare>().write_unaligned(rare);
+                    }
+                    if let Some(string) = string {
+                        record.add(original_at(flags)).write_bytes(0, 16);
+                        record.add(string_at(flags)).cast::<Record>().write(string);
+                    }
+                }
             }
-            if key.len() > usize::from(u16::MAX) {
+            if is_long {
                 let length = u32::try_from(key.len()).expect("a key is shorter than 4 GiB");
                 record.add(key_at - 4).cast::<u32>().write_unaligned(length);
             }
@@ -180,12 +217,16 @@ impl Record {
     /// Returns an equal record, if `compaction` moves this one or one of its siblings.
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
         let moves = |record: &Record| compaction.moves(record.0.as_ptr());
-        let siblings = self.as_rare().map_or(&[][..], |_| self.events());
-        iter::once(self).chain(siblings).any(moves).then(|| self.copy())
+        let string = self.string();
+        let siblings = string.filter(|it| it.as_rare().is_some()).map_or(&[][..], Record::events);
+        iter::once(self).chain(string).chain(siblings).any(moves).then(|| self.copy())
     }
 
     /// Returns an equal record that shares no memory with this one.
     fn copy(&self) -> Record {
+        if self.is_collection() {
+            return self.copy_of_collection(self.string().map(Record::copy));
+        }
         if let Some(rare) = self.as_rare() {
             let copy = match rare {
                 Rare::Siblings(all) => Rare::Siblings(all.iter().map(Record::copy).collect()),
@@ -196,11 +237,12 @@ impl Record {
         let length = self.length();
         let copy = block::take(block_length(self.header().flags, length));
         let header = self.header();
-        let count = AtomicU32::new(header.count.load(Ordering::Relaxed) & !REFERENCES | 1);
+        let count = AtomicU32::new(header.count.load(Ordering::Relaxed) >> USE << USE | 1);
+        let value = AtomicU32::new(header.value.load(Ordering::Relaxed));
         // SAFETY: The block is new and has the same length. All that follows the header is plain
         // data, and never changes.
         unsafe {
-            copy.cast::<Header>().write(Header { count, ..*header });
+            copy.cast::<Header>().write(Header { count, value, ..*header });
             let rest = self.0.cast::<u8>().add(HEADER);
             copy.add(HEADER).copy_from_nonoverlapping(rest, length - HEADER);
         }
@@ -229,18 +271,18 @@ impl Record {
     fn key_span(&self) -> (usize, usize) {
         let header = self.header();
         let at = key_at(header.flags);
-        if header.flags & LONG == 0 {
+        if header.key != LONG_KEY {
             return (at, usize::from(header.key));
         }
-        // SAFETY: The flag says that the length precedes the key.
-        (at, unsafe { self.at::<u32>(at - 4) } as usize)
+        // SAFETY: The length of a long key was written there.
+        (at + 4, unsafe { self.at::<u32>(at) } as usize)
     }
 
     /// Number of bytes of the record.
     #[inline]
     pub(crate) fn length(&self) -> usize {
         let (key_at, key) = self.key_span();
-        key_at + key + self.header().value as usize
+        key_at + key + self.header().value_length()
     }
 
     #[inline]
@@ -255,7 +297,7 @@ impl Record {
     #[inline]
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
-        if header.flags & (EXPIRES | RARE | OWNER | ORIGINAL | LONG) == 0 {
+        if header.flags & (EXPIRES | RARE | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
             return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
         }
         self.key() == key
@@ -300,7 +342,7 @@ impl Record {
             mark: Mark { epoch: header.epoch, outcome, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
-            value: value.then(|| self.bytes(key_at + key, header.value as usize)),
+            value: value.then(|| self.bytes(key_at + key, header.value_length())),
         }
     }
 
@@ -309,7 +351,7 @@ impl Record {
     pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
         let count = self.header().count.load(Ordering::Relaxed);
         let before = Usage::from_bits((count >> USE) as u8);
-        let new = count & REFERENCES | u32::from(change(before).bits()) << USE;
+        let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USE;
         // Without a write, the cache line of a record that is read all the time stays shared.
         if new != count {
             let order = Ordering::Relaxed;
@@ -360,7 +402,12 @@ fn original_at(flags: u8) -> usize {
 #[inline]
 fn key_at(flags: u8) -> usize {
     let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
-    original_at(flags) + original + if flags & LONG != 0 { 4 } else { 0 }
+    original_at(flags) + original
+}
+
+/// The place of the pointer to the string, in a collection that has one. It is aligned.
+fn string_at(flags: u8) -> usize {
+    original_at(flags).next_multiple_of(align_of::<Record>())
 }
 
 impl Clone for Record {
@@ -386,12 +433,16 @@ impl Drop for Record {
         }
         // All accesses by other owners must happen before the memory is freed.
         fence(Ordering::Acquire);
-        let length = block_length(self.header().flags, self.length());
+        let flags = self.header().flags;
+        let length = block_length(flags, self.length());
         // SAFETY: This was the last reference. The length is computed from the same fields as at
         // the allocation, so it is equal, and the box is dropped once.
         unsafe {
-            if self.header().flags & RARE != 0 {
+            if flags & RARE != 0 {
                 drop(Box::from_raw(self.at::<*mut Rare>(HEADER)));
+            }
+            if flags & (COLLECTION | STRING) == COLLECTION | STRING {
+                self.0.cast::<u8>().add(string_at(flags)).cast::<Record>().drop_in_place();
             }
             block::give(self.0.cast(), length);
         }
@@ -414,16 +465,26 @@ unsafe impl Keyed for Record {
 
     #[inline]
     fn owned_bytes(&self) -> usize {
-        self.length() + self.as_rare().map_or(0, Rare::owned_bytes)
+        let string = self.string().filter(|_| self.is_collection()).map_or(0, Keyed::owned_bytes);
+        self.length() + self.as_rare().map_or(0, Rare::owned_bytes) + string
     }
 
+    #[inline]
     fn into_raw(self) -> NonNull<Header> {
-        std::mem::ManuallyDrop::new(self).0
+        let mark = if self.is_collection() { COLLECTION_MARK } else { 0 };
+        std::mem::ManuallyDrop::new(self).0.map_addr(|address| address | mark)
     }
 
     #[inline]
     unsafe fn from_raw(raw: NonNull<Header>) -> Record {
-        Record(raw)
+        let header = raw.as_ptr().map_addr(|address| address & !COLLECTION_MARK);
+        // SAFETY: Without the mark, this is the pointer that `into_raw` got.
+        Record(unsafe { NonNull::new_unchecked(header) })
+    }
+
+    #[inline]
+    fn is_marked(raw: NonNull<Header>) -> bool {
+        raw.addr().get() & COLLECTION_MARK != 0
     }
 }
 

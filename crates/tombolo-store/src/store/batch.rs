@@ -1,8 +1,7 @@
 //! Batches: changes that readers see all at once.
 
 use super::ConcurrentStore;
-use crate::collections::{self, BagIndex, Changed, Cleared, Parts, Slot, Standing, Stored};
-use crate::map::UNWALKED_BITS;
+use crate::collections::{self, BagIndex, Changed, Cleared, Parts, Slot, Stored};
 use crate::record::{Gone, Rare, Record};
 use crate::walk;
 use foldhash::fast::RandomState;
@@ -133,7 +132,9 @@ impl ConcurrentStore {
                 held.insert(Record::replaced(key, held.get().as_ref(), gone, new));
             }
             Entry::Vacant(place) => {
-                place.insert(Record::replaced(key, self.writer.get(key).as_deref(), gone, new));
+                let entry = self.writer.get(key);
+                let old = entry.as_deref().and_then(Record::string);
+                place.insert(Record::replaced(key, old, gone, new));
             }
         }
     }
@@ -148,7 +149,7 @@ impl ConcurrentStore {
     ) {
         let Batch { drafts, deferred, .. } = &mut self.batch;
         let number = drafts.get_index_of(part.key).unwrap_or_else(|| {
-            let record = self.pages.get(part.key).as_deref().cloned();
+            let record = self.writer.get(part.key).and_then(|entry| entry.collection().cloned());
             let is_public = record.as_ref().and_then(Slot::of).is_some();
             drafts
                 .insert_full(
@@ -159,8 +160,8 @@ impl ConcurrentStore {
         });
         let draft = &mut drafts[number];
         if draft.record.as_ref().and_then(Slot::of).is_none() {
-            match collections::replaced_in_small(draft.record.as_ref(), part, gone, new) {
-                Ok(small) => return draft.record = small,
+            match collections::edit_small(&mut draft.record, part, gone, new) {
+                Ok(()) => return,
                 Err(_) => draft.record = Some(Slot::copy(part.key, draft.record.as_ref())),
             }
         }
@@ -203,7 +204,6 @@ impl ConcurrentStore {
             // Replacing a single record is atomic by itself.
             let (key, Draft { record, .. }) = batch.drafts.pop().expect("there is one");
             self.records.count_change(false);
-            self.count(&key, Standing::of([self.pages.get(&key).as_deref(), record.as_ref()]));
             self.put_collection(&key, |_| record);
             self.records.count_change(false);
         } else {
@@ -241,17 +241,18 @@ impl ConcurrentStore {
     fn publish(&mut self, batch: &mut Batch) {
         self.is_committing = true;
         let mut committed: Option<Arc<AtomicBool>> = None;
-        let mut pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
+        let mut pending = |before: Option<&Record>, after: Option<Record>| {
             let is_there = before.is_some() || after.is_some();
-            let rare = Rare::pending(before.cloned(), after, committed.get_or_insert_default());
-            is_there.then(|| Record::rare(key, rare))
+            let committed = committed.get_or_insert_default();
+            is_there.then(|| Rare::pending(before.cloned(), after, committed))
         };
         for (key, after) in &mut batch.strings {
-            self.change(key, |before| pending(key, before, after.take()));
+            self.change(key, |before| Some(Record::rare(key, pending(before, after.take())?)));
         }
         for (key, draft) in batch.drafts.iter_mut().filter(|(_, draft)| !draft.is_public) {
-            self.count(key, Standing::of([self.pages.get(key).as_deref(), draft.record.as_ref()]));
-            self.put_collection(key, |before| pending(key, before, draft.record.take()));
+            self.put_collection(key, |before| {
+                Some(Record::rare_collection(key, pending(before, draft.record.take())?))
+            });
         }
         let mut cleared = mem::take(&mut self.cleared);
         let owners = batch.owners.take();
@@ -259,7 +260,8 @@ impl ConcurrentStore {
         // Readers of the large collections wait for their locks until after the commit.
         let changed = batch.apply(true, &mut cleared, |changed| {
             for (number, Changed { standings, .. }) in changed {
-                self.count(batch.drafts.get_index(*number).expect("it is a draft").0, *standings);
+                let (key, _) = batch.drafts.get_index(*number).expect("it is a draft");
+                self.account_in_place(key, *standings);
             }
             self.records.commits.fetch_add(1, Ordering::Release);
             if let Some(owners) = owners {
@@ -295,50 +297,66 @@ impl ConcurrentStore {
         see: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<Cursor> {
         let mut looked_at = 0;
-        let mut from = from.clone();
-        if from.place < walk::RECORDS {
-            from = self.walk_collections(&from, &mut looked_at, see);
-        }
-        let mut next = Some(from.place);
-        while let Some(place) = next.filter(|place| *place >= walk::RECORDS && looked_at < ENOUGH) {
-            let step = self.writer.step(walk::split(place).1);
-            for (_, record) in step.items.inspect(|_| looked_at += 1) {
-                if !self.batch.strings.contains_key(record.key()) {
-                    record.events().iter().for_each(|event| see(record.key(), event.entry()));
-                }
-            }
-            next = walk::after(false, step.next);
+        let mut next = Some(from.clone());
+        while let Some(at) = next.take_if(|_| looked_at < ENOUGH) {
+            next = self.walk_entries(&at, &mut looked_at, see);
         }
         // No walk spans the commit of a batch, so its changes may be visited at any position.
-        for (key, record) in &self.batch.strings {
-            let place = walk::place(false, self.records.map.position(key));
-            if place >= from.place && next.is_none_or(|next| place < next) {
-                record.iter().flat_map(Record::events).for_each(|event| see(key, event.entry()));
-            }
-        }
-        next.map(|place| Cursor { place, ..from })
+        let is_passed = |key: &[u8]| {
+            let place = walk::place(self.records.map.position(key));
+            place >= from.place && next.as_ref().is_none_or(|next| place < next.place)
+        };
+        self.walk_batch(is_passed, see);
+        next
     }
 
-    fn walk_collections(
+    /// Visits some entries of the map, without the strings and collections that the batch changes.
+    fn walk_entries(
         &self,
         from: &Cursor,
         looked_at: &mut usize,
         see: &mut dyn FnMut(&[u8], EntryRef<'_>),
-    ) -> Cursor {
-        let map = &self.records.collections.map;
-        let next = walk::collections(map, from, |found, after| {
-            let is_unchanged = !self.batch.drafts.contains_key(found.key());
-            let last =
-                Stored::of(is_unchanged.then_some(found)).walk(Parts::All, after, |key, events| {
-                    events.iter().for_each(|event| see(key, event.entry()));
-                    *looked_at += 1;
-                    let stops = *looked_at >= ENOUGH && !self.batch.is_open;
-                    if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-                });
+    ) -> Option<Cursor> {
+        let step = self.writer.step(walk::position(from.place)?);
+        let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
+        // Without collections the step is short enough as a whole, and so needs no sorting.
+        if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
+            *looked_at += entries.len();
+            entries.iter().for_each(|entry| self.walk_string(entry, see));
+            return step.next.and_then(walk::next_place).map(Cursor::at);
+        }
+        walk::resume(&self.records.map, from, |entry, after| {
+            if after.is_none() && entry.string().is_some() {
+                *looked_at += 1;
+                self.walk_string(entry, see);
+            }
+            let found = entry.collection().filter(|it| !self.batch.drafts.contains_key(it.key()));
+            let last = Stored::of(found).walk(Parts::All, after, |key, events| {
+                events.iter().for_each(|event| see(key, event.entry()));
+                *looked_at += 1;
+                let stops = *looked_at >= ENOUGH && !self.batch.is_open;
+                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
             if *looked_at < ENOUGH { ControlFlow::Continue(()) } else { ControlFlow::Break(last) }
-        });
-        let is_passed =
-            |key: &[u8]| (from.place..next.place).contains(&(map.position(key) >> UNWALKED_BITS));
+        })
+    }
+
+    /// Visits the string of a key entry, unless the batch changes it.
+    fn walk_string(&self, entry: &Record, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
+        let key = entry.key();
+        let string = entry.string().filter(|_| !self.batch.strings.contains_key(key));
+        string.into_iter().flat_map(Record::events).for_each(|event| see(key, event.entry()));
+    }
+
+    /// Visits the future content of the batch's keys for which `is_passed` returns true.
+    fn walk_batch(
+        &self,
+        is_passed: impl Fn(&[u8]) -> bool,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) {
+        for (key, record) in self.batch.strings.iter().filter(|(key, _)| is_passed(key)) {
+            record.iter().flat_map(Record::events).for_each(|event| see(key, event.entry()));
+        }
         for draft in self.batch.drafts.iter().filter(|(key, _)| is_passed(key)).map(|(_, it)| it) {
             Stored::of(draft.record.as_ref()).walk(Parts::All, None, |key, events| {
                 if !self.batch.deferred.contains_key(key) {
@@ -352,6 +370,5 @@ impl ConcurrentStore {
                 record.iter().flat_map(Record::events).for_each(|event| see(key, event.entry()));
             }
         }
-        next
     }
 }

@@ -1,11 +1,11 @@
 //! The store's part in a compaction of the heap.
 
 use super::ConcurrentStore;
+use crate::block;
 use crate::collections::Slot;
 use crate::heap::Compaction;
-use crate::map::Step;
+use crate::map::{POSITIONS, Step};
 use crate::record::Record;
-use crate::{block, walk};
 
 /// The trees of pages that a compaction has met, and not finished.
 #[derive(Default)]
@@ -28,29 +28,33 @@ impl ConcurrentStore {
         if self.move_pages(compaction) {
             return Some(from);
         }
-        let (is_collection, position) = walk::split(from);
-        let map = if is_collection { &mut self.pages } else { &mut self.writer };
-        map.move_slots(position, |slots| compaction.moves(slots));
-        let Step { items, next } = map.step(position);
+        if from >= POSITIONS {
+            return None;
+        }
+        let map = &mut self.writer;
+        map.move_slots(from, |slots| compaction.moves(slots));
+        let Step { items, next } = map.step(from);
         let mut copies: Vec<Record> = Vec::new();
         for (_, old) in items {
             self.moving.keys.extend(Slot::of(&old).map(|_| old.key().into()));
             copies.extend(old.moved(compaction));
         }
         copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
-        if next.is_none() {
+        let next = next.unwrap_or(POSITIONS);
+        if next >= POSITIONS {
+            // The remaining steps move the trees that belong to the whole table.
             map.free_removed();
-            self.moving.deadlines = is_collection.then_some(0);
-            self.moving.bag = is_collection.then_some((0, 0));
+            self.moving.deadlines = Some(0);
+            self.moving.bag = Some((0, 0));
         }
-        walk::after(is_collection, next)
+        Some(next)
     }
 
     /// Moves some pages of trees. Returns false if none is waiting.
     fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
         let Moving { keys, within, deadlines, bag } = &mut self.moving;
         if let Some(key) = keys.last() {
-            let found = self.pages.get(key);
+            let found = self.writer.get(key);
             let next =
                 found.as_deref().and_then(Slot::of).and_then(|it| it.compact(*within, compaction));
             *within = next.unwrap_or_default();

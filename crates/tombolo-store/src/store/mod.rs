@@ -3,10 +3,14 @@
 mod bags;
 mod batch;
 mod compacting;
+mod editing;
 mod parts;
+mod totals;
+
+pub(crate) use totals::{KeyTotals, adjust};
 
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections};
+use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, Slot, Standing};
 use crate::index::Index;
 use crate::map::{Map, Writer};
 use crate::reader::Reader;
@@ -16,12 +20,13 @@ use crate::uses::{self, Uses};
 use crate::view::Lens;
 use batch::Batch;
 use compacting::Moving;
+use editing::Edits;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, LeaseId, Millis, Original};
 use tombolo_core::{Replacement, Store, Takes, VersionVector, VisibleOwners};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, RESERVED, Reach, Role, Sum};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
@@ -30,11 +35,8 @@ pub const SHARDS: usize = 1 << SHARD_BITS;
 
 const SHARD_BITS: u32 = 8;
 
-/// Number of slot groups that one step of a walk over records examines: about 300 records.
+/// Number of slot groups that one step of a walk examines: about 300 keys.
 const STEP: u64 = 64;
-
-/// Number of slot groups that one step of a walk over collections examines.
-const PAGES_STEP: u64 = 2;
 
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -58,7 +60,6 @@ impl Records {
     pub fn open(order: Order, seed: u64) -> (ConcurrentStore, Reader) {
         uses::reset_dice();
         let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
-        let (pages_writer, pages) = Map::open(SHARD_BITS, seed, PAGES_STEP);
         let index = (order != Order::Hashed).then(Index::default);
         let records = Arc::new(Records {
             commits: 0.into(),
@@ -67,7 +68,7 @@ impl Records {
             strings: 0.into(),
             keys_with_siblings: 0.into(),
             changes: 0.into(),
-            collections: Collections::new(pages),
+            collections: Collections::new(Arc::clone(&map)),
             map,
             index,
             bag: (order == Order::Bag).then(BagIndex::default),
@@ -78,8 +79,8 @@ impl Records {
         let store = ConcurrentStore {
             records: Arc::clone(&records),
             writer,
-            pages: pages_writer,
             batch: Batch::default(),
+            edits: Edits::default(),
             bag_changes: BagChanges::default(),
             moving: Moving::default(),
             arrivals: Arrivals::default(),
@@ -96,9 +97,8 @@ impl Records {
 pub struct ConcurrentStore {
     records: Arc<Records>,
     writer: Writer<Record>,
-    /// The collections, by their keys.
-    pages: Writer<Record>,
     batch: Batch,
+    edits: Edits,
     bag_changes: BagChanges,
     moving: Moving,
     arrivals: Arrivals,
@@ -128,7 +128,6 @@ impl ConcurrentStore {
     /// something to free.
     pub fn free_removed(&mut self) {
         self.writer.free_removed();
-        self.pages.free_removed();
     }
 
     /// Does [`Store::exchange`], except for the index of a bag.
@@ -145,50 +144,37 @@ impl ConcurrentStore {
         }
     }
 
-    /// Replaces the record of a key that belongs to no collection with the result of `change`.
+    /// Replaces the string of `key` with the result of `change`. The key keeps its collection.
     fn change(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
-        let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
         let place = self.writer.place(key);
-        let old = place.get();
-        let new = change(old.as_deref());
-        let was = is_listed(old.as_deref());
-        let is = is_listed(new.as_ref());
-        let before = old.as_deref().map_or(0, Record::size);
-        let after = new.as_ref().map_or(0, Record::size);
+        let entry = place.get();
+        let old = entry.as_deref().and_then(Record::string);
+        let collection = entry.as_deref().and_then(Record::collection);
+        let new = change(old);
+        let latest = |collection: &Record| collection.events().first().map(Standing::of_record);
+        let standing = collection.map(|collection| latest(collection).unwrap_or_default());
+        let before = KeyTotals::new(old, standing);
+        let after = KeyTotals::new(new.as_ref(), standing);
         self.records.count_change(self.is_committing);
-        let has_siblings = |record: &Record| record.events().len() > 1;
-        match (old.as_deref().is_some_and(has_siblings), new.as_ref().is_some_and(has_siblings)) {
-            (false, true) => _ = self.records.keys_with_siblings.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = self.records.keys_with_siblings.fetch_sub(1, Ordering::Relaxed),
-            _ => {}
-        }
-        match new {
-            Some(record) => place.put(record),
+        match Record::key_entry(new, collection.cloned()) {
+            Some(entry) => place.put(entry),
             None => place.remove(),
         }
-        if was != is && !key.starts_with(&RESERVED) {
-            let strings = self.records.strings.load(Ordering::Relaxed) + usize::from(is);
-            self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
-            self.records.collections.note_string(key, is);
-        }
+        self.account(key, before, after);
+        self.index_string(key, before.has_string(), after.has_string());
+        self.records.count_change(self.is_committing);
+    }
+
+    /// Updates the ordered index for a change of the string `key`. `was` and `is` are true if the
+    /// string has a value before and after the change.
+    #[inline]
+    fn index_string(&self, key: &[u8], was: bool, is: bool) {
         // A range must not have to pass the grants and terms of all leases.
         match self.records.index.as_ref().filter(|_| !key.starts_with(&LeaseId::RECORDS)) {
             Some(index) if is && !was => index.insert(key),
             Some(index) if was && !is => index.remove(key),
             _ => {}
         }
-        self.count_bytes(before, after);
-        self.records.count_change(self.is_committing);
-    }
-
-    /// Updates the byte count for a changed key.
-    fn count_bytes(&self, before: usize, after: usize) {
-        let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
-        self.records.bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    fn has_string(&self, key: &[u8]) -> bool {
-        self.writer.get(key).is_some_and(|string| string.has_value())
     }
 }
 
@@ -208,16 +194,22 @@ impl Default for ConcurrentStore {
 
 impl Store for ConcurrentStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        if self.edits.is_open && self.edited_versions(key, see) {
+            return;
+        }
         if let Some(record) = self.batch.get(key) {
             record.into_iter().flat_map(Record::events).for_each(|event| see(event.entry()));
         } else if let Some(part) = PartKey::parse(key) {
             self.with_collection(part.key, |found| collections::events(found, part, see));
-        } else if let Some(record) = self.writer.get(key) {
+        } else if let Some(record) = self.writer.get(key).as_deref().and_then(Record::string) {
             record.events().iter().for_each(|event| see(event.entry()));
         }
     }
 
     fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        if self.edits.is_open {
+            return self.edit(key, takes, new);
+        }
         match self.is_object(key) {
             true => self.exchange_object(key, takes, new),
             false => self.exchange_record(key, takes, new),
@@ -229,7 +221,24 @@ impl Store for ConcurrentStore {
         self.batch.is_open = true;
     }
 
+    #[inline]
+    fn begin_edits(&mut self) -> bool {
+        self.try_begin_edits()
+    }
+
+    #[inline]
+    fn savepoint(&self) -> usize {
+        self.journal_length()
+    }
+
+    fn roll_back(&mut self, savepoint: usize) {
+        self.undo_edits(savepoint);
+    }
+
     fn commit(&mut self) {
+        if self.edits.is_open {
+            return self.commit_edits();
+        }
         self.prepare_bag_commit();
         self.commit_batch();
     }
@@ -268,7 +277,12 @@ impl Store for ConcurrentStore {
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
-        PartKey::parse(key).is_some_and(|part| self.records.collections.is_cleared(part, entry))
+        let Some(part) = PartKey::parse(key) else { return false };
+        if let Some(open) = self.edited_collection(part.key) {
+            return open.is_cleared(part, entry);
+        }
+        let found = self.stored_collection(part.key);
+        found.as_deref().and_then(Slot::of).is_some_and(|slot| slot.is_cleared(part, entry))
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
@@ -303,11 +317,12 @@ impl Store for ConcurrentStore {
     }
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
-        PartKey::parse(lifetime).is_some_and(|it| self.records.collections.hides(it.key, time))
+        let found = PartKey::parse(lifetime).and_then(|part| self.stored_collection(part.key));
+        found.is_some_and(|found| collections::hides_members(&found, time))
     }
 
     fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        let is_beside = || self.records.collections.has(key);
+        let is_beside = || self.stored_collection(key).is_some();
         match PartKey::parse(key) {
             Some(_) => self.may_hide_others(key).then(|| key.into()),
             None => is_beside().then(|| PartKey::lifetime(key).to_bytes().into()),
@@ -316,7 +331,8 @@ impl Store for ConcurrentStore {
 
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
-        let noted = self.records.collections.note_expiry(key, time, || self.has_string(key));
+        let found = self.stored_collection(key);
+        let noted = found.and_then(|entry| self.records.collections.note_expiry(&entry, time));
         let Some(deadline) = noted else { return false };
         // A string that has expired earlier only waits for the sweep.
         let last = Millis(deadline.0.saturating_sub(1));

@@ -1,19 +1,27 @@
 //! Changes of the records of collections.
 
-use super::ConcurrentStore;
-use crate::collections::{Changed, Collection, Slot, Standing, replaced_in_small};
+use super::{ConcurrentStore, KeyTotals};
+use crate::collections::{Changed, Collection, Slot, Standing, edit_small};
+use crate::map::Ref;
 use crate::record::{Gone, Record};
 use tombolo_core::{EntryRef, Millis, Store};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::{Announcement, Collection as _};
 
 impl ConcurrentStore {
+    /// Returns the entry of `key` in the map, if it has a collection. Ignores an open batch, and
+    /// does not wait for a busy entry.
+    #[inline]
+    pub(super) fn stored_collection(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+        self.writer.get(key).filter(|entry| entry.is_collection())
+    }
+
     /// Calls `look` with the record of the collection `key`, as an open batch has left it.
     #[inline]
     pub(super) fn with_collection(&self, key: &[u8], look: impl FnOnce(&Record)) {
         match self.batch.draft(key) {
             Some(draft) => _ = draft.map(look),
-            None => _ = self.pages.get(key).as_deref().map(look),
+            None => _ = self.stored_collection(key).as_deref().map(look),
         }
     }
 
@@ -36,27 +44,27 @@ impl ConcurrentStore {
             return self.replace_part_in_batch(key, part, gone, new);
         }
         self.records.count_change(false);
-        let old = self.pages.get(part.key);
+        let old = self.writer.get(part.key).filter(|entry| entry.is_collection());
         match old.as_deref().and_then(|record| Some((record, Slot::of(record)?))) {
             Some((record, slot)) => {
                 let mut changing = slot.change();
                 changing.replace(part, gone, new.as_slice(), &mut self.cleared);
                 let changed = changing.finish(record);
                 drop(changing);
-                self.count(part.key, changed.standings);
+                self.account_in_place(part.key, changed.standings);
                 self.end_change(part.key, changed);
             }
             None => {
                 let old = old.as_deref();
-                let record = replaced_in_small(old, part, gone, new).unwrap_or_else(|_| {
+                let mut record = old.cloned();
+                if edit_small(&mut record, part, gone, new).is_err() {
                     let large = Slot::copy(part.key, old);
                     let mut changing = Slot::of(&large).expect("it is large").change();
                     changing.replace(part, gone, new.as_slice(), &mut self.cleared);
                     changing.finish(&large);
                     drop(changing);
-                    Some(large)
-                });
-                self.count(part.key, Standing::of([old, record.as_ref()]));
+                    record = Some(large);
+                }
                 self.put_collection(part.key, |_| record);
             }
         }
@@ -66,11 +74,13 @@ impl ConcurrentStore {
         }
     }
 
-    /// Follows a change of the collection `key` with the table's counts.
+    /// Updates the table's totals for a change of the large collection `key` within its slot.
     #[inline]
-    pub(super) fn count(&self, key: &[u8], standings: [Standing; 2]) {
-        self.records.collections.count(key, standings, || self.has_string(key));
-        self.count_bytes(standings[0].bytes, standings[1].bytes);
+    pub(super) fn account_in_place(&self, key: &[u8], standings: [Standing; 2]) {
+        let entry = self.writer.get(key);
+        let string = entry.as_deref().and_then(Record::string);
+        let [before, after] = standings.map(|standing| KeyTotals::new(string, Some(standing)));
+        self.account(key, before, after);
     }
 
     /// Does what follows changes of the large collection `key` once its lock is released.
@@ -81,35 +91,38 @@ impl ConcurrentStore {
         }
         // Both records show the same, so readers may find either.
         if let Some(small) = shrunk {
-            self.count(key, Standing::of([self.pages.get(key).as_deref(), small.as_ref()]));
             self.put_collection(key, |_| small);
         }
     }
 
-    /// Replaces the item of the collection `key` with the result of `change`.
+    /// Replaces the collection of `key` with the result of `change`, and updates the table's
+    /// totals. The key keeps its string.
     #[inline]
     pub(super) fn put_collection(
         &mut self,
         key: &[u8],
         change: impl FnOnce(Option<&Record>) -> Option<Record>,
     ) {
-        let collections = &self.records.collections;
-        let place = self.pages.place(key);
-        let old = place.get();
-        let existed = old.is_some();
-        match change(old.as_deref()) {
-            Some(record) => {
-                if !existed {
-                    collections.count_item(true);
-                }
-                place.put(record);
-            }
-            None => {
-                place.remove();
-                if existed {
-                    collections.count_item(false);
-                }
-            }
+        let place = self.writer.place(key);
+        let entry = place.get();
+        let string = entry.as_deref().and_then(Record::string);
+        let old = entry.as_deref().and_then(Record::collection);
+        let new = change(old);
+        // A pending change counts as its result.
+        let [before, after] = Standing::of([old, new.as_ref()].map(|it| it?.events().first()));
+        let before = KeyTotals::new(string, old.map(|_| before));
+        let after = KeyTotals::new(string, new.as_ref().map(|_| after));
+        // The table counts the collection for as long as readers can find it.
+        let stays = new.is_some();
+        if stays {
+            self.records.account(key, before, after);
+        }
+        match Record::key_entry(string.cloned(), new) {
+            Some(entry) => place.put(entry),
+            None => place.remove(),
+        }
+        if !stays {
+            self.account(key, before, after);
         }
     }
 

@@ -3,8 +3,8 @@
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store};
-use tombolo_data::Collection;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::{Collection, Records};
 use tombolo_store::{Order, Reader, visits};
 
 /// More fields than a page holds.
@@ -101,9 +101,9 @@ fn a_scan_shows_small_and_large_collections() {
     }
     let drawn = (0..2_000_u64).filter_map(|dice| {
         // The generator's step spreads the dice over all bits.
-        reader.collections().any(dice.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+        Records::any_key(&reader, dice.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true)
     });
-    let drawn: BTreeSet<Vec<u8>> = drawn.map(|found| found.key().to_vec()).collect();
+    let drawn: BTreeSet<Vec<u8>> = drawn.map(Vec::from).collect();
     assert!(drawn.len() > 80, "{}", drawn.len());
 }
 

@@ -1,6 +1,6 @@
 //! Records whose values are pages: they are put together from pieces, and change by edits.
 
-use super::{Extra, Header, REFERENCES, ROOMY, Record, block_length};
+use super::{BUSY, Extra, Header, REFERENCES, ROOMY, Record, block_length};
 use crate::fetch::{LINE, fetch};
 use std::mem::MaybeUninit;
 use std::ops::Range;
@@ -85,7 +85,7 @@ impl Record {
             flags,
             ..Header::empty()
         };
-        let extra = Extra::Event { expires: None, owner: None, original: None };
+        let extra = Extra::Collection { rare: None, string: None };
         Record::allocate(header, extra, key, length, fill)
     }
 
@@ -101,14 +101,14 @@ impl Record {
     #[inline]
     pub(crate) fn value(&self) -> &[u8] {
         let (key_at, key) = self.key_span();
-        self.bytes(key_at + key, self.header().value as usize)
+        self.bytes(key_at + key, self.header().value_length())
     }
 
     /// Prefetches the record. A search in a page would otherwise wait for one line after the other.
     #[inline]
     pub(crate) fn fetch(&self) {
         let first = self.0.as_ptr().cast::<u8>();
-        let length = (self.header().value as usize).min(FETCHED);
+        let length = (self.header().value_length()).min(FETCHED);
         (LINE..length).step_by(2 * LINE).for_each(|at| fetch(first.wrapping_add(at)));
     }
 
@@ -116,7 +116,9 @@ impl Record {
     #[inline]
     pub(crate) fn is_shared(&self) -> bool {
         // `Acquire` orders the reads of owners that have gone before the writes of this one.
-        self.header().count.load(Ordering::Acquire) & REFERENCES > 1
+        let count = self.header().count.load(Ordering::Acquire);
+        // The map keeps its reference to a lent record, but lets nobody read the value.
+        count & REFERENCES > 1 + u32::from(count & BUSY != 0)
     }
 
     /// Returns a copy of a record of [`Record::packed`] or [`Record::leaf`] with `edits`, which
@@ -153,7 +155,9 @@ impl Record {
             block(reached) == room
         });
         if !stays || self.is_shared() {
-            *self = self.spliced(edits);
+            let copy = self.spliced(edits);
+            copy.continue_use(self);
+            *self = copy;
             return;
         }
         // SAFETY: No other reference to the record exists: a map counts as an owner until its
@@ -171,7 +175,8 @@ impl Record {
                 let room = slice::from_raw_parts_mut(at.cast().as_ptr(), edit.added());
                 Filler::fill(room, |room| [one, other].iter().for_each(|piece| room.put(piece)));
             }
-            self.0.as_mut().value = u32::try_from(length).expect("a value is shorter than 4 GiB");
+            let length = u32::try_from(length).expect("a value is shorter than 4 GiB");
+            self.header().value.store(length, Ordering::Relaxed);
         }
     }
 }

@@ -1,0 +1,436 @@
+//! Direct transactions, which edit the table's keys in place.
+//!
+//! A transaction must be able to fail without a trace, and readers must see all of its writes or
+//! none. There are two ways to get that:
+//!
+//! - A **direct** transaction holds the table's lock from its first read to its commit. So it can
+//!   give each write its dot at once, and store it in the key's entry. Readers of that key wait for
+//!   the commit, and an undo journal serves a rollback.
+//! - A **staged** transaction lists its changes, and reads its own writes from clones of the keys.
+//!   Its commit makes the changes (`writes/`). Long commands, proposals and strict tables are staged,
+//!   because they lack the lock or the dots.
+//!
+//! The code of the data types is the same for both. For example, `INCR hits` reads the key through
+//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::write`]. These two
+//! pass the call on to [`Direct`] or to the change list.
+//!
+//! # Falling back to staging
+//!
+//! [`Writer::transact`] begins a direct transaction if it can. Some work is possible only in a
+//! staged one, because it cannot be undone, or has to see all changes before it makes the first:
+//! writing a range tombstone, replacing siblings, scanning the table. Such code first calls
+//! [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a staged
+//! one. Otherwise it fails from then on, and `transact` runs it a second time.
+//!
+//! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
+//! wait for its own commit there.
+
+use crate::commit::{Refusal, Writer};
+use crate::encoding::{Lifetime, PartKey, Role};
+use crate::lifetimes;
+use crate::records::Collection;
+use crate::rules::{Order, Pressure};
+use crate::slots::{Reusable, Slots};
+use crate::transaction::{Draft, Transaction};
+use crate::writes::{self, Writes};
+use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
+
+/// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
+/// and it keeps every version of a record, where a staged one keeps only the last.
+const MAX_DIRECT_BYTES: usize = 1 << 20;
+
+/// A store whose keys a direct transaction can read between [`Store::begin_edits`] and
+/// [`Store::commit`].
+pub trait OpenKeys: Store {
+    /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
+    /// commit. Asking for the same key again needs no lookup.
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+
+    /// Notes that a client has read the string under `key`, for eviction.
+    fn note_use_of_string(&mut self, key: &[u8]);
+}
+
+/// The content of a key that a direct transaction has opened.
+#[derive(Clone, Copy)]
+pub struct KeyView<'a> {
+    /// The string, unless it has expired or has siblings.
+    pub string: Option<EntryRef<'a>>,
+    /// True if the string has siblings. Only the table's policy can tell what they show.
+    pub has_siblings: bool,
+    /// The collection. `None` if the key has neither members nor a lifetime.
+    pub collection: Option<&'a dyn Collection>,
+}
+
+/// A table during a direct transaction, without the type of its store.
+trait DirectTable {
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+    fn note_use_of_string(&mut self, key: &[u8]);
+    fn store(&self) -> &dyn Store;
+    fn write(&mut self, now: Millis, record: &[u8], change: Change<'_>)
+    -> Result<(), NeedsStaging>;
+    fn savepoint(&self) -> Savepoint;
+    fn roll_back(&mut self, savepoint: Savepoint);
+    /// Undoes all writes, and ends the direct transaction.
+    fn abort(&mut self);
+}
+
+/// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
+/// in a command does not leave readers waiting for ever.
+struct OpenTable<'t, S: Store> {
+    table: &'t mut Table<S>,
+    is_open: bool,
+}
+
+impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        self.table.store_mut().open(key, now)
+    }
+
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        self.table.store_mut().note_use_of_string(key);
+    }
+
+    fn store(&self) -> &dyn Store {
+        self.table.store()
+    }
+
+    fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Result<(), NeedsStaging> {
+        self.table.write_direct(now, key, change)
+    }
+
+    fn savepoint(&self) -> Savepoint {
+        self.table.savepoint()
+    }
+
+    fn roll_back(&mut self, savepoint: Savepoint) {
+        self.table.roll_back(savepoint);
+    }
+
+    fn abort(&mut self) {
+        self.abort_if_open();
+    }
+}
+
+impl<S: Store> OpenTable<'_, S> {
+    #[inline]
+    fn abort_if_open(&mut self) {
+        if std::mem::take(&mut self.is_open) {
+            self.table.roll_back(Savepoint::default());
+            self.table.commit_direct(|_, _, _| ());
+        }
+    }
+}
+
+impl<S: Store> Drop for OpenTable<'_, S> {
+    #[inline]
+    fn drop(&mut self) {
+        self.abort_if_open();
+    }
+}
+
+/// The memory that a table keeps from one transaction to the next.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    /// The change list of the last staged transaction.
+    pub(crate) writes: Option<Box<Writes>>,
+    /// The key of a collection's record.
+    record: Vec<u8>,
+    /// The keys in which a direct transaction may have left garbage.
+    shrunk: Slots<()>,
+}
+
+impl Reusable for () {
+    fn reset(&mut self) {}
+}
+
+/// The state of a direct transaction.
+pub(crate) struct Direct<'a> {
+    table: &'a mut dyn DirectTable,
+    buffers: &'a mut Buffers,
+    /// The process that makes the writes.
+    me: Incarnation,
+    /// The beginning of the innermost attempt.
+    savepoint: Savepoint,
+    /// Bytes that the transaction may still write.
+    free_bytes: usize,
+    /// True if the commit of a new member may have to repeat its lifetime ([`lifetimes::repeat`]).
+    repeats_lifetimes: bool,
+    /// True once a key was opened.
+    has_opened: bool,
+    /// Set once the transaction has to run again. It is the work that the meter had counted then.
+    restart: Option<u64>,
+}
+
+impl Direct<'_> {
+    /// Returns what `key` holds at `now`, the time of the transaction.
+    #[inline]
+    pub(crate) fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        self.has_opened = true;
+        self.table.open(key, now)
+    }
+
+    /// Notes that a client has read the string under `key`, for eviction.
+    pub(crate) fn note_use_of_string(&mut self, key: &[u8]) {
+        self.table.note_use_of_string(key);
+    }
+
+    /// Returns true once a key is open, so that reading it as other readers do would wait.
+    pub(crate) fn has_opened(&self) -> bool {
+        self.has_opened
+    }
+
+    /// Passes the one version of `record` to `see`, if it has any.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`] if the record has siblings, or if a range tombstone has deleted it.
+    pub(crate) fn read(
+        &mut self,
+        record: &[u8],
+        now: Millis,
+        see: &mut dyn FnMut(EntryRef<'_>),
+    ) -> Result<(), NeedsStaging> {
+        let Some(part) = PartKey::parse(record) else {
+            let view = self.open(record, now);
+            view.string.into_iter().for_each(see);
+            return if view.has_siblings { Err(NeedsStaging) } else { Ok(()) };
+        };
+        self.open(part.key, now);
+        let store = self.table.store();
+        let has_markers = !store.clear_markers().is_empty();
+        let mut versions = 0;
+        store.entries(record, &mut |entry| {
+            versions += 1 + usize::from(has_markers && store.is_cleared(record, &entry));
+        });
+        if versions > 1 {
+            return Err(NeedsStaging);
+        }
+        store.entries(record, see);
+        Ok(())
+    }
+
+    /// Writes `record`, which is `part` if it belongs to a collection.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`]. The caller must call [`Transaction::stage`].
+    #[inline]
+    pub(crate) fn write(
+        &mut self,
+        now: Millis,
+        (record, part): (&[u8], Option<PartKey<'_>>),
+        mut change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        let value = change.value();
+        let size = writes::OVERHEAD + record.len() + value.map_or(0, <[u8]>::len);
+        self.free_bytes = self.free_bytes.checked_sub(size).ok_or(NeedsStaging)?;
+        self.has_opened = true;
+        if let Some(part) = part {
+            match part.role {
+                Role::Cleared => return Err(NeedsStaging),
+                Role::Lifetime => change = self.dated(now, (record, part.key), change),
+                _ if self.repeats_lifetimes && value.is_some() && self.expires(part.key, now) => {
+                    return Err(NeedsStaging);
+                }
+                _ => {}
+            }
+            if writes::may_leave_garbage(part, value)
+                && self.buffers.shrunk.find(part.key).is_none()
+            {
+                self.buffers.shrunk.push(part.key);
+            }
+        }
+        self.table.write(now, record, change)
+    }
+
+    fn expires(&mut self, key: &[u8], now: Millis) -> bool {
+        let lifetime = self.open(key, now).collection.and_then(Collection::lifetime);
+        lifetime.and_then(Lifetime::expires).is_some()
+    }
+
+    /// Gives a new lifetime its birth, as [`lifetimes::date`] does at the commit of staged writes.
+    fn dated<'c>(
+        &mut self,
+        now: Millis,
+        (record, key): (&[u8], &[u8]),
+        change: Change<'c>,
+    ) -> Change<'c> {
+        let Change::Put { value, expires, .. } = change else { return change };
+        let oldest = self.open(key, now).collection.and_then(Collection::oldest);
+        let me = self.me;
+        let original = Some(lifetimes::birth(self.table.store(), record, oldest, now, me));
+        Change::Renew { value, expires, owner: me, original }
+    }
+
+    /// Returns the number of writes so far.
+    pub(crate) fn written(&self) -> usize {
+        self.table.savepoint().writes()
+    }
+
+    /// Returns true if the transaction has to run again, so that its further writes are useless.
+    #[inline]
+    pub(crate) fn must_restart(&self) -> bool {
+        self.restart.is_some()
+    }
+
+    /// Begins an attempt, and returns the savepoint of the one around it.
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> Savepoint {
+        std::mem::replace(&mut self.savepoint, self.table.savepoint())
+    }
+
+    /// Ends an attempt.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, outer: Savepoint) {
+        self.savepoint = outer;
+    }
+
+    /// Undoes the writes of the innermost attempt.
+    pub(crate) fn roll_back(&mut self) {
+        self.table.roll_back(self.savepoint);
+    }
+
+    /// Returns the buffer for the key of a collection's record.
+    #[inline]
+    pub(crate) fn record_buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.buffers.record
+    }
+}
+
+impl Transaction<'_> {
+    /// Makes the transaction a staged one, if it is direct. Returns false if that is too late,
+    /// because it has written. All its further writes then fail with
+    /// [`Halted`](crate::TransactionError::Halted), and it will run again.
+    #[inline]
+    pub(crate) fn stage(&mut self) -> bool {
+        self.direct.is_none() || self.leave_direct()
+    }
+
+    #[cold]
+    fn leave_direct(&mut self) -> bool {
+        let Some(direct) = &mut self.direct else { return true };
+        if direct.written() > 0 || direct.must_restart() {
+            direct.restart.get_or_insert(self.meter.as_ref().map_or(0, |meter| meter.spent()));
+            // A script ignores errors if it likes, but not the end of its allowance.
+            self.meter.iter().for_each(|meter| meter.exhaust());
+            return false;
+        }
+        direct.table.abort();
+        let mut writes = direct.buffers.writes.take().unwrap_or_default();
+        writes.begin(self.start.writer, self.start.stamp);
+        self.writes = Some(writes);
+        self.direct = None;
+        true
+    }
+}
+
+/// The way in which an attempt at a direct transaction has ended.
+enum Ending<R> {
+    /// The transaction has stayed direct, and is committed. It has the number of its last write.
+    Committed(R, Option<u64>),
+    /// The transaction has become a staged one, and waits for its commit.
+    Staged(R, Draft),
+    /// The transaction has to run again, as a staged one.
+    Restart,
+}
+
+impl<S: OpenKeys> Writer<'_, '_, S> {
+    /// Runs a transaction and commits it, under the table's lock. Returns the result of `run`, and
+    /// the sequence number of the last write if there was any.
+    ///
+    /// The transaction edits its keys in place, and readers of those keys wait for it. So `run` must
+    /// be short, and must not read the table in any other way. In rare cases `run` is called a second
+    /// time, after all writes of the first call were undone. Only the second result counts then.
+    ///
+    /// # Errors
+    ///
+    /// The error of `run`, or else a [`Refusal`]. Nothing is written then.
+    #[inline]
+    pub fn transact<R, E>(
+        &mut self,
+        order: Order,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
+        if let Err(refusal) = self.may_write(order) {
+            return Ok(Err(refusal));
+        }
+        let (result, draft) = match self.run_direct(&mut run)? {
+            Ending::Committed(result, last) => return Ok(Ok((result, last))),
+            Ending::Staged(result, draft) => (result, draft),
+            Ending::Restart => {
+                let mut transaction = self.begin();
+                (run(&mut transaction)?, transaction.finish())
+            }
+        };
+        Ok(self.commit_for(draft, None).map(|last| (result, last)))
+    }
+
+    /// Returns true if no write has to ask for memory, or for the decision of a conflict function.
+    #[inline]
+    fn allows_direct(&self) -> bool {
+        let rules = &self.keyspace.rules;
+        let has_memory = self.pressure == Pressure::None && rules.max_bytes == usize::MAX;
+        has_memory && rules.has_collections && !rules.has_function
+    }
+
+    #[inline]
+    fn run_direct<R, E>(
+        &mut self,
+        run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Ending<R>, E> {
+        if !self.allows_direct() || !self.table.begin_direct() {
+            return Ok(Ending::Restart);
+        }
+        let start = self.start();
+        let repeats_lifetimes = !start.leads_all || self.table.may_overtake_any();
+        self.keyspace.buffers.shrunk.truncate(0);
+        let mut table = OpenTable { table: self.table, is_open: true };
+        let direct = Direct {
+            table: &mut table,
+            buffers: &mut self.keyspace.buffers,
+            me: start.writer,
+            savepoint: Savepoint::default(),
+            free_bytes: self.room.min(MAX_DIRECT_BYTES),
+            repeats_lifetimes,
+            has_opened: false,
+            restart: None,
+        };
+        let mut transaction = Transaction::direct(self.records, start, direct);
+        let result = run(&mut transaction);
+        match transaction.direct.as_ref().map(|direct| direct.restart) {
+            None => return Ok(Ending::Staged(result?, transaction.finish())),
+            Some(Some(spent)) => {
+                transaction.meter.iter().for_each(|meter| meter.rewind(spent));
+                return Ok(Ending::Restart);
+            }
+            Some(None) => {}
+        }
+        let result = result?;
+        let unique = transaction.start.unique;
+        drop(transaction);
+        table.is_open = false;
+        drop(table);
+        self.keyspace.unique = unique;
+        Ok(Ending::Committed(result, self.commit_direct(start.now)))
+    }
+
+    /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
+    #[inline(never)]
+    fn commit_direct(&mut self, now: Millis) -> Option<u64> {
+        let Writer { table, keyspace, outbox, .. } = self;
+        for (key, ()) in keyspace.buffers.shrunk.iter() {
+            keyspace.cleaner.note(key, table.store_mut().open(key, now).collection, now);
+        }
+        keyspace.buffers.record.reset();
+        let mut last = None;
+        let mut count = 0;
+        table.commit_direct(|record, value, written| {
+            keyspace.note_write(record, value, written.dot.seq);
+            outbox.add(&written.op(record, value, None));
+            last = Some(written.dot.seq);
+            count += 1;
+        });
+        outbox.send(last?, count > 1);
+        last
+    }
+}

@@ -1,0 +1,212 @@
+//! A collection that the writer has opened, to read it and to edit it in place.
+//!
+//! Opening takes the collection away from readers: a small one is [lent](Record::lend) by the map,
+//! and a large one is [taken](Slot::take) out of its slot. Readers of that key wait until
+//! [`Closed::release`]. In between, an edit changes only the bytes of its row.
+//!
+//! A reader that got its snapshot earlier shares the memory. The first edit then copies what is
+//! shared, so that snapshots never change.
+
+use super::cleared::Cleared;
+use super::collection::Collection;
+use super::large::Large;
+use super::small::{self, Small};
+use super::stored::{Changed, Slot, Standing};
+use crate::page::Address;
+use crate::record::{Gone, Record};
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::PartKey;
+
+/// The collection under one key while the writer has it. The key may have none yet.
+#[derive(Default)]
+pub(crate) struct OpenCollection {
+    /// `None` while `view` has the record, or if the collection has no rows.
+    record: Option<Record>,
+    /// The content of a large collection, unless `view` has it.
+    large: Option<Arc<Large>>,
+    /// The collection as commands read it. It is built at the first read after each edit.
+    view: Option<Collection>,
+    /// The standing that the table has counted. For a small collection the first edit sets it.
+    counted: Option<Standing>,
+    is_edited: bool,
+    /// True if an edit has made the collection large, so that the map does not have its slot yet.
+    is_enlarged: bool,
+}
+
+/// A collection after its last edit, which readers do not see yet.
+pub(crate) struct Closed {
+    /// The standing before and after the edits. `None` stands for a key without a collection.
+    pub(crate) standings: [Option<Standing>; 2],
+    /// `Some` if the map must get another record, or must lose the one that it has.
+    pub(crate) replacement: Option<Option<Record>>,
+    /// The record that readers wait for.
+    loan: Option<Loan>,
+}
+
+enum Loan {
+    Small(Record),
+    Large(Record, Arc<Large>, Standing),
+}
+
+impl OpenCollection {
+    /// Opens the collection of a key's entry in the map.
+    #[inline]
+    pub(crate) fn open(entry: &Record) -> OpenCollection {
+        if let Some(slot) = Slot::of(entry) {
+            let (large, counted) = slot.take();
+            let record = Some(entry.clone());
+            let counted = Some(counted);
+            return OpenCollection { record, large: Some(large), counted, ..Default::default() };
+        }
+        let record = entry.is_collection().then(|| entry.lend().unwrap_or_else(|| entry.clone()));
+        OpenCollection { record, ..Default::default() }
+    }
+
+    /// Returns true once [`OpenCollection::edit`] was called.
+    #[inline]
+    pub(crate) fn is_edited(&self) -> bool {
+        self.is_edited
+    }
+
+    /// Returns the collection as it is at `now`, which must be the same in all calls. `None` if the
+    /// key has neither members nor a lifetime.
+    #[inline]
+    pub(crate) fn view(&mut self, now: Millis) -> Option<&Collection> {
+        if let Some(record) = self.record.take() {
+            self.view = Some(Collection::from_parts(record, self.large.take(), now));
+        }
+        self.view.as_ref().filter(|view| !view.is_bare())
+    }
+
+    #[inline]
+    fn drop_view(&mut self) {
+        if let Some(view) = self.view.take() {
+            let (record, large) = view.into_parts();
+            self.record = Some(record);
+            self.large = large;
+        }
+    }
+
+    fn parts(&self) -> Option<(&Record, Option<&Large>)> {
+        let own = self.record.as_ref().map(|record| (record, self.large.as_deref()));
+        own.or(self.view.as_ref().map(Collection::parts))
+    }
+
+    /// Returns true if a clear marker has removed this version of the record `part`.
+    pub(crate) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+        self.parts().and_then(|(_, large)| large).is_some_and(|it| it.is_cleared(part, version))
+    }
+
+    /// Passes the versions of the record `part` to `see`.
+    pub(crate) fn versions(&self, part: PartKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        let address = Address::of(part);
+        match self.parts() {
+            Some((_, Some(large))) => large.events(&address, see),
+            Some((record, None)) => Small::of(record).rows(address.kind).events(&address, see),
+            None => {}
+        }
+    }
+
+    /// Removes the versions `gone` of the record `part`, and adds `new`.
+    #[inline]
+    pub(crate) fn edit(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: Option<EntryRef<'_>>,
+        cleared: &mut Cleared,
+    ) {
+        self.drop_view();
+        if !std::mem::replace(&mut self.is_edited, true) && self.large.is_none() {
+            self.counted = self.record.as_ref().map(Standing::of_record);
+        }
+        if self.large.is_none() && small::edit(&mut self.record, part, gone, new).is_ok() {
+            return;
+        }
+        self.is_enlarged |= self.large.is_none();
+        let large = self.large.get_or_insert_with(|| Self::enlarge(part.key, &mut self.record));
+        Arc::make_mut(large).replace(part, gone, new.as_slice(), cleared);
+    }
+
+    /// Replaces the small collection in `record` by an equal large one, and takes that out.
+    #[cold]
+    fn enlarge(key: &[u8], record: &mut Option<Record>) -> Arc<Large> {
+        let copy = Slot::copy(key, record.as_ref());
+        let large = record.insert(copy);
+        Slot::of(large).expect("the copy is large").take().0
+    }
+
+    /// Ends the edits.
+    #[inline]
+    pub(crate) fn close(&mut self) -> Closed {
+        self.drop_view();
+        let before = self.counted;
+        let Some(record) = self.record.take() else {
+            return Closed { standings: [before, None], replacement: Some(None), loan: None };
+        };
+        let Some(mut large) = self.large.take() else {
+            let after = Some(Standing::of_record(&record));
+            let standings = [if self.is_edited { before } else { after }, after];
+            return match record.is_busy() {
+                true => Closed { standings, replacement: None, loan: Some(Loan::Small(record)) },
+                false => Closed { standings, replacement: Some(Some(record)), loan: None },
+            };
+        };
+        let mut counted = before.unwrap_or_default();
+        let shrunk = Changed::of(&record, &mut large, &mut counted).shrunk;
+        let after =
+            shrunk.as_ref().map_or(Some(counted), |it| it.as_ref().map(Standing::of_record));
+        let replacement = shrunk.or_else(|| self.is_enlarged.then(|| Some(record.clone())));
+        let loan = Some(Loan::Large(record, large, counted));
+        Closed { standings: [before, after], replacement, loan }
+    }
+
+    /// Gives a collection that was only read back to readers.
+    #[inline]
+    pub(crate) fn release_unchanged(&mut self) {
+        debug_assert!(!self.is_edited, "the table must count the edits");
+        self.drop_view();
+        let Some(record) = self.record.take() else { return };
+        match self.large.take().zip(self.counted) {
+            Some((large, counted)) => Loan::Large(record, large, counted).end(),
+            None if record.is_busy() => record.give_back(),
+            None => {}
+        }
+    }
+}
+
+impl Closed {
+    /// Returns the record for a key whose string changes, so that it needs a new entry anyway.
+    pub(crate) fn take_record(&mut self) -> Option<Record> {
+        if let Some(replacement) = self.replacement.take() {
+            return replacement;
+        }
+        match self.loan.take()? {
+            // The lent record stays busy, and leaves the map.
+            Loan::Small(lent) => Some(lent.copy_of_collection(None)),
+            Loan::Large(record, large, counted) => {
+                self.loan = Some(Loan::Large(record.clone(), large, counted));
+                Some(record)
+            }
+        }
+    }
+
+    /// Shows the edits that were made in place to readers.
+    #[inline]
+    pub(crate) fn release(self) {
+        self.loan.into_iter().for_each(Loan::end);
+    }
+}
+
+impl Loan {
+    #[inline]
+    fn end(self) {
+        match self {
+            Loan::Small(lent) => lent.give_back(),
+            Loan::Large(record, large, counted) => {
+                Slot::of(&record).expect("the record is large").put_back(large, counted);
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! How readers take key entries from a table's map.
+//!
+//! While a transaction changes a key, the entry of that key is *busy*: its collection may be half
+//! edited, and the other keys of the transaction may not be visible yet. So every read by key waits
+//! until the entry is no longer busy. The reader repeats the lookup meanwhile, because the writer
+//! may replace the busy entry.
+//!
+//! A walk promises no order between keys, and a string never changes in place. So a walk reads
+//! strings without waiting, and waits only for a collection.
+//!
+//! Invariant: a reader gets a collection only through [`Record::try_share`]. The writer must not
+//! call these functions for a key that it has marked as busy, because it would wait for itself.
+
+use crate::backoff::retry;
+use crate::map::{Map, Pin, Ref};
+use crate::record::{Rare, Record};
+
+impl Pin<'_, Record> {
+    /// Returns the entry of `key`, once it is not busy. The caller may read the entry's string.
+    #[inline]
+    pub(crate) fn entry(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+        match self.get(key) {
+            Some(entry) if entry.is_busy() => self.wait_for_entry(key),
+            found => found,
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn wait_for_entry(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+        retry(|| match self.get(key) {
+            Some(entry) if entry.is_busy() => None,
+            found => Some(found),
+        })
+    }
+
+    /// Does [`Pin::entry`], and also returns the collection that readers see in the entry.
+    #[inline]
+    pub(crate) fn entry_and_collection(
+        &self,
+        key: &[u8],
+    ) -> (Option<Ref<'_, Record>>, Option<Record>) {
+        retry(|| match self.entry(key) {
+            Some(entry) if entry.is_collection() => {
+                let collection = visible_collection(entry.try_share()?);
+                Some((Some(entry), collection))
+            }
+            found => Some((found, None)),
+        })
+    }
+}
+
+impl Map<Record> {
+    /// Returns the collection that readers see in an entry which a walk has met.
+    #[inline]
+    pub(crate) fn collection_in(&self, entry: &Record) -> Option<Record> {
+        match entry.collection()?.try_share() {
+            Some(shared) => visible_collection(shared),
+            None => self.pin().entry_and_collection(entry.key()).1,
+        }
+    }
+}
+
+/// Returns the collection that readers see in the result of [`Record::try_share`].
+#[inline]
+pub(crate) fn visible_collection(shared: Record) -> Option<Record> {
+    match shared.as_rare() {
+        // The pending change owns both of its records, so neither can be lent to the writer.
+        Some(Rare::Pending(pending)) => pending.shown().cloned(),
+        _ => Some(shared),
+    }
+}

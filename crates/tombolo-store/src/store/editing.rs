@@ -1,0 +1,389 @@
+//! Edits in place: the store's half of a direct transaction.
+//!
+//! A transaction *opens* each key that it uses: one lookup finds the key's entry, and takes its
+//! collection away from readers ([`OpenCollection`]). Further reads and edits of that key need no
+//! lookup. The string is never changed in place, because readers borrow it without a lock. A new
+//! string waits in the open key until the commit.
+//!
+//! For example, `HSET h f 1 g 2` opens `h`, and replaces the row of `f` and that of `g`. Each edit
+//! first saves the versions of its record in the *undo journal*. A rollback writes the saved
+//! versions back, the last one first. The commit updates the table's totals, and gives `h` back to
+//! its readers. Only if the entry has outgrown its memory does the map get another pointer.
+//!
+//! Invariant: a reader that has seen one change of a transaction sees all of them from then on. So
+//! the commit first makes every changed key busy, and only then releases the first one.
+//!
+//! A table with a capture or an ordered index is not edited in place: both have to see each change
+//! at a moment when readers can.
+
+use super::ConcurrentStore;
+use super::totals::KeyTotals;
+use crate::collections::{Closed, OpenCollection};
+use crate::map::Writer;
+use crate::record::{Gone, Rare, Record};
+use hashbrown::HashTable;
+use std::mem;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use tombolo_core::{EntryRef, Millis, Takes};
+use tombolo_data::encoding::PartKey;
+use tombolo_data::{KeyView, OpenKeys};
+
+/// Number of open keys up to which a search compares them all, which is faster than an index.
+const UNINDEXED_KEYS: usize = 8;
+
+/// Number of items for which each list keeps its memory after a transaction.
+const KEPT_ITEMS: usize = 64;
+
+/// Bytes for which each buffer keeps its memory after a transaction.
+const KEPT_BYTES: usize = 16 << 10;
+
+/// The state of a direct transaction. It is empty between two of them.
+#[derive(Default)]
+pub(super) struct Edits {
+    pub(super) is_open: bool,
+    /// The keys that were changed. The last one may have been read only.
+    keys: Vec<OpenKey>,
+    /// The bytes of these keys.
+    key_bytes: Vec<u8>,
+    /// The numbers of the changed keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    index: HashTable<usize>,
+    /// The number of the key that was opened last.
+    current: usize,
+    journal: Journal,
+}
+
+struct OpenKey {
+    bytes: Range<usize>,
+    hash: u64,
+    string: Option<Record>,
+    is_string_changed: bool,
+    collection: OpenCollection,
+}
+
+/// What it takes to undo the edits of a transaction, the oldest first.
+#[derive(Default)]
+struct Journal {
+    edits: Vec<Undo>,
+    /// The saved versions, each with the range of its value.
+    versions: Vec<(EntryRef<'static>, Option<Range<usize>>)>,
+    /// The keys of the edited records, and the values.
+    bytes: Vec<u8>,
+}
+
+/// The journal's entry for one edit.
+struct Undo {
+    /// The number of the open key.
+    key: usize,
+    /// The key of the record.
+    record: Range<usize>,
+    before: Before,
+    /// The new value, if the record has one and a client watches any key.
+    arrived: Option<Range<usize>>,
+}
+
+enum Before {
+    String(Option<Record>),
+    /// The versions of a collection's record.
+    Versions(Range<usize>),
+}
+
+/// Appends `piece` to `bytes`, and returns its range there.
+#[inline]
+fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
+    bytes.extend_from_slice(piece);
+    bytes.len() - piece.len()..bytes.len()
+}
+
+impl OpenKey {
+    #[inline]
+    fn is_changed(&self) -> bool {
+        self.is_string_changed || self.collection.is_edited()
+    }
+}
+
+impl Edits {
+    /// Returns the number of `key` among the open keys, and opens it if it is none of them.
+    #[inline]
+    fn open(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
+        if self.keys.get(self.current).is_none_or(|open| self.key_bytes[open.bytes.clone()] != *key)
+        {
+            self.current = self.open_other(map, key);
+        }
+        self.current
+    }
+
+    fn open_other(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
+        let hash = map.hash(key);
+        if !self.keys.is_empty() {
+            self.close_unchanged();
+            if let Some(number) = self.find(hash, key) {
+                return number;
+            }
+        }
+        let entry = map.get_hashed(hash, key);
+        self.keys.push(OpenKey {
+            bytes: append(&mut self.key_bytes, key),
+            hash,
+            string: entry.as_deref().and_then(Record::string).cloned(),
+            is_string_changed: false,
+            collection: entry.as_deref().map(OpenCollection::open).unwrap_or_default(),
+        });
+        self.keys.len() - 1
+    }
+
+    /// Finds a changed key. Adds the keys to the index that it lacks.
+    fn find(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
+        let Edits { keys, key_bytes, index, .. } = self;
+        for number in UNINDEXED_KEYS + index.len()..keys.len() {
+            index.insert_unique(keys[number].hash, number, |other| keys[*other].hash);
+        }
+        let is = |at: &usize| keys[*at].hash == hash && key_bytes[keys[*at].bytes.clone()] == *key;
+        (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
+    }
+
+    /// Returns the open key `key`, if there is one.
+    #[inline]
+    fn get(&self, key: &[u8]) -> Option<&OpenKey> {
+        let is = |open: &&OpenKey| self.key_bytes[open.bytes.clone()] == *key;
+        self.keys.get(self.current).filter(is).or_else(|| self.keys.iter().find(is))
+    }
+
+    /// Gives the last key back to its readers, if it was only read.
+    #[inline]
+    fn close_unchanged(&mut self) {
+        if let Some(last) = self.keys.last_mut().filter(|last| !last.is_changed()) {
+            last.collection.release_unchanged();
+            self.key_bytes.truncate(last.bytes.start);
+            self.keys.truncate(self.keys.len() - 1);
+        }
+    }
+
+    #[inline]
+    fn clear(&mut self) {
+        let Edits { keys, key_bytes, index, journal: Journal { edits, versions, bytes }, .. } =
+            self;
+        let is_large = edits.capacity().max(versions.capacity()) > KEPT_ITEMS
+            || keys.capacity() > KEPT_ITEMS
+            || key_bytes.capacity().max(bytes.capacity()) > KEPT_BYTES;
+        if is_large {
+            *self = Edits::default();
+            return;
+        }
+        keys.clear();
+        key_bytes.clear();
+        index.clear();
+        edits.clear();
+        versions.clear();
+        bytes.clear();
+    }
+}
+
+impl OpenKeys for ConcurrentStore {
+    #[inline]
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        assert!(self.edits.is_open, "only a direct transaction opens keys");
+        let number = self.edits.open(&self.writer, key);
+        let OpenKey { string, collection, .. } = &mut self.edits.keys[number];
+        let has_siblings = string.as_ref().is_some_and(|string| string.as_rare().is_some());
+        KeyView {
+            string: string.as_ref().map(Record::entry).filter(|entry| entry.is_visible(now)),
+            has_siblings,
+            collection: collection.view(now).map(|collection| collection as _),
+        }
+    }
+
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        let number = self.edits.open(&self.writer, key);
+        self.records.note_use_of_string(self.edits.keys[number].string.as_ref());
+    }
+}
+
+impl ConcurrentStore {
+    /// Does [`Store::begin_edits`](tombolo_core::Store::begin_edits).
+    #[inline]
+    pub(super) fn try_begin_edits(&mut self) -> bool {
+        debug_assert!(!self.batch.is_open && !self.edits.is_open, "batches do not overlap");
+        self.edits.is_open = self.records.index.is_none() && self.captures.is_empty();
+        self.edits.is_open
+    }
+
+    /// Passes the versions of `record` to `see`, if its key is open. Returns false otherwise.
+    #[inline]
+    pub(super) fn edited_versions(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) -> bool {
+        let part = PartKey::parse(record);
+        let Some(open) = self.edits.get(part.map_or(record, |part| part.key)) else { return false };
+        match part {
+            Some(part) => open.collection.versions(part, see),
+            None => open.string.iter().flat_map(Record::events).for_each(|it| see(it.entry())),
+        }
+        true
+    }
+
+    /// Returns the collection under `key`, if that key is open.
+    pub(super) fn edited_collection(&self, key: &[u8]) -> Option<&OpenCollection> {
+        self.edits.get(key).map(|open| &open.collection)
+    }
+
+    /// Does [`Store::exchange`](tombolo_core::Store::exchange) in a direct transaction.
+    #[inline]
+    pub(super) fn edit(&mut self, record: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        let part = PartKey::parse(record);
+        let key = self.edits.open(&self.writer, part.map_or(record, |part| part.key));
+        let open = &mut self.edits.keys[key];
+        let Journal { edits, versions, bytes } = &mut self.edits.journal;
+        let record_bytes = append(bytes, record);
+        let before = if let Some(part) = part {
+            let first = versions.len();
+            let mut save = |old: EntryRef<'_>| {
+                let value = old.value.map(|value| append(bytes, value));
+                versions.push((EntryRef { value: None, ..old }, value));
+                takes(old)
+            };
+            open.collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
+            Before::Versions(first..versions.len())
+        } else {
+            let after =
+                Record::replaced(record, open.string.as_ref(), &mut Gone::Chosen(takes), new);
+            open.is_string_changed = true;
+            Before::String(mem::replace(&mut open.string, after))
+        };
+        let watched = new.and_then(|new| new.value).filter(|_| !self.arrivals.is_empty());
+        let arrived = watched.map(|value| append(bytes, value));
+        edits.push(Undo { key, record: record_bytes, before, arrived });
+    }
+
+    /// Does [`Store::savepoint`](tombolo_core::Store::savepoint).
+    #[inline]
+    pub(super) fn journal_length(&self) -> usize {
+        self.edits.journal.edits.len()
+    }
+
+    /// Does [`Store::roll_back`](tombolo_core::Store::roll_back).
+    pub(super) fn undo_edits(&mut self, savepoint: usize) {
+        let Journal { edits, versions, bytes } = &mut self.edits.journal;
+        for Undo { key, record, before, .. } in edits.drain(savepoint..).rev() {
+            let open = &mut self.edits.keys[key];
+            match before {
+                Before::String(string) => open.string = string,
+                Before::Versions(saved) => {
+                    let part =
+                        PartKey::parse(&bytes[record.clone()]).expect("it was parsed before");
+                    let mut restored = versions.drain(saved).map(|(version, value)| EntryRef {
+                        value: value.map(|value| &bytes[value]),
+                        ..version
+                    });
+                    let cleared = &mut self.cleared;
+                    open.collection.edit(part, &mut { Gone::ALL }, restored.next(), cleared);
+                    for sibling in restored {
+                        open.collection.edit(part, &mut Gone::These(&[]), Some(sibling), cleared);
+                    }
+                }
+            }
+            bytes.truncate(record.start);
+        }
+    }
+
+    /// Does [`Store::commit`](tombolo_core::Store::commit) for a direct transaction.
+    #[inline]
+    pub(super) fn commit_edits(&mut self) {
+        self.edits.is_open = false;
+        self.edits.close_unchanged();
+        if !self.arrivals.is_empty() {
+            let Journal { edits, bytes, .. } = &self.edits.journal;
+            for Undo { record, arrived, .. } in edits {
+                self.arrivals.note(&bytes[record.clone()], arrived.clone().map(|it| &bytes[it]));
+            }
+        }
+        match &self.edits.keys[..] {
+            [] => {}
+            [only] if !(only.is_string_changed && only.collection.is_edited()) => {
+                self.records.count_change(false);
+                self.store_entry(0).release();
+                self.records.count_change(false);
+            }
+            _ => self.publish_together(),
+        }
+        self.edits.clear();
+    }
+
+    /// Shows the changes of several keys at once.
+    #[inline(never)]
+    fn publish_together(&mut self) {
+        self.records.commits.fetch_add(1, Ordering::AcqRel);
+        // A key that loses its collection must be busy before the table stops counting it.
+        let mut stored: Vec<_> =
+            (0..self.edits.keys.len()).map(|number| self.store_busy_entry(number)).collect();
+        for (open, (_, [before, after], _)) in self.edits.keys.iter().zip(&stored) {
+            self.records.account(&self.edits.key_bytes[open.bytes.clone()], *before, *after);
+        }
+        for (open, (closed, _, busy)) in self.edits.keys.iter().zip(stored.drain(..)) {
+            let key = &self.edits.key_bytes[open.bytes.clone()];
+            match busy {
+                Some(Busy::Entry) => {
+                    self.writer.get_hashed(open.hash, key).expect(BUSY).clear_busy()
+                }
+                Some(Busy::Placeholder) => self.writer.place_hashed(open.hash, key).remove(),
+                None => {}
+            }
+            closed.release();
+        }
+        self.records.commits.fetch_add(1, Ordering::Release);
+    }
+
+    /// Ends the edits of an open key. Returns the loan of its collection, its totals before and
+    /// after, and its new entry if the map needs one.
+    #[inline]
+    fn close_key(&mut self, number: usize) -> (Closed, [KeyTotals; 2], Option<Option<Record>>) {
+        let open = &mut self.edits.keys[number];
+        let mut closed = open.collection.close();
+        let after = KeyTotals::new(open.string.as_ref(), closed.standings[1]);
+        if !open.is_string_changed {
+            let before = KeyTotals::new(open.string.as_ref(), closed.standings[0]);
+            let entry = closed.replacement.take();
+            let entry = entry.map(|collection| Record::key_entry(open.string.take(), collection));
+            return (closed, [before, after], entry);
+        }
+        let old = self.writer.get_hashed(open.hash, &self.edits.key_bytes[open.bytes.clone()]);
+        let before = KeyTotals::new(old.as_deref().and_then(Record::string), closed.standings[0]);
+        let entry = Record::key_entry(open.string.take(), closed.take_record());
+        (closed, [before, after], Some(entry))
+    }
+
+    /// Counts the one changed key, and gives the map its new entry if it has one.
+    #[inline]
+    fn store_entry(&mut self, number: usize) -> Closed {
+        let (closed, [before, after], entry) = self.close_key(number);
+        let open = &self.edits.keys[number];
+        let key = &self.edits.key_bytes[open.bytes.clone()];
+        self.records.account(key, before, after);
+        match entry {
+            Some(Some(entry)) => self.writer.place_hashed(open.hash, key).put(entry),
+            Some(None) => self.writer.place_hashed(open.hash, key).remove(),
+            None => {}
+        }
+        closed
+    }
+
+    /// Makes readers of one of several changed keys wait, if they do not wait for its collection.
+    fn store_busy_entry(&mut self, number: usize) -> (Closed, [KeyTotals; 2], Option<Busy>) {
+        let (closed, totals, entry) = self.close_key(number);
+        let Some(entry) = entry else { return (closed, totals, None) };
+        let open = &self.edits.keys[number];
+        let key = &self.edits.key_bytes[open.bytes.clone()];
+        let busy = if entry.is_some() { Busy::Entry } else { Busy::Placeholder };
+        let entry = entry.unwrap_or_else(|| Record::rare(key, Rare::Siblings(Box::default())));
+        self.writer.place_hashed(open.hash, key).put(entry.into_busy());
+        (closed, totals, Some(busy))
+    }
+}
+
+const BUSY: &str = "the commit has stored a busy entry for the key";
+
+/// The busy item that the map has for a key while several keys are being published.
+enum Busy {
+    /// The key's new entry.
+    Entry,
+    /// An entry without records, for a key that was deleted.
+    Placeholder,
+}

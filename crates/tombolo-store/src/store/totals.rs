@@ -1,0 +1,96 @@
+//! The totals of a table: its bytes, its numbers of keys, and the deadlines of its collections.
+//!
+//! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. Whoever
+//! changes a key passes its totals from before and after the change to
+//! [`ConcurrentStore::account`].
+//!
+//! A key counts once, whatever its entry holds. For example, after `SET hits 10` and `INCR hits`,
+//! the key counts as a string. If the string is then removed, the key counts as a collection.
+
+use super::ConcurrentStore;
+use crate::collections::Standing;
+use crate::record::Record;
+use crate::records::Records;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use tombolo_data::encoding::RESERVED;
+
+/// The contribution of one key to the totals of its table. The default is that of a missing key.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct KeyTotals {
+    bytes: usize,
+    shape: KeyShape,
+}
+
+/// The part of [`KeyTotals`] that most writes leave unchanged.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct KeyShape {
+    /// True if the string has a value.
+    has_string: bool,
+    has_siblings: bool,
+    /// The standing of the collection, with 0 for its bytes.
+    collection: Option<Standing>,
+}
+
+impl KeyTotals {
+    /// Returns the totals of a key. `collection` is `None` if the key has no collection record.
+    #[inline]
+    pub(crate) fn new(string: Option<&Record>, mut collection: Option<Standing>) -> KeyTotals {
+        let of_collection = collection.as_mut().map_or(0, |it| std::mem::take(&mut it.bytes));
+        KeyTotals {
+            bytes: string.map_or(0, Record::size) + of_collection,
+            shape: KeyShape {
+                has_string: string.is_some_and(Record::has_value),
+                has_siblings: string.is_some_and(|string| string.events().len() > 1),
+                collection,
+            },
+        }
+    }
+
+    /// Returns true if the string of the key has a value.
+    #[inline]
+    pub(crate) fn has_string(&self) -> bool {
+        self.shape.has_string
+    }
+}
+
+impl ConcurrentStore {
+    /// Updates the table's totals for a change of `key`. Does not read the map.
+    ///
+    /// Readers skip the lookup of a collection while the table counts none. So if the key gains a
+    /// collection record, call this function before the change, or any other change of its
+    /// transaction, becomes visible.
+    #[inline]
+    pub(crate) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
+        self.records.account(key, before, after);
+    }
+}
+
+impl Records {
+    /// Does [`ConcurrentStore::account`], for a caller that has borrowed the map's writer.
+    #[inline]
+    pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
+        adjust(&self.bytes, before.bytes, after.bytes);
+        if before.shape != after.shape {
+            self.account_shape(key, before.shape, after.shape);
+        }
+    }
+
+    #[inline(never)]
+    fn account_shape(&self, key: &[u8], before: KeyShape, after: KeyShape) {
+        adjust(&self.keys_with_siblings, before.has_siblings.into(), after.has_siblings.into());
+        if !key.starts_with(&RESERVED) {
+            adjust(&self.strings, before.has_string.into(), after.has_string.into());
+        }
+        if before.collection.is_some() || after.collection.is_some() {
+            let standings = [before.collection, after.collection];
+            self.collections.account(key, standings, [before.has_string, after.has_string]);
+        }
+    }
+}
+
+/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
+/// addition.
+#[inline]
+pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
+    total.store(total.load(Relaxed) + after - before, Relaxed);
+}
