@@ -306,6 +306,15 @@ impl Transaction<'_> {
         self.direct.is_none() || self.leave_direct()
     }
 
+    /// Takes back the exhaustion with which [`Transaction::stage`] has stopped a transaction that
+    /// has to run again. So the meter counts only the work that was done.
+    #[inline]
+    pub(crate) fn rewind_meter(&self) {
+        if let Some(spent) = self.direct.as_ref().and_then(|direct| direct.restart) {
+            self.meter.iter().for_each(|meter| meter.rewind(spent));
+        }
+    }
+
     #[cold]
     fn leave_direct(&mut self) -> bool {
         let Some(direct) = &mut self.direct else { return true };
@@ -399,8 +408,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let result = run(&mut transaction);
         match transaction.direct.as_ref().map(|direct| direct.restart) {
             None => return Ok(Ending::Staged(result?, transaction.finish())),
-            Some(Some(spent)) => {
-                transaction.meter.iter().for_each(|meter| meter.rewind(spent));
+            Some(Some(_)) => {
+                transaction.rewind_meter();
                 return Ok(Ending::Restart);
             }
             Some(None) => {}

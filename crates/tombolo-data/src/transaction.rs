@@ -245,6 +245,7 @@ impl<'a> Transaction<'a> {
     /// Removes the meter, so that the caller can pass it to its next transaction.
     #[inline]
     pub fn take_meter(&mut self) -> Option<Meter> {
+        self.rewind_meter();
         self.meter.take()
     }
 
@@ -313,6 +314,11 @@ impl<'a> Transaction<'a> {
     /// the lookup of one.
     pub fn prefetch<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
         self.records.prefetch(&mut keys);
+    }
+
+    /// Returns true while the transaction edits its keys in place, and false if it is staged.
+    pub fn is_direct(&self) -> bool {
+        self.direct.is_some()
     }
 
     /// Returns the number of records that were written.

@@ -12,8 +12,10 @@
 //! call these functions for a key that it has marked as busy, because it would wait for itself.
 
 use crate::backoff::retry;
+use crate::collections::{Collection, Slot};
 use crate::map::{Map, Pin, Ref};
 use crate::record::{Rare, Record};
+use tombolo_core::Millis;
 
 impl Pin<'_, Record> {
     /// Returns the entry of `key`, once it is not busy. The caller may read the entry's string.
@@ -46,6 +48,29 @@ impl Pin<'_, Record> {
                 Some((Some(entry), collection))
             }
             found => Some((found, None)),
+        })
+    }
+
+    /// Returns the entry of `key` and a snapshot of its collection, which belong to one moment.
+    ///
+    /// A large collection changes in place, so its snapshot may be newer than the entry's string.
+    /// For example, `SET` on a large hash would show neither the new string nor the old fields. A
+    /// new string always gets a new entry, so a second lookup detects that case.
+    #[inline]
+    pub(crate) fn entry_and_snapshot(
+        &self,
+        key: &[u8],
+        now: Millis,
+    ) -> (Option<Ref<'_, Record>>, Option<Collection>) {
+        retry(|| {
+            let (entry, collection) = self.entry_and_collection(key);
+            let is_large = collection.as_ref().and_then(Slot::of).is_some();
+            let snapshot = collection.and_then(|record| Collection::at(record, now));
+            // The pin keeps the first entry allocated, so no other one can have its address.
+            let address = |entry: &Record| entry.key().as_ptr();
+            let is_current = !is_large
+                || self.entry(key).as_deref().map(address) == entry.as_deref().map(address);
+            is_current.then_some((entry, snapshot))
         })
     }
 }

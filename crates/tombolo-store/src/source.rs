@@ -31,8 +31,7 @@ impl data::Records for Reader {
             return self.read(key, || now, |string| see(string, collection));
         }
         let pin = self.records.map.pin();
-        let (entry, collection) = pin.entry_and_collection(key);
-        let collection = collection.and_then(|record| Collection::at(record, now));
+        let (entry, collection) = pin.entry_and_snapshot(key, now);
         let collection = collection.map(|found| Arc::new(found) as _);
         let string = entry.as_deref().and_then(Record::string);
         self.note_use_of_record(string);

@@ -4,6 +4,7 @@ mod bags;
 mod calls;
 mod containment;
 mod costs;
+mod direct;
 mod equality;
 mod expiries;
 mod files;

@@ -1,9 +1,9 @@
 //! A table on the shipped store, with a clock that only the test moves.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{collections::BTreeMap, convert::Infallible, sync::LazyLock};
 
 use tombolo_core::{Consistency, Epochs, Incarnation, Limits, Millis, OpRef, Table, TableConfig};
-use tombolo_core::{Kind, OwnerDown, Sweep};
+use tombolo_core::{Kind, OwnerDown, Store, Sweep};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
@@ -78,6 +78,10 @@ pub struct Database {
     pub meter: Option<Meter>,
     /// Number of transactions that have written.
     pub writes: usize,
+    /// Number of those that were direct until their commit.
+    pub direct_writes: usize,
+    /// True if commands run in staged transactions only.
+    pub always_stages: bool,
 }
 
 impl Database {
@@ -104,6 +108,8 @@ impl Database {
             now: NOW,
             meter: None,
             writes: 0,
+            direct_writes: 0,
+            always_stages: false,
         }
     }
 
@@ -122,28 +128,49 @@ impl Database {
         self.keyspace.adopt(Rules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
     }
 
-    fn commit<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> (R, bool) {
-        let mut writer = Writer {
+    fn writer<'w>(&'w mut self, outbox: &'w mut NoPeers) -> Writer<'w, 'w, ConcurrentStore> {
+        Writer {
             table: &mut self.table,
             keyspace: &mut self.keyspace,
             records: &self.reader,
             neighbours: &(),
-            outbox: &mut NoPeers,
+            outbox,
             now: self.now,
             pressure: self.pressure,
             room: self.room,
             has_stalled: false,
-        };
-        let mut transaction = writer.begin();
-        self.meter.iter().for_each(|meter| transaction.set_meter(meter.clone()));
-        let result = run(&mut transaction);
-        let has_written = writer.commit(transaction.finish(), Order::Table).unwrap().is_some();
-        self.writes += usize::from(has_written);
-        (result, has_written)
+        }
     }
 
+    /// Runs a transaction as the daemon does, so it edits its keys in place if it can. Returns true
+    /// if it has written.
+    fn commit<R>(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> R) -> (R, bool) {
+        if self.always_stages {
+            let before = self.writes;
+            return (self.transact(run), self.writes > before);
+        }
+        let meter = self.meter.clone();
+        let Ok(done) = self.writer(&mut NoPeers).transact(Order::Table, |transaction| {
+            meter.iter().for_each(|meter| transaction.set_meter(meter.clone()));
+            Ok::<_, Infallible>((run(transaction), transaction.is_direct()))
+        });
+        let ((result, is_direct), last) = done.unwrap();
+        self.direct_writes += usize::from(is_direct && last.is_some());
+        self.writes += usize::from(last.is_some());
+        (result, last.is_some())
+    }
+
+    /// Runs a staged transaction.
     pub fn transact<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
-        self.commit(run).0
+        let meter = self.meter.clone();
+        let mut outbox = NoPeers;
+        let mut writer = self.writer(&mut outbox);
+        let mut transaction = writer.begin();
+        meter.into_iter().for_each(|meter| transaction.set_meter(meter));
+        let result = run(&mut transaction);
+        let last = writer.commit(transaction.finish(), Order::Table).unwrap();
+        self.writes += usize::from(last.is_some());
+        result
     }
 
     /// Executes a command alone, and returns its reply. Checks that it keeps to its route.
@@ -154,6 +181,7 @@ impl Database {
         assert!(spec.takes(args.len()), "{line}");
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
+            reply.truncate(0);
             Executor::new(&Host::new(&TABLE), header).execute(at, spec, args, &mut reply)
         });
         assert!(!has_written || spec.route(args) != Route::Read, "{line}");
@@ -177,7 +205,7 @@ impl Database {
     ) -> Result<(Vec<String>, Notes), Failure> {
         let mut call = Call::new(header);
         lines.iter().for_each(|line| call.push(command(line).args()));
-        let answer = self.transact(|at| serve(at, &Host::new(&TABLE), call.bytes()));
+        let (answer, _) = self.commit(|at| serve(at, &Host::new(&TABLE), call.bytes()));
         let Answer { replies, notes } = Answer::parse(&answer)?;
         let replies = replies.map(|ended| match ended {
             Ended::Replied(reply) => show(reply),
@@ -189,6 +217,28 @@ impl Database {
     /// Executes commands in EXEC, and returns their replies.
     pub fn exec(&mut self, lines: &[&str]) -> Vec<String> {
         self.call(&Header::default().for_exec(), lines).unwrap().0
+    }
+
+    /// Checks the core's live dots and its count of records against the store. First frees the
+    /// records that range tombstones have deleted.
+    pub fn check_derived_state(&mut self) {
+        while self.table.free_cleared() {}
+        let origins = self.table.origins();
+        let mut versions = 0;
+        let mut values = 0;
+        self.table.store().walk_all(&mut |record, entry| {
+            assert!(origins.is_live(entry.dot), "{}", quote(record));
+            assert!(entry.dot.seq <= self.table.last_written(), "{}", quote(record));
+            versions += 1;
+            values += usize::from(entry.value.is_some());
+        });
+        assert_eq!((origins.live_count(ME), self.table.len()), (versions, values));
+        assert_eq!(self.reader.bytes() == 0, versions == 0);
+    }
+
+    /// Returns the store's count of keys, which includes those that have expired.
+    pub fn stored_keys(&self) -> usize {
+        tombolo_data::Records::keys(&self.reader)
     }
 
     /// Returns the value and the expiry of every key.

@@ -314,8 +314,15 @@ impl ConcurrentStore {
         // A key that loses its collection must be busy before the table stops counting it.
         let mut stored: Vec<_> =
             (0..self.edits.keys.len()).map(|number| self.store_busy_entry(number)).collect();
-        for (open, (_, [before, after], _)) in self.edits.keys.iter().zip(&stored) {
-            self.records.account(&self.edits.key_bytes[open.bytes.clone()], *before, *after);
+        // Readers skip the lookup while the table counts no collection. So the gains come first, or
+        // a reader could miss both keys of a `RENAME`.
+        for has_collection in [true, false] {
+            for (open, (_, [before, after], _)) in self.edits.keys.iter().zip(&stored) {
+                if after.has_collection() == has_collection {
+                    let key = &self.edits.key_bytes[open.bytes.clone()];
+                    self.records.account(key, *before, *after);
+                }
+            }
         }
         for (open, (closed, _, busy)) in self.edits.keys.iter().zip(stored.drain(..)) {
             let key = &self.edits.key_bytes[open.bytes.clone()];
@@ -356,11 +363,18 @@ impl ConcurrentStore {
         let (closed, [before, after], entry) = self.close_key(number);
         let open = &self.edits.keys[number];
         let key = &self.edits.key_bytes[open.bytes.clone()];
-        self.records.account(key, before, after);
+        // Readers skip the lookup while the table counts no collection, so the count must cover a
+        // collection for as long as the map has it.
+        if after.has_collection() {
+            self.records.account(key, before, after);
+        }
         match entry {
             Some(Some(entry)) => self.writer.place_hashed(open.hash, key).put(entry),
             Some(None) => self.writer.place_hashed(open.hash, key).remove(),
             None => {}
+        }
+        if !after.has_collection() {
+            self.records.account(key, before, after);
         }
         closed
     }

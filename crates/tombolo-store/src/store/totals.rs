@@ -51,6 +51,12 @@ impl KeyTotals {
     pub(crate) fn has_string(&self) -> bool {
         self.shape.has_string
     }
+
+    /// Returns true if the key has a collection record.
+    #[inline]
+    pub(crate) fn has_collection(&self) -> bool {
+        self.shape.collection.is_some()
+    }
 }
 
 impl ConcurrentStore {

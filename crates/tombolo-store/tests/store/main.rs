@@ -6,6 +6,7 @@ mod captures;
 mod collections;
 mod common;
 mod contract;
+mod direct;
 mod entries;
 mod eviction;
 mod fields;

@@ -370,6 +370,9 @@ impl TransactionBatch<'_> {
     /// transactions of the batch. If the write has to go to the leader, that is an outcome and not
     /// an error.
     ///
+    /// The transaction edits its keys in place if it can, and readers of those keys wait for it. So
+    /// `run` must be short, and must not read the table except through the transaction.
+    ///
     /// # Errors
     ///
     /// [`WriteError`], or the error of `run`. This transaction has changed nothing then. The
@@ -381,7 +384,7 @@ impl TransactionBatch<'_> {
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<LocalOutcome<R>, E> {
         self.table().must_not_be_typed()?;
-        self.run_locally(order, |transaction| {
+        self.run_locally(order, Locking::EditInPlace, |transaction| {
             transaction.show_sets();
             run(transaction)
         })
@@ -466,7 +469,8 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
-            let outcome = self.transactions().run_locally(request.order, &mut request.run)?;
+            let outcome =
+                self.transactions().run_locally(request.order, Locking::Hold, &mut request.run)?;
             if let LocalOutcome::Committed(receipt, output) = outcome {
                 let acked = self.all_acknowledged(receipt, ack, timeout).await;
                 return Ok(Committed { output, acked });
@@ -488,7 +492,7 @@ impl RawTable {
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
-        match self.transactions().run_locally(order, run)? {
+        match self.transactions().run_locally(order, Locking::Hold, run)? {
             LocalOutcome::Committed(receipt, output) => Ok((receipt, output)),
             LocalOutcome::Forward(ForwardReason::NotLeader) => Err(WriteError::NotLeader.into()),
             LocalOutcome::Forward(ForwardReason::Paused) => Err(WriteError::Paused.into()),
@@ -546,6 +550,7 @@ impl TransactionBatch<'_> {
     fn run_locally<R, E: From<WriteError>>(
         &mut self,
         order: Order,
+        locking: Locking,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<LocalOutcome<R>, E> {
         let table = self.table();
@@ -568,19 +573,34 @@ impl TransactionBatch<'_> {
             let must_queue = table.state.access.route(rules, order) == Route::Leader;
             writer.may_write(order).err().or(must_queue.then_some(Refusal::NotLeader)).map(refuse)
         };
-        let guarded_run = |transaction: &mut Transaction<'_>| {
+        let mut guarded_run = |transaction: &mut Transaction<'_>| {
             table.apply_guard(transaction);
             run(transaction)
         };
+        let committed = |output, seq: Option<u64>| {
+            Ok(LocalOutcome::Committed(seq.map(|it| table.receipt(it)), output))
+        };
+        if locking == Locking::EditInPlace && !rules.has_function {
+            return self.with_writer(|writer| {
+                if let Some(early) = admit(writer) {
+                    return early;
+                }
+                let checked_run = |transaction: &mut Transaction<'_>| {
+                    let output = guarded_run(transaction);
+                    transaction.check_decided().or(Err(WriteError::Unresolved))?;
+                    output
+                };
+                let done = writer.transact(order, checked_run)?;
+                done.map_or_else(refuse, |(output, seq)| committed(output, seq))
+            });
+        }
         let locking = if rules.has_function { Locking::AvoidForResolver } else { Locking::Hold };
         self.run_and_commit(locking, admit, guarded_run, |writer, draft, result| match result {
             Err(UnresolvedConflict) => Some(Err(WriteError::Unresolved.into())),
             // An error counts only if the reads that led to it are still valid.
             Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
             Ok(Ok(output)) => match writer.commit(draft, order) {
-                Ok(seq) => {
-                    Some(Ok(LocalOutcome::Committed(seq.map(|it| table.receipt(it)), output)))
-                }
+                Ok(seq) => Some(committed(output, seq)),
                 Err(Refusal::Changed) => None,
                 Err(refusal) => Some(refuse(refusal)),
             },
@@ -968,6 +988,9 @@ pub(super) struct WriteTime {
 /// other writers, and the links that bring the writes of peers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Locking {
+    /// Hold the lock, and edit the keys in place if the table allows that. Readers of those keys
+    /// wait meanwhile, so this is not for the code of an application.
+    EditInPlace,
     /// The transaction is short, and runs under the lock.
     Hold,
     /// The transaction is short, but may call the application's resolver, which may be slow.

@@ -1,0 +1,287 @@
+//! Direct transactions: edits in place, their rollback, and what readers see meanwhile.
+
+use crate::common::{NOW, beside};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use tombolo_core::{Consistency, Entry, Epochs, Incarnation, Limits, Millis, OpRef, Store};
+use tombolo_core::{Table, TableConfig};
+use tombolo_data::{Collection, Keyspace, Order, Outbox, Pressure, Records, Rules};
+use tombolo_data::{Transaction, TransactionError, Writer};
+use tombolo_store::{ConcurrentStore, Reader};
+
+type Done = Result<(), TransactionError>;
+
+/// Numbers of fields that make a small hash and a large one.
+const SMALL: usize = 2;
+const LARGE: usize = 600;
+
+/// A value that makes a hash large although it has few fields.
+const LONG: [u8; 3_000] = [7; 3_000];
+
+struct NoPeers;
+
+impl Outbox for NoPeers {
+    fn add(&mut self, _: &OpRef<'_>) {}
+
+    fn send(&mut self, _: u64, _: bool) {}
+}
+
+struct Database {
+    table: Table<ConcurrentStore>,
+    keyspace: Keyspace,
+    reader: Reader,
+    /// The time of the last transaction. It advances, so that no HLC timestamp gets ahead of it.
+    now: Millis,
+}
+
+/// All that a rollback has to restore.
+#[derive(PartialEq, Debug)]
+struct State {
+    versions: Vec<(Vec<u8>, Entry)>,
+    keys: usize,
+    collections: usize,
+    deadlines: usize,
+    last_written: u64,
+    fingerprint: u64,
+}
+
+impl Database {
+    fn new() -> Database {
+        let config = TableConfig::database(Consistency::Eventual);
+        let (store, reader) = tombolo_store::Records::open(tombolo_store::Order::Hashed, 0);
+        let table =
+            Table::new(Incarnation(1), store, Limits::default(), &config, Epochs::default());
+        Database { table, keyspace: Keyspace::new(Rules::of(&config)), reader, now: NOW }
+    }
+
+    /// Returns a table with the string `text`, and with `fields` fields in `hash`.
+    fn filled(fields: usize) -> Database {
+        let mut database = Database::new();
+        database.write(|at| {
+            at.put(b"text", b"old", None)?;
+            put_fields(at, b"hash", fields, b"old")
+        });
+        database
+    }
+
+    /// Runs a transaction, which must stay direct.
+    fn try_write(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> Done) -> Done {
+        self.now = Millis(self.now.0 + 1);
+        let mut writer = Writer {
+            table: &mut self.table,
+            keyspace: &mut self.keyspace,
+            records: &self.reader,
+            neighbours: &(),
+            outbox: &mut NoPeers,
+            now: self.now,
+            pressure: Pressure::None,
+            room: usize::MAX,
+            has_stalled: false,
+        };
+        let done = writer.transact(Order::Table, |at| {
+            let done = run(at);
+            assert!(at.is_direct());
+            done
+        });
+        done.map(|committed| assert!(committed.is_ok()))
+    }
+
+    fn write(&mut self, run: impl FnMut(&mut Transaction<'_>) -> Done) {
+        self.try_write(run).unwrap();
+    }
+
+    fn state(&self) -> State {
+        let mut versions = Vec::new();
+        self.table.store().walk_all(&mut |key, it| versions.push((key.to_vec(), it.to_entry())));
+        versions.sort_by(|one, other| one.0.cmp(&other.0));
+        State {
+            versions,
+            keys: self.reader.keys(),
+            collections: self.reader.collections().len(),
+            deadlines: self.reader.due(None, Millis(u64::MAX), 10).len(),
+            last_written: self.table.last_written(),
+            fingerprint: self.table.fingerprint(),
+        }
+    }
+}
+
+fn put_fields(at: &mut Transaction<'_>, key: &[u8], count: usize, value: &[u8]) -> Done {
+    let mut hash = at.hash_mut(key)?;
+    (0..count).try_for_each(|name| hash.insert(&name.to_be_bytes(), value, None).map(drop))
+}
+
+fn remove_fields(at: &mut Transaction<'_>, key: &[u8], count: usize) -> Done {
+    let mut hash = at.hash_mut(key)?;
+    (0..count).try_for_each(|name| hash.remove(&name.to_be_bytes()).map(drop))
+}
+
+fn values(hash: &dyn Collection) -> Vec<Vec<u8>> {
+    hash.range(0..hash.count()).map(|field| field.value().to_vec()).collect()
+}
+
+fn stored_values(reader: &Reader, key: &[u8]) -> Vec<Vec<u8>> {
+    reader.collection(key, NOW).map_or_else(Vec::new, |hash| values(&*hash))
+}
+
+/// Changes, creates and deletes keys of a [filled](Database::filled) table.
+fn change_all(at: &mut Transaction<'_>, fields: usize) -> Done {
+    put_fields(at, b"hash", fields + 1, b"newer")?;
+    at.set_expiry(b"hash", Some(at.now() + std::time::Duration::from_secs(60)))?;
+    remove_fields(at, b"hash", fields)?;
+    at.delete(b"text")?;
+    put_fields(at, b"text", 1, &LONG)?;
+    at.put(b"other", b"new", None)
+}
+
+fn check_rollback(fields: usize) {
+    let mut database = Database::filled(fields);
+    let before = database.state();
+    let fail = |at: &mut Transaction<'_>| {
+        change_all(at, fields).unwrap();
+        Err(TransactionError::WrongType)
+    };
+    assert!(database.try_write(fail).is_err());
+    assert_eq!(database.state(), before);
+
+    database.write(|at| {
+        at.put(b"first", b"", None)?;
+        assert!(at.attempt(fail).is_err());
+        at.delete(b"first").map(drop)
+    });
+    let after = database.state();
+    assert_eq!(after.versions.iter().filter(|it| it.0 != b"first").count(), before.versions.len());
+    assert!(before.versions.iter().all(|version| after.versions.contains(version)));
+    assert_eq!((after.keys, after.last_written), (before.keys, before.last_written + 2));
+
+    // The pages of a large hash may have split, so only an empty table has exact bytes.
+    database.write(|at| {
+        remove_fields(at, b"hash", fields)?;
+        at.delete(b"text").map(drop)
+    });
+    assert_eq!((database.reader.keys(), database.reader.bytes()), (0, 0));
+}
+
+fn check_snapshot(fields: usize) {
+    let mut database = Database::filled(fields);
+    let snapshot = database.reader.collection(b"hash", NOW).unwrap();
+    database.write(|at| put_fields(at, b"hash", fields, b"new"));
+    assert_eq!(values(&*snapshot), vec![b"old"; fields]);
+    assert_eq!(stored_values(&database.reader, b"hash"), vec![b"new"; fields]);
+}
+
+fn check_panic(fields: usize) {
+    let mut database = Database::filled(fields);
+    let before = database.state();
+    let panics = |at: &mut Transaction<'_>| -> Done {
+        change_all(at, fields).unwrap();
+        std::panic::panic_any(fields)
+    };
+    let payload = catch_unwind(AssertUnwindSafe(|| database.write(panics))).unwrap_err();
+    assert_eq!(payload.downcast_ref(), Some(&fields));
+    assert_eq!(stored_values(&database.reader, b"hash"), vec![b"old"; fields]);
+    assert_eq!(database.state(), before);
+    database.write(|at| change_all(at, fields));
+}
+
+/// Each transaction writes its round to all fields of two hashes, and to a string between them.
+fn check_readers(fields: usize) {
+    let mut database = Database::new();
+    let reader = database.reader.clone();
+    let mut write = |round: u64| {
+        let put = |at: &mut Transaction<'_>, value: u64| {
+            put_fields(at, b"first", fields, &value.to_be_bytes())?;
+            at.put(b"text", &value.to_be_bytes(), None)?;
+            put_fields(at, b"last", fields, &value.to_be_bytes())
+        };
+        database.write(|at| put(at, round));
+        let undone = database.try_write(|at| put(at, u64::MAX).and(Err(TransactionError::Halted)));
+        assert!(undone.is_err());
+    };
+    write(0);
+    let mut latest = 0;
+    beside(write, || {
+        for key in [&b"first"[..], b"last", b"text", b"first", b"text", b"last"] {
+            let text = crate::common::read(&reader, key);
+            let all = text.map_or_else(|| stored_values(&reader, key), |text| vec![text; fields]);
+            assert_eq!(all, vec![all[0].clone(); fields]);
+            let round = u64::from_be_bytes(all[0][..].try_into().unwrap());
+            assert!((latest..u64::MAX).contains(&round), "{round} after {latest}");
+            latest = round;
+        }
+    });
+}
+
+/// The tests that are short enough for Miri.
+mod small {
+    use super::*;
+
+    #[test]
+    fn a_rollback_restores_versions_totals_and_dots() {
+        check_rollback(SMALL);
+    }
+
+    #[test]
+    fn an_earlier_snapshot_does_not_change() {
+        check_snapshot(SMALL);
+    }
+
+    #[test]
+    fn a_panic_releases_the_keys() {
+        check_panic(SMALL);
+    }
+
+    #[test]
+    fn readers_never_see_part_of_a_transaction() {
+        check_readers(SMALL);
+    }
+
+    #[test]
+    fn an_unshared_key_is_edited_without_a_new_record() {
+        let mut database = Database::filled(SMALL);
+        // A copy is allocated while the old record exists, so it has another address.
+        let address = |it: &Database| it.reader.collection(b"hash", NOW).unwrap().key().as_ptr();
+        let before = address(&database);
+        database.write(|at| put_fields(at, b"hash", 1, b"new"));
+        assert_eq!(address(&database), before);
+        assert_eq!(stored_values(&database.reader, b"hash"), [b"new", b"old"]);
+
+        let _shared = database.reader.collection(b"hash", NOW);
+        database.write(|at| put_fields(at, b"hash", 1, b"end"));
+        assert_ne!(address(&database), before);
+    }
+}
+
+#[test]
+fn a_rollback_restores_a_large_hash() {
+    check_rollback(LARGE);
+}
+
+#[test]
+fn an_earlier_snapshot_of_a_large_hash_does_not_change() {
+    check_snapshot(LARGE);
+}
+
+#[test]
+fn a_panic_releases_a_large_hash() {
+    check_panic(LARGE);
+}
+
+#[test]
+fn readers_never_see_part_of_a_transaction_on_large_hashes() {
+    check_readers(LARGE);
+}
+
+#[test]
+fn a_key_that_changes_between_a_string_and_a_large_hash_is_never_missing() {
+    let mut database = Database::new();
+    let reader = database.reader.clone();
+    let mut write = |_| {
+        database.write(|at| at.delete(b"key").and_then(|_| put_fields(at, b"key", 1, &LONG)));
+        database.write(|at| at.put(b"key", b"text", None));
+    };
+    write(0);
+    beside(write, || {
+        reader.key(b"key", NOW, &mut |string, hash| {
+            assert_ne!(string.is_some(), hash.is_some_and(|hash| hash.count() > 0));
+        });
+    });
+}
