@@ -15,14 +15,27 @@ const EMPTY: u16 = u16::MAX;
 pub struct CommandTable {
     specs: Vec<Spec>,
     /// Open-addressing hash table from the names of commands to their numbers.
-    index: [u16; SLOTS],
+    index: [Slot; SLOTS],
+}
+
+/// A place in the index of a [`CommandTable`].
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The [digest](digest_of) of the command's name.
+    digest: u64,
+    /// The number of the command, or [`EMPTY`].
+    number: u16,
+    /// The length of the name, if no other string of that length has its digest, case aside. That
+    /// is so for names of up to eight letters, which then need no further comparison.
+    unique_length: Option<u8>,
 }
 
 impl CommandTable {
     /// Builds the table from the rows of this crate and those of the server. The row of a
     /// subcommand follows that of its command, and inherits its categories.
     pub fn new(server: impl IntoIterator<Item = Spec>) -> CommandTable {
-        let mut table = CommandTable { specs: Vec::new(), index: [EMPTY; SLOTS] };
+        let empty = Slot { digest: 0, number: EMPTY, unique_length: None };
+        let mut table = CommandTable { specs: Vec::new(), index: [empty; SLOTS] };
         for (group, rows) in GROUPS {
             for mut spec in rows.iter().copied() {
                 spec.group = *group;
@@ -52,11 +65,15 @@ impl CommandTable {
             spec.categories = spec.categories.or(command.categories);
         } else {
             assert!(spec.name.len() <= NAME_LIMIT);
-            let mut slot = slot_of(spec.name.as_bytes());
-            while self.index[slot] != EMPTY {
+            let name = spec.name.as_bytes();
+            let digest = digest_of(name);
+            let mut slot = slot_of(digest);
+            while self.index[slot].number != EMPTY {
                 slot = (slot + 1) % SLOTS;
             }
-            self.index[slot] = spec.number;
+            let is_unique = name.len() <= 8 && name.iter().all(u8::is_ascii_lowercase);
+            let unique_length = is_unique.then_some(name.len() as u8);
+            self.index[slot] = Slot { digest, number: spec.number, unique_length };
         }
         self.specs.push(spec);
     }
@@ -88,12 +105,14 @@ impl CommandTable {
         if name.len() > NAME_LIMIT {
             return None;
         }
-        let mut slot = slot_of(name);
+        let wanted = digest_of(name);
+        let mut slot = slot_of(wanted);
         loop {
+            let Slot { digest, number, unique_length } = self.index[slot];
             // An empty slot holds the number of no command.
-            let spec = self.by_number(self.index[slot])?;
-            let is_same = |(own, got): (u8, &u8)| own == got.to_ascii_lowercase();
-            if spec.name.len() == name.len() && spec.name.bytes().zip(name).all(is_same) {
+            let spec = self.by_number(number)?;
+            if digest == wanted && (unique_length == Some(name.len() as u8) || is_named(spec, name))
+            {
                 return Some(spec);
             }
             slot = (slot + 1) % SLOTS;
@@ -167,13 +186,31 @@ impl CommandTable {
     }
 }
 
+#[inline(never)]
+fn is_named(spec: &Spec, name: &[u8]) -> bool {
+    spec.name.as_bytes().eq_ignore_ascii_case(name)
+}
+
+/// Returns the first and the last four bytes of a name, or all bytes of a shorter one. Letters
+/// differ from their capitals in one bit, which is set in every byte.
 #[inline]
-fn slot_of(name: &[u8]) -> usize {
-    // Letters differ from their capitals in one bit.
-    let folded = name.iter().fold(0_u64, |all, byte| all.rotate_left(5) ^ u64::from(byte | 0x20));
+fn digest_of(name: &[u8]) -> u64 {
+    let bytes = match (name.first_chunk(), name.last_chunk(), name) {
+        (Some(first), Some(last), _) => {
+            u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last))
+        }
+        (_, _, []) => 0,
+        _ => {
+            u64::from(u32::from_le_bytes([name[0], name[name.len() / 2], name[name.len() - 1], 0]))
+        }
+    };
+    bytes | 0x2020_2020_2020_2020
+}
+
+#[inline]
+fn slot_of(digest: u64) -> usize {
     // Fibonacci hashing: the multiplication spreads the name over the top bits, which are the slot.
-    let mixed = folded.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed >> 54) as usize
+    (digest.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54) as usize
 }
 
 #[cfg(test)]

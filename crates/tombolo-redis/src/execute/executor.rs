@@ -188,21 +188,24 @@ impl<'e> Executor<'e> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
         transaction.show_sets();
-        let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
-            && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
-        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
-            overseer.begin_removal();
-        }
+        // Only a long transaction has an overseer.
+        let borrows = transaction.meter().and_then(Meter::overseer).is_some()
+            && self.begin_removal(transaction, spec, args);
         let done = transaction.attempt(|transaction| {
             transaction.meter().inspect(|meter| meter.earn(COMMAND + args.len(), args.size()));
             let charged = transaction.charge(WORD * args.len() as u64, args.size());
-            let called =
-                charged.map_err(Failure::from).and_then(|()| match self.has_manners(spec) {
-                    true => self.call_with_manners(transaction, spec, args, reply),
-                    false => self.call(transaction, spec, args, reply),
-                });
+            let called = match charged {
+                Err(error) => Err(error.into()),
+                Ok(()) if self.has_manners(spec) => {
+                    self.call_with_manners(transaction, spec, args, reply)
+                }
+                Ok(()) => self.call(transaction, spec, args, reply),
+            };
             // After a halt the command has read too little, whatever it makes of that.
-            let executed = halt_of(transaction).map_or(called, Err)?;
+            if let Some(halt) = halt_of(transaction) {
+                return Err(halt);
+            }
+            let executed = called?;
             // Undo the writes, or the client would lose the elements that the command has removed.
             match reply.has_overflowed() {
                 true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
@@ -220,6 +223,17 @@ impl<'e> Executor<'e> {
             self.notes.messages.truncate(messages);
         }
         done
+    }
+
+    /// Lets a command that only removes data borrow memory. Returns false for any other command.
+    #[cold]
+    fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
+        let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
+            && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
+        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
+            overseer.begin_removal();
+        }
+        borrows
     }
 
     /// Returns true if a command has more to do than to run.

@@ -10,6 +10,7 @@ pub struct Span {
 
 impl Span {
     /// Creates the span of `length` bytes from `start` on.
+    #[inline]
     pub fn new(start: usize, length: usize) -> Span {
         Span { start: start as u32, length: length as u32 }
     }
@@ -30,12 +31,14 @@ pub struct Args<'a> {
 
 impl<'a> Args<'a> {
     /// The words of `bytes` at the positions `spans`.
+    #[inline]
     pub fn new(bytes: &'a [u8], spans: &'a [Span]) -> Args<'a> {
         Args { bytes, spans }
     }
 
     /// Number of words, including the name.
     #[expect(clippy::len_without_is_empty, reason = "a command has at least its name")]
+    #[inline]
     pub fn len(self) -> usize {
         self.spans.len()
     }
@@ -65,6 +68,7 @@ impl<'a> Args<'a> {
     }
 
     /// True if a word from `index` on is `option`, in any case.
+    #[inline]
     pub fn has_option(self, index: usize, option: &str) -> bool {
         self.from(index).any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
     }
@@ -75,6 +79,7 @@ impl<'a> Args<'a> {
     }
 
     /// The words from `index` on. Empty if there are fewer.
+    #[inline]
     pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
         self.spans.get(index..).unwrap_or_default().iter().map(move |span| span.of(self.bytes))
     }

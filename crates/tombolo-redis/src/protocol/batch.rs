@@ -43,6 +43,7 @@ struct ParsedCommand {
 }
 
 impl RequestBatch {
+    #[inline]
     pub(super) fn clear(&mut self) {
         self.commands.clear();
         self.spans.clear();
@@ -98,6 +99,7 @@ pub struct Requests<'a> {
 }
 
 impl<'a> Requests<'a> {
+    #[inline]
     pub(super) fn new(batch: &'a RequestBatch, input: &'a [u8]) -> Requests<'a> {
         Requests { batch, input, remaining: &batch.commands, used: 0 }
     }

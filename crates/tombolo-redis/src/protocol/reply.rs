@@ -82,11 +82,13 @@ impl Reply {
     }
 
     /// True if the current command's reply exceeded its limit, and is therefore incomplete.
+    #[inline]
     pub fn has_overflowed(&self) -> bool {
         self.overflowed
     }
 
     /// True if the current command has answered with pushes, as SUBSCRIBE does.
+    #[inline]
     pub fn has_pushed(&self) -> bool {
         self.pushed
     }
@@ -103,6 +105,7 @@ impl Reply {
 
     /// Size of the buffer in bytes, which is the offset of the next reply.
     #[expect(clippy::len_without_is_empty, reason = "the length serves as an offset")]
+    #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -154,11 +157,13 @@ impl Reply {
     }
 
     /// An integer reply.
+    #[inline]
     pub fn integer(&mut self, value: i64) {
         self.line(b':', Buffer::new().format(value).as_bytes());
     }
 
     /// A count as an integer reply.
+    #[inline]
     pub fn count(&mut self, value: usize) {
         self.integer(i64::try_from(value).unwrap_or(i64::MAX));
     }
@@ -179,6 +184,7 @@ impl Reply {
     }
 
     /// A string, or null if there is none.
+    #[inline]
     pub fn bulk_or_null(&mut self, value: Option<&[u8]>) {
         match value {
             Some(value) => self.bulk(value),
@@ -217,6 +223,7 @@ impl Reply {
     }
 
     /// The null reply, for a missing value.
+    #[inline]
     pub fn null(&mut self) {
         self.bytes.extend_from_slice(match self.protocol {
             Protocol::Resp2 => b"$-1\r\n",

@@ -185,3 +185,22 @@ fn categories_follow_from_the_row_of_a_command() {
         assert_eq!(found.join(" "), expected, "{name}");
     }
 }
+
+#[test]
+fn a_name_that_differs_in_more_than_its_case_is_unknown() {
+    let table = super::CommandTable::new([]);
+    for spec in table.commands() {
+        let name = spec.name.as_bytes();
+        assert_eq!(table.find(&name.to_ascii_uppercase()).map(|it| it.name), Some(spec.name));
+        for at in 0..name.len() {
+            let mut others = vec![[&name[..=at], &name[at..]].concat()];
+            for bit in 0..8 {
+                others.push([&name[..at], &[name[at] ^ 1 << bit], &name[at + 1..]].concat());
+            }
+            for other in others {
+                let found = table.find(&other).map(|it| it.name.as_bytes());
+                assert!(found.is_none_or(|found| found.eq_ignore_ascii_case(&other)), "{other:?}");
+            }
+        }
+    }
+}

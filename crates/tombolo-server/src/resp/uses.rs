@@ -81,6 +81,12 @@ impl Sign {
 
 /// Returns true if a key has a word such as `lock`, `redlock` or `mutex`.
 fn is_named_lock(key: &[u8]) -> bool {
+    let key = &key[..key.len().min(SHORT)];
+    // Splitting the key into words takes several times as long as this search.
+    let may_end_word = |byte: &u8| matches!(byte | 0x20, b'k' | b'x');
+    if !key.iter().skip("loc".len()).any(may_end_word) {
+        return false;
+    }
     let is_lock = |word: &[u8]| {
         let ends_with = |end: &str| {
             let start = word.len().checked_sub(end.len());
@@ -90,7 +96,7 @@ fn is_named_lock(key: &[u8]) -> bool {
         (ends_with("lock") || ends_with("locks") || ends_with("mutex"))
             && !others.into_iter().any(ends_with)
     };
-    let words = key[..key.len().min(SHORT)].split(|byte| !byte.is_ascii_alphabetic());
+    let words = key.split(|byte| !byte.is_ascii_alphabetic());
     words.filter(|word| word.len() >= "lock".len()).any(is_lock)
 }
 

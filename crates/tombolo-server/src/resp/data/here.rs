@@ -139,13 +139,15 @@ impl MeteredTransactions<'_> {
         if !self.batch.is_locked() {
             self.work_under_lock = 0;
         }
-        let allowance = shared.turns.allowance_after(self.work_under_lock);
+        let earlier_work = self.work_under_lock;
         let work_under_lock = &mut self.work_under_lock;
         let start = reply.len();
         let mut run = |transaction: &mut Transaction<'_>| {
             // The transaction may run again, for example if another thread has changed its keys.
             reply.truncate(start);
-            meter.allow(transaction, allowance);
+            // The runs of a write may share a hold of the lock. Those of a read never do.
+            let spent = if order.is_some() { *work_under_lock } else { earlier_work };
+            meter.allow(transaction, shared.turns.allowance_after(spent));
             let executed = executor.execute(transaction, spec, args, reply);
             *work_under_lock += meter.count_work(transaction);
             executed

@@ -106,6 +106,7 @@ pub(crate) fn writes(spec: &Spec, args: Args<'_>, stored: Option<&Stored>) -> bo
 
 /// True if a command is a script that has to take the long way: its text is not stored yet, or its
 /// client has a cache.
+#[inline]
 pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let spec::Run::Script(kind) = spec.run else { return false };
     session.tracking.is_some()
