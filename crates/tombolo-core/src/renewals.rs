@@ -18,6 +18,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::mem;
+use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Minimum number of recent deletes that are remembered. Each takes about 15 bytes.
@@ -43,9 +44,15 @@ pub struct Renewals {
 #[derive(Default, Debug)]
 struct Deletes {
     /// A hash of the key and the original of each deleted value.
-    values: BTreeSet<u64>,
+    values: HashTable<u64>,
     /// The last delete of each origin.
     last: VersionVector,
+}
+
+impl Deletes {
+    fn contains(&self, value: u64) -> bool {
+        self.values.find(value, |known| *known == value).is_some()
+    }
 }
 
 /// Renewals of a value that was deleted.
@@ -80,7 +87,7 @@ impl Renewals {
             return self.on_delete(key, event, original, replica);
         }
         let value = hash_of_value(key, original);
-        if self.newer.values.contains(&value) || self.older.values.contains(&value) {
+        if self.newer.contains(value) || self.older.contains(value) {
             self.overtaken.insert((key.into(), original));
         }
     }
@@ -125,7 +132,7 @@ impl Renewals {
             self.given_up += self.older.values.len() as u64;
             self.older = mem::take(&mut self.newer);
         }
-        self.newer.values.insert(value);
+        self.newer.values.entry(value, |known| *known == value, |known| *known).or_insert(value);
         self.newer.last.raise(delete.origin, delete.seq);
     }
 
@@ -194,7 +201,7 @@ mod tests {
         let mut renewals = Renewals::default();
         let count = 3 * REMEMBERED as u64 + 1;
         for seq in 1..=count {
-            renewals.remember(seq, Dot { origin: Incarnation(1), seq });
+            renewals.remember(mix(seq), Dot { origin: Incarnation(1), seq });
         }
         renewals.forget_stable(|_| 0);
         assert_eq!(renewals.len(), REMEMBERED + 1);

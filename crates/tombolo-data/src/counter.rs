@@ -3,7 +3,7 @@
 //! In a table without collections an increment writes the new total, and the later total wins.
 
 use crate::editor::Increment;
-use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Total, as_integer};
+use crate::encoding::{CollectionType, Lifetime, PartKey, Total, as_integer};
 use crate::error::TransactionError;
 use crate::long_double::LongDouble;
 use crate::records::{Collection, Found};
@@ -20,6 +20,17 @@ pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
     number.checked_add(by).ok_or(TransactionError::OutOfRange)
 }
 
+/// Returns the integer that readers see if `total` is added to `base`. For whole numbers that needs
+/// no detour through the digits of the result.
+#[inline]
+pub(crate) fn shown_integer(total: Total, base: Option<&[u8]>) -> Done<i64> {
+    let whole = i64::try_from(total.exact.whole).ok().filter(|it| total == Total::from(*it));
+    match whole.map(|whole| integer_plus(base, whole)) {
+        Some(Ok(sum)) => Ok(sum),
+        _ => integer_plus(Some(&total.added_to(base)), 0),
+    }
+}
+
 /// Returns the digits of the floating-point number `text` plus `by`. A missing text counts as 0.
 pub(crate) fn float_plus(text: Option<&[u8]>, by: LongDouble) -> Done<String> {
     let sum = LongDouble::parse(text.unwrap_or(b"0")).ok_or(TransactionError::NotAFloat)? + by;
@@ -27,11 +38,11 @@ pub(crate) fn float_plus(text: Option<&[u8]>, by: LongDouble) -> Done<String> {
 }
 
 /// The outcome of an increment.
-struct Increased<N> {
+struct Increased<N, S> {
     /// The number that the key must show.
     sum: N,
-    /// The digits that readers will see. `None` if the table has no counters.
-    digits: Option<Bytes<'static>>,
+    /// The number that readers will see. `None` if the table has no counters.
+    shown: Option<S>,
     expires: Option<SystemTime>,
 }
 
@@ -43,10 +54,16 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::NotAnInteger`], [`TransactionError::OutOfRange`], and those of a write.
     pub fn add(&mut self, key: &[u8], by: i64) -> Done<i64> {
-        let Increased { sum, digits, expires } =
-            self.increase(key, Total::from(by), |text| integer_plus(text, by))?;
+        let add = |before: Option<Total>, base: Option<&[u8]>| match before {
+            Some(it) => {
+                shown_integer(it, base)?.checked_add(by).ok_or(TransactionError::OutOfRange)
+            }
+            None => integer_plus(base, by),
+        };
+        let Increased { sum, shown, expires } =
+            self.increase(key, Total::from(by), add, shown_integer)?;
         // A counter with float increments cannot show every integer, so it is set instead.
-        if digits.is_none_or(|digits| integer_plus(Some(&digits), 0) != Ok(sum)) {
+        if shown != Some(Ok(sum)) {
             self.put(key, sum.to_string().as_bytes(), expires)?;
         }
         Ok(sum)
@@ -72,9 +89,9 @@ impl Transaction<'_> {
     pub fn add_up_to(&mut self, key: &[u8], sum: &str) -> Done<Vec<u8>> {
         let before = self.get(key)?;
         let by = Total::step_between(before.as_deref(), sum);
-        let Increased { digits, expires, .. } =
-            self.increase(key, by.unwrap_or_default(), |_| Ok(()))?;
-        if let Some(digits) = digits.filter(|it| by.is_some() && self.is_near_enough(it, sum)) {
+        let Increased { shown, expires, .. } =
+            self.increase(key, by.unwrap_or_default(), |_, _| Ok(()), Total::added_to)?;
+        if let Some(digits) = shown.filter(|it| by.is_some() && self.is_near_enough(it, sum)) {
             return Ok(digits.to_vec());
         }
         self.put(key, sum.as_bytes(), expires)?;
@@ -94,18 +111,20 @@ impl Transaction<'_> {
     }
 
     /// Stores an increment of the number under `key`, if the table has counters. `add` gets the
-    /// digits from before, and may refuse the increment.
+    /// total of the earlier increments and the value that was set, and may refuse the increment.
+    /// `show` gets the new total and that value.
     #[inline]
-    fn increase<N>(
+    fn increase<N, S>(
         &mut self,
         key: &[u8],
         by: Total,
-        add: impl FnOnce(Option<&[u8]>) -> Done<N>,
-    ) -> Done<Increased<N>> {
+        add: impl FnOnce(Option<Total>, Option<&[u8]>) -> Done<N>,
+        show: impl FnOnce(Total, Option<&[u8]>) -> S,
+    ) -> Done<Increased<N, S>> {
         if !self.takes_collections() || self.is_reserved(key) {
             return self.string(key, |text| {
-                let sum = add(text.map(Text::bytes))?;
-                Ok(Increased { sum, digits: None, expires: text.and_then(Text::expires) })
+                let sum = add(None, text.map(Text::bytes))?;
+                Ok(Increased { sum, shown: None, expires: text.and_then(Text::expires) })
             })?;
         }
         self.charge_lookup(key)?;
@@ -113,7 +132,7 @@ impl Transaction<'_> {
         let mut increment = Increment::new(by);
         let mut lifetime = None;
         let mut has_sums = false;
-        let (sum, digits, base) = self.read_key(key, |base, found, meter| {
+        let (sum, shown, base) = self.read_key(key, |base, found, meter| {
             let found = found.as_ref().map(Found::get);
             let of = found.and_then(Collection::of);
             has_sums = of == Some(CollectionType::Counter);
@@ -123,12 +142,11 @@ impl Transaction<'_> {
             if text.zip(meter).is_some_and(|(text, meter)| !meter.take(0, text.len())) {
                 return Err(TransactionError::Halted);
             }
-            let sum = match increment.before {
-                Some(before) => add(Some(&before.added_to(text)))?,
-                None if base.is_none() && of.is_some() => return Err(TransactionError::WrongType),
-                None => add(text)?,
-            };
-            Ok((sum, increment.after.added_to(text), base.map(|base| base.expires)))
+            if increment.before.is_none() && base.is_none() && of.is_some() {
+                return Err(TransactionError::WrongType);
+            }
+            let sum = add(increment.before, text)?;
+            Ok((sum, show(increment.after, text), base.map(|base| base.expires)))
         })?;
         self.start.unique = unique;
         self.hits += u64::from(base.is_some() || has_sums);
@@ -143,6 +161,6 @@ impl Transaction<'_> {
         let sums = PartKey::member(CollectionType::Counter, key, &[]);
         self.put_increment(sums, 0, &increment, None)?;
         let expires = deadline.map(|at| self.offset().shown(at));
-        Ok(Increased { sum, digits: Some(digits), expires })
+        Ok(Increased { sum, shown: Some(shown), expires })
     }
 }

@@ -293,13 +293,15 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Adds to the number that a member holds. The increment is stored, not the result, so that the
     /// increments of two islands add up. `check` gets the member from before, and may refuse the
-    /// increment. Returns its result, and the new value.
-    pub(crate) fn add<R>(
+    /// increment. `show` gets the new total of the increments, and the value that was set. Returns
+    /// the results of both.
+    pub(crate) fn add<R, S>(
         &mut self,
         name: &[u8],
         by: Total,
         check: impl FnOnce(Option<&Member<'_>>) -> Done<R>,
-    ) -> Done<(R, Bytes<'static>)> {
+        show: impl FnOnce(Total, Option<&[u8]>) -> S,
+    ) -> Done<(R, S)> {
         self.read_if(State::Written)?;
         self.transaction.charge(LOOKUP, name.len())?;
         let of = self.of;
@@ -313,7 +315,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         let found = found.filter(|_| known.is_some());
         let base = increment.add_to(found, name, (writer, members), &mut unique);
         let set = member.filter(|_| increment.before.is_none()).map(Member::into_value);
-        let value = increment.after.added_to_member(of, base.or(set).as_deref());
+        let shown = show(increment.after, base.or(set).as_deref());
         self.transaction.start.unique = unique;
         let position = known.unwrap_or_else(|| self.next_position(name));
         self.begin()?;
@@ -326,7 +328,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
         let sums = PartKey::increments(of, self.key, name);
         self.transaction.put_increment(sums, position, &increment, expires.flatten())?;
-        Ok((checked, value))
+        Ok((checked, shown))
     }
 
     /// Returns true if the member was stored by the process that commits this transaction.

@@ -1,6 +1,6 @@
 //! Hashes: fields that are strings of their own.
 
-use crate::counter::{float_plus, integer_plus};
+use crate::counter::{float_plus, integer_plus, shown_integer};
 use crate::editor::Editor;
 use crate::encoding::{CollectionType, Total};
 use crate::error::TransactionError;
@@ -60,11 +60,12 @@ impl HashMut<'_, '_> {
 
     /// Does for a field what [`Transaction::add`] does for a key.
     pub fn add(&mut self, field: &[u8], by: i64) -> Done<i64> {
-        let ((sum, expires), digits) = self.0.add(field, Total::from(by), |before| {
+        let check = |before: Option<&Member<'_>>| {
             Ok((integer_plus(before.map(Member::value), by)?, before.and_then(|it| it.expires)))
-        })?;
+        };
+        let ((sum, expires), shown) = self.0.add(field, Total::from(by), check, shown_integer)?;
         // A field with float increments cannot show every integer, so it is set instead.
-        if integer_plus(Some(&digits), 0) != Ok(sum) {
+        if shown != Ok(sum) {
             self.0.insert(field, sum.to_string().as_bytes(), expires)?;
         }
         Ok(sum)
@@ -76,7 +77,7 @@ impl HashMut<'_, '_> {
         let (before, expires) = before.unzip();
         let sum = float_plus(before.as_deref(), by.into())?;
         if let Some(by) = Total::step_between(before.as_deref(), &sum) {
-            let ((), digits) = self.0.add(field, by, |_| Ok(()))?;
+            let ((), digits) = self.0.add(field, by, |_| Ok(()), Total::added_to)?;
             if self.0.transaction.is_near_enough(&digits, &sum) {
                 return Ok(digits.to_vec());
             }

@@ -2,10 +2,10 @@
 
 use crate::editor::Editor;
 use crate::encoding::stream::copied;
-use crate::encoding::{CollectionType, Lifetime, PartKey, Role, Sum, Tally};
+use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
-use crate::records::{Collection, Member};
+use crate::records::{Collection, Found, Member};
 use crate::transaction::Transaction;
 use crate::value::Value;
 use crate::writes::{Kind, Write};
@@ -20,7 +20,28 @@ impl Transaction<'_> {
         if self.has_sets() {
             return self.has_objects(key);
         }
-        self.value(key, |value| !value.is_missing())
+        self.expiry_of(key).is_some()
+    }
+
+    /// Returns the expiry of whatever `key` holds, or `None` if the key is missing. Unlike
+    /// [`Transaction::value`], this takes no snapshot of a collection, and adds up no counter.
+    pub fn expiry_of(&mut self, key: &[u8]) -> Option<Option<SystemTime>> {
+        if self.has_sets() {
+            return self.value(key, |value| (!value.is_missing()).then(|| value.expires()));
+        }
+        if self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            return None;
+        }
+        let now = self.start.now;
+        let deadline = self.read_key(key, |string, found, _| {
+            string.map(|string| string.expires).or_else(|| {
+                let found = found.as_ref().map(Found::get).filter(|it| it.of().is_some())?;
+                Some(found.lifetime().and_then(Lifetime::expires).filter(|at| now < *at))
+            })
+        });
+        self.hits += u64::from(deadline.is_some());
+        self.misses += u64::from(deadline.is_none());
+        Some(deadline?.map(|at| self.offset().shown(at)))
     }
 
     /// Deletes a key, whatever it holds. Returns what [`Transaction::exists`] would have returned.
@@ -95,11 +116,13 @@ impl Transaction<'_> {
     #[inline]
     pub(crate) fn make_way_for_string(&mut self, key: &[u8], lasts: bool) -> Done {
         let now = self.start.now;
-        let facts = |found: &dyn Collection| (found.lifetime(), may_expire_sums(found, now));
-        let Some((lifetime, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
+        let facts = |it: &dyn Collection| (it.lifetime(), it.of(), may_expire_sums(it, now));
+        let Some((lifetime, of, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
             return Ok(());
         };
-        self.remove_members(key)?;
+        if of.is_some() {
+            self.remove_members(key)?;
+        }
         // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
         if lasts && may_expire && !self.is_sparing() {
             self.put_lifetime(key, lifetime, None)?;
@@ -256,16 +279,18 @@ impl Transaction<'_> {
         record: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let size =
-            self.record(record, |entry| entry.and_then(|it| it.value).map_or(0, <[u8]>::len));
-        self.charge(0, size)?;
+        let size = self.record(record, |entry| Some(entry?.value?.len()));
+        self.charge(0, size.unwrap_or(0))?;
+        if size.is_none() {
+            return Ok(());
+        }
         // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
         let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
             let owner = entry.owner();
             let kind =
                 if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
-            Some((entry.value?.to_vec(), kind))
+            Some((Bytes::copied(entry.value?), kind))
         };
         let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
             return Ok(());

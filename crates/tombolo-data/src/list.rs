@@ -4,7 +4,7 @@ use crate::editor::{Editor, charge_visit};
 use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::records::Member;
+use crate::records::{Collection, Member};
 use crate::transaction::Transaction;
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -40,6 +40,11 @@ impl ListMut<'_, '_> {
         self.0.members()
     }
 
+    /// Returns the number of elements.
+    pub fn count(&mut self) -> Done<usize> {
+        Ok(self.0.current()?.0.map_or(0, Collection::count))
+    }
+
     /// Pushes elements one after the other. Returns the new length.
     pub fn push<'e>(&mut self, end: End, elements: impl Iterator<Item = &'e [u8]>) -> Done<usize> {
         self.0.push(end, elements)
@@ -68,14 +73,14 @@ impl ListMut<'_, '_> {
         Ok(count)
     }
 
-    /// Removes one of [`ListMut::elements`].
-    pub fn remove(&mut self, element: &Member<'_>) -> Done {
-        self.0.remove_known(element.name())
+    /// Removes the element with this [name](Member::name), which must be in the list.
+    pub fn remove(&mut self, name: &[u8]) -> Done {
+        self.0.remove_known(name)
     }
 
-    /// Gives one of [`ListMut::elements`] another value.
-    pub fn replace(&mut self, element: &Member<'_>, value: &[u8]) -> Done {
-        self.0.put(element.name(), value, None)
+    /// Overwrites the element with this [name](Member::name), which must be in the list.
+    pub fn replace(&mut self, name: &[u8], value: &[u8]) -> Done {
+        self.0.put(name, value, None)
     }
 
     /// Inserts an element so that it has the rank `rank`, or is the last if the list is shorter.
@@ -84,6 +89,7 @@ impl ListMut<'_, '_> {
         let rank = rank.min(list.len());
         // The new element is named after its predecessor. At the head there is none.
         let Some(previous) = rank.checked_sub(1) else {
+            drop(list);
             return self.push(End::Left, [value].into_iter()).map(drop);
         };
         let ranks = previous..list.len().min(rank + 1);

@@ -1,6 +1,6 @@
 //! The members of a hash, a set, a sorted set or a list, and the records of a stream, for reading.
 
-use crate::encoding::{CollectionType, Extents, as_integer};
+use crate::encoding::{Bytes, CollectionType, Extents, as_integer};
 use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::ORDERED;
 use crate::records::{Collection, Member};
@@ -195,6 +195,12 @@ impl Members {
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let mut all = self.found.as_ref().map(|found| found.range_back(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
+    }
+
+    /// Returns copies of the names of the members with these ranks. It drops the snapshot, so that
+    /// the caller can change these members without making the store copy their pages.
+    pub fn into_names(self, ranks: Range<usize>) -> Vec<Bytes<'static>> {
+        self.range(ranks).map(|member| Bytes::copied(member.name())).collect()
     }
 
     /// All members in their order, without fields that have expired.

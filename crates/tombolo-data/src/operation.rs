@@ -1,6 +1,7 @@
 //! Operations as data, so that a program can send them to the leader.
 
 use crate::bytes;
+use crate::encoding::Bytes;
 use crate::encoding::StreamId;
 use crate::error::TransactionError;
 use crate::list::End;
@@ -262,10 +263,10 @@ impl Transaction<'_> {
                 return Ok(popped);
             }
             Edit::MoveTo(other) => {
-                let list = self.list_mut(key)?.elements()?;
+                let mut list = self.list_mut(key)?;
                 // Popping the only element would delete the list, and its expiry with it.
-                if **other == *key && list.len() == 1 {
-                    return Ok(list.iter().next().map(|only| only.value().to_vec()));
+                if **other == *key && list.count()? == 1 {
+                    return Ok(list.elements()?.iter().next().map(|only| only.value().to_vec()));
                 }
                 drop(list);
                 let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
@@ -276,7 +277,9 @@ impl Transaction<'_> {
                 let mut list = self.list_mut(key)?;
                 let elements = list.elements()?;
                 let found = elements.iter().find(|it| *it.value() == **element);
-                flag(found.map(|found| list.remove(&found)).transpose()?.is_some())
+                let name = found.map(|found| Bytes::copied(found.name()));
+                drop(elements);
+                flag(name.map(|name| list.remove(&name)).transpose()?.is_some())
             }
             of_stream => return self.edit_stream(key, of_stream).map(Some),
         };

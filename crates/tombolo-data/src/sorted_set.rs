@@ -33,12 +33,16 @@ impl SortedSetMut<'_, '_> {
     /// Sets the score of a member, and returns the one that it had. NaN is
     /// [`TransactionError::NotAFloat`].
     pub fn insert(&mut self, member: &[u8], score: f64) -> Done<Option<f64>> {
+        let before = self.score(member)?;
+        self.set(member, score).map(|()| before)
+    }
+
+    /// Does [`SortedSetMut::insert`] without looking up the score that the member had.
+    pub fn set(&mut self, member: &[u8], score: f64) -> Done<()> {
         if score.is_nan() {
             return Err(TransactionError::NotAFloat);
         }
-        let before = self.score(member)?;
-        self.0.put(member, &score.to_be_bytes(), None)?;
-        Ok(before)
+        self.0.put(member, &score.to_be_bytes(), None)
     }
 
     /// Adds to the score of a member, which is 0 if the member is new. Returns the new score. A sum
@@ -51,15 +55,18 @@ impl SortedSetMut<'_, '_> {
         }
         // An infinite sum would absorb the increments of all islands, so it is set instead.
         if sum.is_infinite() {
-            return self.insert(member, sum).map(|_| sum);
+            return self.set(member, sum).map(|()| sum);
         }
         let exact = Total::exact_step([before, sum].map(Decimal::of_float));
-        let ((), score) = self.0.add(member, exact.unwrap_or(Total::from(by)), |_| Ok(()))?;
+        let show = |total: Total, set: Option<&[u8]>| {
+            total.added_to_member(CollectionType::SortedSet, set)
+        };
+        let ((), score) = self.0.add(member, exact.unwrap_or(Total::from(by)), |_| Ok(()), show)?;
         let score = (*score).try_into().map_or(sum, f64::from_be_bytes);
         if score == sum || self.0.transaction.may_be_inexact() {
             return Ok(score);
         }
-        self.insert(member, sum).map(|_| sum)
+        self.set(member, sum).map(|()| sum)
     }
 
     /// Removes a member. Returns true if it was there.

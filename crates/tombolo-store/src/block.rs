@@ -90,8 +90,15 @@ pub fn clear_cache() {
 }
 
 /// The smallest size class for `length` bytes.
+#[inline]
 fn size(length: usize) -> usize {
     length.saturating_sub(8).div_ceil(STEP)
+}
+
+/// Returns true if a block that was allocated with the length `old` may be freed with `new`.
+#[inline]
+pub(crate) fn is_same_size(old: usize, new: usize) -> bool {
+    size(old) == size(new)
 }
 
 /// The length of the blocks in a size class.

@@ -39,7 +39,10 @@ impl<'a> Bytes<'a> {
     #[inline]
     pub fn joined(head: &[u8], tail: &[u8]) -> Bytes<'a> {
         if head.len() + tail.len() > INLINE {
-            return Bytes(Form::Allocated([head, tail].concat()));
+            let mut all = Vec::with_capacity(head.len() + tail.len());
+            all.extend_from_slice(head);
+            all.extend_from_slice(tail);
+            return Bytes(Form::Allocated(all));
         }
         let mut joined = Bytes::copied(head);
         joined.extend(tail);
@@ -47,17 +50,35 @@ impl<'a> Bytes<'a> {
     }
 
     /// Returns a copy of `head`, followed by the bytes of `numbers`, the highest first.
-    #[inline]
+    #[inline(always)]
     pub fn with_numbers<const N: usize>(head: &[u8], numbers: [u64; N]) -> Bytes<'a> {
         if head.len() + 8 * N > INLINE {
             return Bytes::joined(head, numbers.map(u64::to_be_bytes).as_flattened());
         }
         let mut bytes = [0; INLINE];
         bytes[..head.len()].copy_from_slice(head);
-        for (at, number) in numbers.into_iter().enumerate() {
-            bytes[head.len() + 8 * at..][..8].copy_from_slice(&number.to_be_bytes());
+        for (place, number) in bytes[head.len()..].as_chunks_mut().0.iter_mut().zip(&numbers) {
+            *place = number.to_be_bytes();
         }
         Bytes(Form::Inline((head.len() + 8 * N) as u8, bytes))
+    }
+
+    /// Returns up to three numbers, each as [`Bytes::push_number`] writes it.
+    #[inline(always)]
+    pub fn of_numbers<const N: usize>(numbers: [u64; N]) -> Bytes<'a> {
+        const { assert!(10 * N <= INLINE, "a number takes up to ten bytes") };
+        let mut bytes = [0; INLINE];
+        let mut end = 0;
+        for mut number in numbers {
+            while number >= 0x80 {
+                bytes[end] = number as u8 | 0x80;
+                end += 1;
+                number >>= 7;
+            }
+            bytes[end] = number as u8;
+            end += 1;
+        }
+        Bytes(Form::Inline(end as u8, bytes))
     }
 
     /// Returns the decimal digits of `number`.
@@ -133,19 +154,26 @@ pub fn as_integer(text: &[u8]) -> Option<i64> {
 /// # Panics
 ///
 /// If the bytes end within the number.
-#[inline]
+#[inline(always)]
 pub fn take_number(bytes: &mut &[u8]) -> u64 {
     if let [small @ ..0x80, rest @ ..] = *bytes {
         *bytes = rest;
         return u64::from(*small);
     }
+    let (number, rest) = split_long_number(bytes);
+    *bytes = rest;
+    number
+}
+
+#[inline]
+fn split_long_number(mut bytes: &[u8]) -> (u64, &[u8]) {
     let mut number = 0;
     let mut shift = 0;
     loop {
         let byte = *bytes.split_off_first().expect("a number ends with a byte below 128");
         number |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
-            return number;
+            return (number, bytes);
         }
         shift += 7;
     }
@@ -167,7 +195,7 @@ pub fn at_distance(distance: u64, near: u64) -> u64 {
 impl Deref for Bytes<'_> {
     type Target = [u8];
 
-    #[inline]
+    #[inline(always)]
     fn deref(&self) -> &[u8] {
         match &self.0 {
             Form::Lent(bytes) => bytes,
@@ -274,6 +302,8 @@ mod tests {
             let mut bytes = Bytes::new();
             bytes.push_number(distance(number, near));
             assert_eq!(at_distance(take_number(&mut &*bytes), near), number);
+            bytes.push_number(near);
+            assert_eq!(Bytes::of_numbers([distance(number, near), near]), bytes);
         }
     }
 }

@@ -25,6 +25,7 @@ pub struct Lifetime {
 }
 
 impl Default for Lifetime {
+    #[inline]
     fn default() -> Lifetime {
         Lifetime { version: Millis(0), deadline: Lifetime::NEVER, floor: Millis(0) }
     }
@@ -35,12 +36,11 @@ impl Lifetime {
     pub const NEVER: Millis = Millis(u64::MAX);
 
     /// Parses the value of a record. Returns `None` if the value is not a lifetime.
+    #[inline]
     pub fn parse(value: &[u8]) -> Option<Lifetime> {
-        let (numbers, []) = value.as_chunks::<8>() else { return None };
-        let [version, deadline, floor] = <[[u8; 8]; 3]>::try_from(numbers)
-            .ok()?
-            .map(|number| Millis(u64::from_be_bytes(number)));
-        Some(Lifetime { version, deadline, floor })
+        let ([version, deadline, floor], []) = value.as_chunks::<8>() else { return None };
+        let time = |bytes: &[u8; 8]| Millis(u64::from_be_bytes(*bytes));
+        Some(Lifetime { version: time(version), deadline: time(deadline), floor: time(floor) })
     }
 
     /// Returns the lifetime that counts among the entries of `record`, with its dot and its birth.
@@ -64,6 +64,7 @@ impl Lifetime {
     }
 
     /// Encodes the lifetime as the value of its record.
+    #[inline]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
         for (place, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.times()) {
@@ -75,28 +76,28 @@ impl Lifetime {
     /// Returns a short form of the value of a record that was written at the time `written`. `None`
     /// if the value has none.
     pub fn pack(value: &[u8], written: u64) -> Option<Bytes<'static>> {
-        let mut packed = Bytes::new();
-        for (time, usual) in
-            Lifetime::parse(value)?.times().into_iter().zip(Lifetime::default().times())
-        {
-            packed.push_number(if time == usual {
-                0
-            } else {
-                distance(time.0, written).checked_add(1)?
-            });
-        }
-        Some(packed)
+        let Lifetime { version, deadline, floor } = Lifetime::parse(value)?;
+        let usual = Lifetime::default();
+        let number = |time: Millis, usual: Millis| {
+            if time == usual { Some(0) } else { distance(time.0, written).checked_add(1) }
+        };
+        Some(Bytes::of_numbers([
+            number(version, usual.version)?,
+            number(deadline, usual.deadline)?,
+            number(floor, usual.floor)?,
+        ]))
     }
 
     /// Reads the result of [`Lifetime::pack`].
     #[inline]
     pub fn unpack(mut packed: &[u8], written: u64) -> Lifetime {
-        let [version, deadline, floor] = Lifetime::default().times().map(|usual| {
-            take_number(&mut packed)
-                .checked_sub(1)
-                .map_or(usual, |it| Millis(at_distance(it, written)))
-        });
-        Lifetime { version, deadline, floor }
+        let mut lifetime = Lifetime::default();
+        for time in [&mut lifetime.version, &mut lifetime.deadline, &mut lifetime.floor] {
+            if let Some(distance) = take_number(&mut packed).checked_sub(1) {
+                *time = Millis(at_distance(distance, written));
+            }
+        }
+        lifetime
     }
 
     #[inline]
@@ -105,11 +106,13 @@ impl Lifetime {
     }
 
     /// Returns the deadline, or `None` if the collection does not expire.
+    #[inline]
     pub fn expires(self) -> Option<Millis> {
         Some(self.deadline).filter(|deadline| *deadline != Lifetime::NEVER)
     }
 
     /// Returns the cutoff at `now`: members that were written before the cutoff are hidden.
+    #[inline]
     pub fn cutoff(self, now: Millis) -> Millis {
         // Ignore a floor far in the future: a wrong clock set it, and it would hide all new writes
         // until then.

@@ -105,6 +105,7 @@ impl Role {
     ];
 
     /// The type of the collection that the record is a part of. None for a lifetime or a marker.
+    #[inline]
     pub fn of(self) -> Option<CollectionType> {
         match self {
             Role::Lifetime | Role::Cleared => None,
@@ -113,6 +114,7 @@ impl Role {
     }
 
     /// Returns true if the record holds a [`Sum`].
+    #[inline]
     pub fn is_sum(self) -> bool {
         matches!(self, Role::Increments(_) | Role::Member(CollectionType::Counter))
     }
@@ -170,6 +172,7 @@ const BY_TAG: [Option<Role>; 32] = {
 
 impl<'a> PartKey<'a> {
     /// Builds the key of a member's record.
+    #[inline]
     pub fn member(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
         PartKey { role: Role::Member(of), key, name }
     }
@@ -180,6 +183,7 @@ impl<'a> PartKey<'a> {
     }
 
     /// The key of the record with a collection's lifetime.
+    #[inline]
     pub fn lifetime(key: &'a [u8]) -> PartKey<'a> {
         PartKey { role: Role::Lifetime, key, name: &[] }
     }
@@ -193,6 +197,7 @@ impl<'a> PartKey<'a> {
     }
 
     /// Returns true if this record with `value` is the reset of a sum, which stands for a delete.
+    #[inline]
     pub fn is_reset(self, value: &[u8]) -> bool {
         self.role.is_sum() && Sum::is_reset(value)
     }

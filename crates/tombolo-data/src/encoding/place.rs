@@ -30,6 +30,7 @@ pub struct Place {
 impl Place {
     /// Parses the place of an element. For an inserted element, returns the place of the pushed
     /// element that it was inserted behind. `None` if the name is no place.
+    #[inline]
     pub fn parse(name: &[u8]) -> Option<Place> {
         let (anchor, rest) = name.split_first_chunk()?;
         let (writer, rest) = rest.split_first_chunk()?;
@@ -96,16 +97,19 @@ impl Place {
         }
     }
 
+    #[inline]
     fn to_bytes(self) -> Bytes<'static> {
         Bytes::with_numbers(&[], [ordered(self.anchor), self.writer.0, ordered(self.number)])
     }
 }
 
 /// Maps a number to an unsigned one, so that the bytes have the order of the numbers.
+#[inline]
 fn ordered(number: i64) -> u64 {
     number as u64 ^ 1 << 63
 }
 
+#[inline]
 fn signed(bytes: [u8; 8]) -> i64 {
     (u64::from_be_bytes(bytes) ^ 1 << 63) as i64
 }

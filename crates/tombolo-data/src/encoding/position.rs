@@ -19,20 +19,27 @@ impl CollectionType {
         if !self.has_positions() {
             return value.into();
         }
-        let mut head = Bytes::new();
-        head.push_number(position);
-        Bytes::joined(&head, value)
+        match position {
+            0 if value.is_empty() => [0].as_slice().into(),
+            ..0x80 => Bytes::joined(&[position as u8], value),
+            _ => Bytes::joined(&Bytes::of_numbers([position]), value),
+        }
     }
 
     /// Splits the value of a member's record into the member's position and its value.
-    #[inline]
+    #[inline(always)]
     pub fn split(self, stored: &[u8]) -> (u64, &[u8]) {
         if !self.has_positions() {
             return (0, stored);
         }
         match stored {
             [position @ ..0x80, value @ ..] => (u64::from(*position), value),
-            _ => postcard::take_from_bytes(stored).unwrap_or((0, stored)),
+            _ => split_long_position(stored),
         }
     }
+}
+
+#[inline(never)]
+fn split_long_position(stored: &[u8]) -> (u64, &[u8]) {
+    postcard::take_from_bytes(stored).unwrap_or((0, stored))
 }

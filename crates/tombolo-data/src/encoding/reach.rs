@@ -92,6 +92,7 @@ impl Reach {
 
 /// Returns true for the events that a marker can remove. A reset must outlast the marker, to cancel
 /// the increments in a later version of its sum.
+#[inline]
 fn is_member(part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
     part.role.of().is_some() && event.value.is_some_and(|value| !part.is_reset(value))
 }
@@ -114,53 +115,83 @@ struct Counted {
     sums: u32,
 }
 
+impl Counted {
+    #[inline]
+    fn is_used(&self) -> bool {
+        self.events > 0 || self.sums > 0
+    }
+}
+
+#[inline(always)]
+fn step(count: &mut u32, by: i32) {
+    *count = count.checked_add_signed(by).expect("a lost event was counted");
+}
+
 impl Tally {
     /// Counts an event that the record `part` has gained.
+    #[inline]
     pub fn add(&mut self, part: PartKey<'_>, event: &EntryRef<'_>) {
-        self.count(part, event, 1);
+        self.count(&part, event, 1);
     }
 
     /// Stops counting an event that the record `part` has lost.
+    #[inline]
     pub fn remove(&mut self, part: PartKey<'_>, event: &EntryRef<'_>) {
-        self.count(part, event, -1);
-        self.origins.retain(|counted| counted.events > 0 || counted.sums > 0);
+        self.count(&part, event, -1);
+        if !self.origins.iter().all(Counted::is_used) {
+            self.drop_unused();
+        }
     }
 
-    fn count(&mut self, part: PartKey<'_>, event: &EntryRef<'_>, by: i32) {
+    #[cold]
+    fn drop_unused(&mut self) {
+        self.origins.retain(Counted::is_used);
+    }
+
+    fn count(&mut self, part: &PartKey<'_>, event: &EntryRef<'_>, by: i32) {
         // The writes of an open transaction have the number 0, and no marker can name them.
         if event.dot.seq == 0 {
             return;
         }
-        let step = |count: u32| count.checked_add_signed(by).expect("a lost event was counted");
         if part.role.is_sum() {
-            if Sum::needs_reset(event.dot.origin, part.name, *event) {
-                self.shared_sums = step(self.shared_sums);
-            } else if !event.value.is_some_and(Sum::is_sealed) {
-                let counted = self.of(event.dot.origin);
-                counted.sums = step(counted.sums);
-            }
+            self.count_sum(part.name, event, by);
         }
-        if !is_member(part, event) {
+        if !is_member(*part, event) {
             return;
         }
         let of_dot = self.of(event.dot.origin);
-        of_dot.events = step(of_dot.events);
+        step(&mut of_dot.events, by);
         of_dot.latest.seq = of_dot.latest.seq.max(event.dot.seq);
         let original = event.original();
-        let of_value = self.of(original.origin);
-        of_value.events = step(of_value.events);
+        let of_value =
+            if original.origin == event.dot.origin { of_dot } else { self.of(original.origin) };
+        step(&mut of_value.events, by);
         of_value.latest.stamp = of_value.latest.stamp.max(original.stamp);
     }
 
+    #[inline(never)]
+    fn count_sum(&mut self, name: &[u8], event: &EntryRef<'_>, by: i32) {
+        if Sum::needs_reset(event.dot.origin, name, *event) {
+            step(&mut self.shared_sums, by);
+        } else if !event.value.is_some_and(Sum::is_sealed) {
+            step(&mut self.of(event.dot.origin).sums, by);
+        }
+    }
+
+    #[inline(always)]
     fn of(&mut self, origin: Incarnation) -> &mut Counted {
-        let at =
-            self.origins.iter().position(|it| it.latest.origin == origin).unwrap_or_else(|| {
-                // Nearly every collection has one writer, and a `Vec` would reserve room for four.
-                self.origins.reserve_exact(1);
-                self.origins.push(Counted { latest: Latest::none(origin), events: 0, sums: 0 });
-                self.origins.len() - 1
-            });
-        &mut self.origins[at]
+        match self.origins.iter().position(|it| it.latest.origin == origin) {
+            Some(at) => &mut self.origins[at],
+            None => self.add_origin(origin),
+        }
+    }
+
+    #[cold]
+    fn add_origin(&mut self, origin: Incarnation) -> &mut Counted {
+        // Nearly every collection has one writer, and a `Vec` would reserve room for four.
+        self.origins.reserve_exact(1);
+        self.origins.push(Counted { latest: Latest::none(origin), events: 0, sums: 0 });
+        self.origins.last_mut().expect("it was just added")
     }
 
     /// Returns a reach that covers all events.

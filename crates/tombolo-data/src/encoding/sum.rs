@@ -7,6 +7,9 @@
 //! the increments that it cancels.
 //!
 //! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
+//!
+//! Nearly every sum is *plain*: it has met no reset and no seal, and has no decimal places. Each
+//! conversion handles a plain sum inline, and leaves all others to a function of its own.
 
 use super::{Bytes, CollectionType, Decimal, PartKey, at_distance, distance, take_number};
 use std::ops::{Add, Sub};
@@ -14,6 +17,12 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 24;
+
+/// Length of the value of a plain sum: the number of members, and the latest total.
+const PLAIN: usize = 2 + 32;
+
+/// The lowest bits of the first packed number of a plain sum: one total, and no folds.
+const PACKED_PLAIN: u64 = 1 << 1;
 
 /// The first half of a fraction's places counts in this unit.
 const HALF: u128 = 10_u128.pow(18);
@@ -62,7 +71,17 @@ impl From<f64> for Total {
 impl Total {
     /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
     /// text that is no number stays as it is.
+    #[inline]
     pub fn added_to(self, base: Option<&[u8]>) -> Bytes<'static> {
+        let is_whole = base.is_none() && self.part == 0.0 && self.exact.fraction == 0;
+        match i64::try_from(self.exact.whole) {
+            Ok(whole) if is_whole => Bytes::digits(whole),
+            _ => self.added_to_any(base),
+        }
+    }
+
+    #[inline(never)]
+    fn added_to_any(self, base: Option<&[u8]>) -> Bytes<'static> {
         let text = base.unwrap_or(b"0");
         let number = || str::from_utf8(text).ok();
         let whole = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
@@ -115,6 +134,7 @@ impl Sub for Total {
 }
 
 /// Maps NaN, the result of infinity minus infinity, to zero.
+#[inline]
 fn finite(part: f64) -> f64 {
     if part.is_nan() { 0.0 } else { part }
 }
@@ -150,7 +170,7 @@ impl Versioned {
     }
 
     /// Returns the encoding of a sum up to its latest total, which this is.
-    #[inline]
+    #[inline(always)]
     fn after(self, members: u16) -> Bytes<'static> {
         Bytes::with_numbers(&members.to_be_bytes(), self.numbers())
     }
@@ -162,8 +182,23 @@ impl Versioned {
 
 impl Sum {
     /// Parses the value of a record. Returns `None` if the value is not a sum.
-    #[inline]
+    #[inline(always)]
     pub fn parse(value: &[u8]) -> Option<Sum> {
+        Sum::with_parsed(value, |sum| sum)
+    }
+
+    /// Calls `look` with the sum in `value`. The compiler makes a copy of `look` for plain sums,
+    /// from which it leaves out all that concerns resets and seals.
+    #[inline(always)]
+    fn with_parsed<R>(value: &[u8], look: impl FnOnce(Sum) -> R) -> Option<R> {
+        match plain(value) {
+            Some((members, latest)) => Some(look(Sum { latest, members, ..Sum::default() })),
+            None => Sum::parse_any(value).map(look),
+        }
+    }
+
+    #[inline(never)]
+    fn parse_any(value: &[u8]) -> Option<Sum> {
         let (value, fractions) = split_fractions(value)?;
         let (members, rest) = value.split_first_chunk()?;
         let members = u16::from_be_bytes(*members);
@@ -191,12 +226,17 @@ impl Sum {
 
     /// Returns the increments in the value of a sum's record that no reset has seen.
     pub fn total_in(value: Option<&[u8]>) -> Total {
-        value.and_then(Sum::parse).and_then(Sum::total).unwrap_or_default()
+        value.and_then(|value| Sum::with_parsed(value, Sum::total)?).unwrap_or_default()
+    }
+
+    /// Returns true if the value of a record is a sum with increments that no reset has seen.
+    pub fn has_total(value: &[u8]) -> bool {
+        Sum::with_parsed(value, |sum| sum.is_open()) == Some(true)
     }
 
     /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
     pub fn is_reset(value: &[u8]) -> bool {
-        Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+        Sum::with_parsed(value, |sum| sum.is_open()) == Some(false)
     }
 
     /// Returns the dot of the reset that has seen most, if `record` is a sum's and holds any.
@@ -212,7 +252,7 @@ impl Sum {
 
     /// Returns true if the value of a sum's record was sealed, and not increased since.
     pub fn is_sealed(value: &[u8]) -> bool {
-        Sum::parse(value).is_some_and(|sum| sum.folded.version == sum.latest.version)
+        Sum::with_parsed(value, |sum| sum.folded.version == sum.latest.version) == Some(true)
     }
 
     /// Number of members that the cluster had at the latest increment or seal.
@@ -227,6 +267,7 @@ impl Sum {
 
     /// The name of a sum that `writer` begins for `member`, with a number that it uses only once.
     /// The name holds the member's position too, because a field may consist of sums alone.
+    #[inline]
     pub fn name(member: &[u8], position: u64, writer: Incarnation, unique: u64) -> Bytes<'static> {
         Bytes::with_numbers(member, [position, writer.0, unique])
     }
@@ -238,7 +279,16 @@ impl Sum {
     }
 
     /// Encodes the sum as the value of its record.
+    #[inline]
     pub fn to_bytes(self) -> Bytes<'static> {
+        if self.has_only_latest() && self.latest.total.exact.fraction == 0 {
+            return self.latest.after(self.members);
+        }
+        self.any_to_bytes()
+    }
+
+    #[inline(never)]
+    fn any_to_bytes(&self) -> Bytes<'static> {
         let mut bytes = self.latest.after(self.members);
         if self.reset.version > 0 {
             write(self.reset, &mut bytes);
@@ -256,6 +306,18 @@ impl Sum {
     /// Returns a short form of the value of a record, for a sum whose versions are close to `near`.
     /// `None` if the value has none.
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
+        match plain(value) {
+            Some((members, Versioned { version, total })) if total.part.to_bits() == 0 => {
+                let whole = distance(i64::try_from(total.exact.whole).ok()?.cast_unsigned(), 0);
+                let head = u64::from(members) << 3 | PACKED_PLAIN;
+                Some(Bytes::of_numbers([head, distance(version, near), whole.checked_mul(2)?]))
+            }
+            _ => Sum::pack_any(value, near),
+        }
+    }
+
+    #[inline(never)]
+    fn pack_any(value: &[u8], near: u64) -> Option<Bytes<'static>> {
         let (value, fractions) = split_fractions(value)?;
         let (members, rest) = value.split_first_chunk()?;
         let (totals, folds) = rest.as_chunks();
@@ -287,7 +349,21 @@ impl Sum {
     }
 
     /// Returns the value of which [`Sum::pack`] has made `packed`.
-    pub fn unpack(mut packed: &[u8], near: u64) -> Bytes<'static> {
+    pub fn unpack(packed: &[u8], near: u64) -> Bytes<'static> {
+        let mut rest = packed;
+        let head = take_number(&mut rest);
+        let version = at_distance(take_number(&mut rest), near);
+        let whole = take_number(&mut rest);
+        // A floating-point part, another total, folds or a fraction would follow.
+        if !rest.is_empty() {
+            return Sum::unpack_any(packed, near);
+        }
+        let total = Total::from(at_distance(whole >> 1, 0).cast_signed());
+        Versioned { version, total }.after((head >> 3) as u16)
+    }
+
+    #[inline(never)]
+    fn unpack_any(mut packed: &[u8], near: u64) -> Bytes<'static> {
         let head = take_number(&mut packed);
         let mut total = || {
             let version = at_distance(take_number(&mut packed), near);
@@ -323,14 +399,41 @@ impl Sum {
     }
 
     /// Returns the sum of the increments that no reset has seen. `None` if there are none.
+    #[inline(always)]
     pub fn total(self) -> Option<Total> {
-        let is_open = self.latest.version > self.reset.version;
-        is_open.then(|| self.folded.total + (self.latest.total - self.reset.total))
+        if !self.is_open() {
+            return None;
+        }
+        let Total { exact, part } = self.latest.total;
+        // Adding zero turns -0 into 0, as the sum of the three totals does.
+        Some(if self.has_only_latest() {
+            Total { exact, part: finite(part) + 0.0 }
+        } else {
+            self.net()
+        })
+    }
+
+    #[inline(never)]
+    fn net(&self) -> Total {
+        self.folded.total + (self.latest.total - self.reset.total)
+    }
+
+    /// Returns true if there are increments that no reset has seen.
+    #[inline(always)]
+    fn is_open(&self) -> bool {
+        self.latest.version > self.reset.version
+    }
+
+    /// Returns true if the sum has met neither a reset nor a seal.
+    #[inline(always)]
+    fn has_only_latest(&self) -> bool {
+        self.reset.version == 0 && self.folded.version == 0
     }
 
     /// The sum after another increment by its own writer, in a cluster of `members` members.
     /// `version` is higher than any before.
     #[must_use]
+    #[inline]
     pub fn increased(self, by: Total, version: u64, members: u16) -> Sum {
         debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
         let total = self.latest.total + by;
@@ -352,6 +455,7 @@ impl Sum {
     }
 
     /// The writer of the sum with this name.
+    #[inline]
     pub fn writer(name: &[u8]) -> Incarnation {
         let writer = name[..name.len().saturating_sub(8)].last_chunk();
         Incarnation(writer.map_or(0, |writer| u64::from_be_bytes(*writer)))
@@ -365,7 +469,8 @@ impl Sum {
         // Only renewals follow a seal, and a clear marker removes those with their original.
         let is_final = is_own || entry.value.is_some_and(Sum::is_sealed);
         // A sum that has met a reset may have siblings, which another node replaces by an outcome.
-        !is_final || entry.value.and_then(Sum::parse).is_some_and(|sum| sum.reset.version > 0)
+        let has_met_reset = |value| Sum::with_parsed(value, |sum| sum.reset.version > 0);
+        !is_final || entry.value.and_then(has_met_reset) == Some(true)
     }
 
     /// The sum after a client set or deleted the counter.
@@ -376,7 +481,14 @@ impl Sum {
     }
 }
 
-#[inline]
+/// Returns the number of members and the latest total, if `value` is that of a plain sum.
+#[inline(always)]
+fn plain(value: &[u8]) -> Option<(u16, Versioned)> {
+    let [high, low, latest @ ..] = <&[u8; PLAIN]>::try_from(value).ok()?;
+    Some((u16::from_be_bytes([*high, *low]), read(*latest)))
+}
+
+#[inline(always)]
 fn read(bytes: [u8; 32]) -> Versioned {
     let (version, rest) = bytes.split_at(8);
     let (whole, part) = rest.split_at(16);
@@ -430,6 +542,24 @@ mod tests {
             assert_eq!(Sum::unpack(&Sum::pack(&sum.to_bytes(), 9).unwrap(), 9), sum.to_bytes());
         }
         assert_eq!(Sum::parse(&[0; 31]), None);
+    }
+
+    #[test]
+    fn a_plain_sum_is_converted_like_any_other() {
+        let wholes = [0, 1, -1, 1 << 61, -(1 << 62), i64::MAX.into(), i128::MIN];
+        for (whole, part) in wholes.into_iter().flat_map(|it| [(it, 0.0), (it, -0.0), (it, 0.5)]) {
+            let total = Total { exact: whole.into(), part };
+            let sum =
+                Sum { latest: Versioned { version: 300, total }, members: 3, ..Sum::default() };
+            let value = sum.to_bytes();
+            assert_eq!(value, sum.any_to_bytes());
+            assert_eq!(Sum::parse(&value), Sum::parse_any(&value));
+            assert_eq!(Sum::total_in(Some(&value)).part.to_bits(), sum.net().part.to_bits());
+            assert_eq!(sum.total(), Some(sum.net()));
+            assert_eq!(total.added_to(None), total.added_to_any(None));
+            assert_eq!(Sum::pack(&value, 9), Sum::pack_any(&value, 9));
+            assert!(Sum::pack(&value, 9).is_none_or(|packed| Sum::unpack(&packed, 9) == value));
+        }
     }
 
     #[test]

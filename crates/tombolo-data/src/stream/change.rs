@@ -1,14 +1,16 @@
 //! Changes of a stream: its entries, its ids, and which groups it has.
 
-use super::read::{Stream, added};
-use crate::editor::Editor;
+use super::read::{self, Stream, added};
+use crate::editor::{Editor, charge_visit};
 use crate::encoding::batch::Batch;
 use crate::encoding::stream::{Definition, Head, Link, Mark, Progress, Run, RunId, Section};
 use crate::encoding::stream::{Generation, encode, entry_name, mark_name};
-use crate::encoding::{CollectionType, StreamId};
+use crate::encoding::{Bytes, CollectionType, StreamId};
 use crate::error::TransactionError;
+use crate::meter::LOOKUP;
 use crate::transaction::{Start, Transaction};
 use serde::{Deserialize, Serialize};
+use std::mem;
 use xxhash_rust::xxh3::xxh3_64;
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -46,6 +48,8 @@ pub struct StreamMut<'t, 'a> {
     head: Head,
     len: usize,
     pub(super) has_holes: bool,
+    /// The buffer in which the values of records are encoded.
+    buffer: Vec<u8>,
 }
 
 impl<'a> Transaction<'a> {
@@ -59,12 +63,13 @@ impl<'a> Transaction<'a> {
         if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
             reads.note_leader(self.start.leader);
         }
-        let mut editor = Editor::open(self, key, CollectionType::Stream)?;
-        let stream = Stream::from(editor.members()?);
-        let has_holes = editor.transaction.records.is_catching_up();
-        let runs: Vec<_> = stream.runs().collect();
-        let head = stream.head_of(runs.iter().map(|(_, run)| *run));
-        Ok(StreamMut { editor, runs, head, len: stream.len(), has_holes })
+        let editor = Editor::open(self, key, CollectionType::Stream)?;
+        let (runs, head, buffer) = Default::default();
+        let mut stream = StreamMut { editor, runs, head, len: 0, has_holes: false, buffer };
+        stream.read_summary()?;
+        // Ask afterwards: the table may begin to catch up during the read.
+        stream.has_holes = stream.editor.transaction.records.is_catching_up();
+        Ok(stream)
     }
 }
 
@@ -84,7 +89,24 @@ fn tag_of(id: StreamId) -> Option<u32> {
 }
 
 impl StreamMut<'_, '_> {
-    /// Returns the stream as it is now. The first call after a change copies part of its index.
+    /// Reads the runs, the head and the number of entries, without taking a snapshot.
+    fn read_summary(&mut self) -> Done {
+        let (Some(records), meter) = self.editor.current()? else { return Ok(()) };
+        let count = records.count();
+        let first_entry = records.count_below(&[Section::Entries as u8]);
+        for rank in 0..first_entry {
+            let record = charge_visit(records.nth(rank), meter)?;
+            let Some(record) = record.filter(|it| Section::Runs.has(it.name())) else { break };
+            self.runs.extend(read::run(&record));
+        }
+        self.len = count - first_entry;
+        let last = charge_visit((self.len > 0).then(|| records.nth(count - 1)).flatten(), meter)?;
+        let last = last.and_then(read::entry).map(|entry| entry.id);
+        self.head = read::head(self.runs.iter().map(|(_, run)| *run), last);
+        self.editor.transaction.charge(LOOKUP, 0)
+    }
+
+    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
     pub fn stream(&mut self) -> Done<Stream> {
         Ok(Stream { records: self.editor.members()?, has_holes: self.has_holes })
     }
@@ -115,7 +137,7 @@ impl StreamMut<'_, '_> {
             previous: id.back_to(previous),
             batch: id.back_to(batch.first),
         };
-        let mut value = encode(&link, Vec::with_capacity(128));
+        let mut value = encode(&link, self.take_buffer());
         let mut words = 0_usize;
         for word in fields {
             words += 1;
@@ -127,6 +149,7 @@ impl StreamMut<'_, '_> {
         }
         // The run comes after its entry, so that no deadline hides the run and leaves the entry.
         self.editor.put(&entry_name(id), &value, None)?;
+        self.buffer = value;
         self.len += 1;
         self.head.last = id;
         let run = self.change_own_run(|run| {
@@ -239,7 +262,9 @@ impl StreamMut<'_, '_> {
         let stream = self.stream()?;
         let count = roughly.map_or(excess, |most| self.start_of_batch(&stream, excess.min(most)));
         let first = stream.records.range(stream.entry_ranks()).take(count);
-        self.remove_trimmed(first.map(|entry| StreamId::ending(entry.name())))
+        let ids: Vec<_> = first.map(|entry| StreamId::ending(entry.name())).collect();
+        drop(stream);
+        self.remove_trimmed(ids.into_iter())
     }
 
     /// Removes entries that the last read has shown. Returns their number.
@@ -277,8 +302,7 @@ impl StreamMut<'_, '_> {
         entries_added: Option<u64>,
         max_deleted: Option<StreamId>,
     ) -> Done {
-        let stream = self.stream()?;
-        if stream.last().is_some_and(|entry| entry.id > last) {
+        if self.stream()?.last().is_some_and(|entry| entry.id > last) {
             return Err(TransactionError::IdTooLow);
         }
         let deleted = max_deleted.unwrap_or(self.head.deleted);
@@ -371,7 +395,15 @@ impl StreamMut<'_, '_> {
     }
 
     pub(super) fn put(&mut self, name: &[u8], value: &impl Serialize) -> Done {
-        self.editor.put(name, &encode(value, Vec::with_capacity(128)), None)
+        self.buffer = encode(value, self.take_buffer());
+        self.editor.put(name, &self.buffer, None)
+    }
+
+    /// Takes the buffer out, empty and with room for most records.
+    fn take_buffer(&mut self) -> Vec<u8> {
+        self.buffer.clear();
+        self.buffer.reserve(128);
+        mem::take(&mut self.buffer)
     }
 
     fn writer(&self) -> [u8; 8] {
@@ -404,7 +436,7 @@ impl StreamMut<'_, '_> {
         run.head = self.head;
         run.is_set = false;
         change(run);
-        let name = Section::Runs.name(id);
+        let name = Bytes::joined(&[Section::Runs as u8], id);
         let run = *run;
         self.put(&name, &run).map(|()| run)
     }

@@ -1,11 +1,14 @@
 //! The work of a consumer group: delivering, claiming and acknowledging entries.
+//!
+//! Each method finds its entries in a snapshot of the stream, and drops that before it writes.
+//! Otherwise the write would have to copy the pages that the snapshot shares.
 
 use super::change::StreamMut;
 use super::gaps::note_gap;
 use super::group::{Consumer, Counts, Pending};
-use super::read::{Stream, StreamEntry};
+use super::read::{self, Stream, StreamEntry};
 use crate::encoding::StreamId;
-use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times};
+use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times, entry_name};
 use crate::error::TransactionError;
 use tombolo_core::Millis;
 
@@ -32,6 +35,16 @@ pub struct Claimed {
     pub next: StreamId,
     /// The ids that are no longer pending, because the stream lacks their entries.
     pub missing: Vec<StreamId>,
+}
+
+/// The writes by which a group passes entries that it has not delivered before.
+struct Advance {
+    /// The entries that are delivered.
+    ids: Vec<StreamId>,
+    /// The new marks, with the names of their records.
+    marks: Vec<(Vec<u8>, Mark)>,
+    /// Number of gaps that did not fit into the marks.
+    lost_gaps: u64,
 }
 
 /// The entries of one run that a group has yet to deliver.
@@ -79,9 +92,19 @@ impl<'t, 'a> StreamMut<'t, 'a> {
 }
 
 impl GroupMut<'_, '_, '_> {
-    /// Returns the stream as it is now. The first call after a change copies part of its index.
+    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
     pub fn stream(&mut self) -> Done<Stream> {
         self.stream.stream()
+    }
+
+    /// Calls `look` with the entry that has this id, if there is one.
+    pub fn entry<R>(
+        &mut self,
+        id: StreamId,
+        look: impl FnOnce(StreamEntry<'_>) -> R,
+    ) -> Done<Option<R>> {
+        let name = entry_name(id);
+        Ok(self.stream.editor.get(&name)?.and_then(read::entry).map(look))
     }
 
     /// Returns the cluster time of the transaction, which [`Pending`] and [`Consumer`] go by.
@@ -105,8 +128,25 @@ impl GroupMut<'_, '_, '_> {
         consumer: &[u8],
         count: usize,
         needs_acknowledgement: bool,
-        mut see: impl FnMut(StreamEntry<'_>),
+        see: impl FnMut(StreamEntry<'_>),
     ) -> Done<usize> {
+        let Advance { ids, marks, lost_gaps } = self.read_new(count, see)?;
+        if needs_acknowledgement {
+            ids.iter().try_for_each(|id| self.hand_over(*id, consumer, 1))?;
+        }
+        marks.iter().try_for_each(|(name, mark)| self.stream.put(name, mark))?;
+        self.stream.editor.transaction.note_lost_gaps(lost_gaps);
+        self.note_attempt(consumer, !ids.is_empty() && needs_acknowledgement)?;
+        Ok(ids.len())
+    }
+
+    /// Makes an entry pending for `consumer` from now on, with this number of deliveries.
+    fn hand_over(&mut self, id: StreamId, consumer: &[u8], deliveries: u64) -> Done {
+        self.set_pending(Pending { id, consumer, delivered: self.now(), deliveries })
+    }
+
+    /// Passes up to `count` entries that the group has not delivered yet to `see`. Writes nothing.
+    fn read_new(&mut self, count: usize, mut see: impl FnMut(StreamEntry<'_>)) -> Done<Advance> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut backlogs = Vec::new();
@@ -136,21 +176,17 @@ impl GroupMut<'_, '_, '_> {
         }
         let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &runs));
         let mut progress = group.progress;
-        let mut delivered = 0;
-        while let Some(counts) = counts.as_ref().filter(|_| delivered < count) {
+        let mut ids = Vec::new();
+        while let Some(counts) = counts.as_ref().filter(|_| ids.len() < count) {
             let ready = backlogs.iter_mut().filter_map(|backlog| Some((backlog.next?, backlog)));
             let Some((entry, backlog)) = ready.min_by_key(|(entry, _)| entry.id) else { break };
             backlog.passed = entry.id;
             backlog.advance();
             progress = counts.after(progress, entry.id);
-            if needs_acknowledgement {
-                let delivered = self.now();
-                self.set_pending(Pending { id: entry.id, consumer, delivered, deliveries: 1 })?;
-            }
             see(entry);
-            delivered += 1;
+            ids.push(entry.id);
         }
-        if let Some(counts) = counts.filter(|counts| counts.has_several_writers && delivered > 0)
+        if let Some(counts) = counts.filter(|counts| counts.has_several_writers && !ids.is_empty())
             && backlogs.iter().all(|backlog| backlog.passed == backlog.last)
             && progress.delivered == stream.last_id()
         {
@@ -158,16 +194,15 @@ impl GroupMut<'_, '_, '_> {
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
         // A later sync may crowd a gap, so each delivery looks at the earlier ones again.
-        let mut lost_gaps = if delivered > 0 { group.crowded() } else { 0 };
+        let mut lost_gaps = if ids.is_empty() { 0 } else { group.crowded() };
+        let mut marks = Vec::new();
         for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
             let mark = Mark { passed, progress, gaps: gaps.unwrap_or_default() };
             let earlier = mark.gaps.partition_point(|gap| gap.first <= before);
             lost_gaps += lost + stream.crowded(run, &mark.gaps[earlier..]);
-            self.stream.put(&group.mark_in(run), &mark)?;
+            marks.push((group.mark_in(run), mark));
         }
-        self.stream.editor.transaction.note_lost_gaps(lost_gaps);
-        self.note_attempt(consumer, delivered > 0 && needs_acknowledgement)?;
-        Ok(delivered)
+        Ok(Advance { ids, marks, lost_gaps })
     }
 
     /// Delivers up to `count` of the pending entries of `consumer` again, those after the id
@@ -183,15 +218,15 @@ impl GroupMut<'_, '_, '_> {
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let later = after.next().map(|from| group.pending_of(consumer, from..=StreamId::MAX));
         let mut delivered = 0;
-        for pending in later.into_iter().flatten().take(count) {
-            let entry = stream.get(pending.id);
-            if entry.is_some() {
-                let deliveries = pending.deliveries.saturating_add(1);
-                self.set_pending(Pending { delivered: self.now(), deliveries, ..pending })?;
-            }
-            see(pending.id, entry);
+        let mut again = Vec::new();
+        for Pending { id, deliveries, .. } in later.into_iter().flatten().take(count) {
+            let entry = stream.get(id);
+            again.extend(entry.map(|_| (id, deliveries.saturating_add(1))));
+            see(id, entry);
             delivered += 1;
         }
+        drop(stream);
+        again.into_iter().try_for_each(|(id, count)| self.hand_over(id, consumer, count))?;
         self.note_attempt(consumer, false)?;
         Ok(delivered)
     }
@@ -210,27 +245,35 @@ impl GroupMut<'_, '_, '_> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut later = group.pending(from..=StreamId::MAX);
-        let mut missing = Vec::new();
-        let mut claimed = 0;
+        // The new number of deliveries of each entry. `None` ends the delivery of a missing one.
+        let mut changes = Vec::new();
         let now = self.now();
         for _ in 0..count.saturating_mul(ATTEMPTS) {
-            if claimed + missing.len() == count {
+            if changes.len() == count {
                 break;
             }
             let Some(pending @ Pending { id, deliveries, .. }) = later.next() else { break };
             match stream.get(id) {
                 Some(entry) if pending.is_idle(now, idle) => {
-                    let deliveries = deliveries.saturating_add(is_delivery.into());
-                    self.set_pending(Pending { id, consumer, delivered: now, deliveries })?;
+                    changes.push((id, Some(deliveries.saturating_add(is_delivery.into()))));
                     see(entry);
-                    claimed += 1;
                 }
-                None if self.drop_missing(id)? => missing.push(id),
+                None if !self.may_arrive(id) => changes.push((id, None)),
                 _ => {}
             }
         }
-        self.note_attempt(consumer, claimed > 0)?;
-        Ok(Claimed { next: later.next().map_or(StreamId::MIN, |pending| pending.id), missing })
+        let next = later.next().map_or(StreamId::MIN, |pending| pending.id);
+        drop(later);
+        drop(stream);
+        let mut missing = Vec::new();
+        for &(id, deliveries) in &changes {
+            match deliveries {
+                Some(deliveries) => self.hand_over(id, consumer, deliveries)?,
+                None => missing.extend(self.acknowledge(id)?.then_some(id)),
+            }
+        }
+        self.note_attempt(consumer, changes.iter().any(|(_, deliveries)| deliveries.is_some()))?;
+        Ok(Claimed { next, missing })
     }
 
     /// Delivers to `consumer` up to `count` entries that are [idle](Pending::is_idle), the one that
@@ -250,24 +293,28 @@ impl GroupMut<'_, '_, '_> {
         let all = group.pending(StreamId::MIN..=StreamId::MAX);
         let mut all: Vec<_> = all.filter(|it| it.is_idle(now, idle)).collect();
         all.sort_by_key(|pending| pending.delivered);
-        let mut delivered = 0;
+        let mut again = Vec::new();
         for (entry, before) in
             all.iter().filter_map(|it| Some((stream.get(it.id)?, *it))).take(count)
         {
-            let deliveries = before.deliveries.saturating_add(1);
-            self.set_pending(Pending { id: entry.id, consumer, delivered: now, deliveries })?;
+            again.push((entry.id, before.deliveries.saturating_add(1)));
             see(entry, before);
-            delivered += 1;
         }
-        self.note_attempt(consumer, delivered > 0)?;
-        Ok(delivered)
+        drop(stream);
+        again.iter().try_for_each(|(id, count)| self.hand_over(*id, consumer, *count))?;
+        self.note_attempt(consumer, !again.is_empty())?;
+        Ok(again.len())
     }
 
     /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
     /// Returns true if it has ended one.
     pub fn drop_missing(&mut self, id: StreamId) -> Done<bool> {
-        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
-        if self.stream.may_arrive(id, &name) { Ok(false) } else { self.acknowledge(id) }
+        if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
+    }
+
+    /// Returns true if the pending entry `id`, which the stream lacks, may be on its way here.
+    fn may_arrive(&mut self, id: StreamId) -> bool {
+        self.stream.may_arrive(id, &Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.
@@ -327,9 +374,12 @@ impl GroupMut<'_, '_, '_> {
     pub fn remove_consumer(&mut self, name: &[u8]) -> Done<Option<usize>> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let pending = group.pending_of(name, StreamId::MIN..=StreamId::MAX);
+        let ids: Vec<_> = pending.map(|pending| pending.id).collect();
+        drop(stream);
         let mut ended = 0;
-        for pending in group.pending_of(name, StreamId::MIN..=StreamId::MAX) {
-            ended += usize::from(self.acknowledge(pending.id)?);
+        for id in ids {
+            ended += usize::from(self.acknowledge(id)?);
         }
         let was_there = self.stream.editor.remove(&Section::Consumers.name_in(self.name, name))?;
         Ok((was_there || ended > 0).then_some(ended))

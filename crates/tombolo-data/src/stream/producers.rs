@@ -81,6 +81,15 @@ fn producer_of(name: &[u8]) -> &[u8] {
 }
 
 impl Stream {
+    /// Returns the names of the records of a message, given the one that is listed by id.
+    fn records_of_message(&self, record: &Member<'_>) -> impl Iterator<Item = Vec<u8>> + use<> {
+        let message = Message { producer: producer_of(record.name()), name: record.value() };
+        // The name may have been used again since.
+        let is_latest = self.entry_of(message) == Some(StreamId::ending(record.name()));
+        let by_name = is_latest.then(|| name_in(BY_NAME, message.producer, message.name));
+        by_name.into_iter().chain([record.name().to_vec()])
+    }
+
     /// The limits within which the stream remembers messages.
     pub fn remembering(&self) -> Remembering {
         self.records.get(&part(SETTINGS)).map(|it| decode(it.value())).unwrap_or_default()
@@ -136,6 +145,7 @@ impl StreamMut<'_, '_> {
         let now = self.editor.transaction.cluster_millis().0;
         if let Some(id) = stream.entry_of(message).filter(|id| remembering.covers(*id, now)) {
             let [added, repeated] = stream.message_counts();
+            drop(stream);
             self.put(&part(COUNTS), &[added, repeated.saturating_add(1)])?;
             return Ok((id, false));
         }
@@ -159,18 +169,22 @@ impl StreamMut<'_, '_> {
         let first = own(&[]);
         let end = own(&[0xff; 17]);
         let excess = (end - first + 1).saturating_sub(remembering.messages as usize);
+        let mut forgotten = Vec::new();
         for record in stream.records.range(first..end).take(excess) {
-            self.forget(&stream, &record)?;
+            forgotten.extend(stream.records_of_message(&record));
         }
         let all = rank(part(BY_ID))..rank(part(BY_ID + 1));
         for _ in 0..CHECKED.min(all.len()) {
             let at = all.start + self.editor.transaction.random() as usize % all.len();
             let is_over = |it: &Member<'_>| !remembering.covers(StreamId::ending(it.name()), now);
             if let Some(record) = stream.records.nth(at).filter(is_over) {
-                self.forget(&stream, &record)?;
+                forgotten.extend(stream.records_of_message(&record));
             }
         }
         drop(stream);
+        for name in &forgotten {
+            self.editor.remove(name)?;
+        }
         self.put_message(message, id)?;
         self.put(&part(COUNTS), &[added.saturating_add(1), repeated])
     }
@@ -186,16 +200,6 @@ impl StreamMut<'_, '_> {
         self.set_remembering(remembering)?;
         messages.iter().try_for_each(|(message, id)| self.put_message(*message, *id))?;
         self.put(&part(COUNTS), &counts)
-    }
-
-    /// Removes the message of a record that is listed by id.
-    fn forget(&mut self, stream: &Stream, record: &Member<'_>) -> Done {
-        let message = Message { producer: producer_of(record.name()), name: record.value() };
-        // The name may have been used again since.
-        if stream.entry_of(message) == Some(StreamId::ending(record.name())) {
-            self.editor.remove(&name_in(BY_NAME, message.producer, message.name))?;
-        }
-        self.editor.remove(record.name()).map(drop)
     }
 
     /// Sets the limits within which the stream remembers messages. A change forgets all messages.

@@ -73,8 +73,20 @@ impl<'a> StreamEntry<'a> {
     }
 }
 
-fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
+pub(super) fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
     StreamEntry::parse(record.name(), record.stored_value())
+}
+
+/// Decodes a record of the section of runs.
+pub(super) fn run(record: &Member<'_>) -> Option<(RunId, Run)> {
+    Some((*record.name().last_chunk()?, decode(record.value())))
+}
+
+/// Returns the head of a stream with these runs, whose last entry has the id `last`.
+pub(super) fn head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> Head {
+    let head = runs.map(|run| run.head).fold(Head::default(), Head::join);
+    // The run of the last entry may still arrive, or another island has lowered the last id.
+    Head { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
 }
 
 impl Transaction<'_> {
@@ -202,7 +214,7 @@ impl Stream {
     pub(super) fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
         let all = self.records.range(0..self.records.ranks());
         let runs = all.take_while(|record| Section::Runs.has(record.name()));
-        runs.filter_map(|run| Some((*run.name().last_chunk()?, decode(run.value()))))
+        runs.filter_map(|record| run(&record))
     }
 
     /// Returns runs that cover every entry, also one whose run has an older record or none.
@@ -238,9 +250,7 @@ impl Stream {
     }
 
     pub(super) fn head_of(&self, runs: impl Iterator<Item = Run>) -> Head {
-        let head = runs.map(|run| run.head).fold(Head::default(), Head::join);
-        // The run of the last entry may still arrive, or another island has lowered the last id.
-        Head { last: self.last().map_or(head.last, |entry| entry.id.max(head.last)), ..head }
+        head(runs, self.last().map(|entry| entry.id))
     }
 }
 

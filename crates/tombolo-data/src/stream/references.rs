@@ -1,8 +1,9 @@
 //! Removals of entries that heed what the consumer groups still need.
 
 use super::change::{Keep, StreamMut};
+use super::group::Group;
 use super::read::Stream;
-use crate::encoding::StreamId;
+use crate::encoding::{Bytes, StreamId};
 use crate::error::TransactionError;
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -29,16 +30,21 @@ impl StreamMut<'_, '_> {
     ) -> Done<Vec<Option<bool>>> {
         let stream = self.stream()?;
         let groups: Vec<_> = stream.groups().filter(|_| references != References::Keep).collect();
-        let remove = |id: &StreamId| {
-            if references == References::Respect && groups.iter().any(|group| group.needs(*id)) {
-                return Ok(None);
-            }
-            for group in groups.iter().filter(|group| group.pending_at(*id).is_some()) {
-                self.group_mut(group.name())?.acknowledge(*id)?;
+        let plan = |id: &StreamId| {
+            let stays = references == References::Respect && groups.iter().any(|it| it.needs(*id));
+            let holders = groups.iter().filter(|group| group.pending_at(*id).is_some());
+            (!stays).then(|| holders.map(copy_name).collect::<Vec<_>>())
+        };
+        let plans: Vec<_> = ids.iter().map(plan).collect();
+        drop(stream);
+        let remove = |(id, holders): (&StreamId, Option<Vec<Bytes<'_>>>)| {
+            let Some(holders) = holders else { return Ok(None) };
+            for group in &holders {
+                self.group_mut(group)?.acknowledge(*id)?;
             }
             self.remove(*id).map(Some)
         };
-        ids.iter().map(remove).collect()
+        ids.iter().zip(plans).map(remove).collect()
     }
 
     /// Does what [`StreamMut::trim`] does. Unless it keeps the references, it removes single
@@ -54,13 +60,23 @@ impl StreamMut<'_, '_> {
         }
         let stream = self.stream()?;
         let gone = removable(&stream, keep, most.unwrap_or(usize::MAX), references);
+        let mut deliveries = Vec::new();
         for group in stream.groups().filter(|_| references == References::Delete) {
-            for id in gone.iter().filter(|id| group.pending_at(**id).is_some()) {
-                self.group_mut(group.name())?.acknowledge(*id)?;
+            let pending = gone.iter().copied().filter(|id| group.pending_at(*id).is_some());
+            deliveries.push((copy_name(&group), pending.collect::<Vec<_>>()));
+        }
+        drop(stream);
+        for (group, ids) in deliveries {
+            for id in ids {
+                self.group_mut(&group)?.acknowledge(id)?;
             }
         }
         self.remove_trimmed(gone.into_iter())
     }
+}
+
+fn copy_name(group: &Group<'_>) -> Bytes<'static> {
+    Bytes::copied(group.name())
 }
 
 /// Returns the ids of the entries that a trim removes, at most `most`.

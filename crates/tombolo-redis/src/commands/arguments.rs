@@ -83,6 +83,28 @@ pub(crate) fn parse_database(word: &[u8]) -> Result<u8, Failure> {
     number.ok_or_else(|| Failure::other("ERR DB index is out of range"))
 }
 
+/// A word in lower case, for matching it against the names of options without an allocation.
+pub(super) struct Keyword {
+    bytes: [u8; 16],
+    len: usize,
+}
+
+impl Keyword {
+    /// Converts `word`. One that is too long for the name of an option becomes empty.
+    #[inline]
+    pub(super) fn of(word: &[u8]) -> Keyword {
+        let mut bytes = [0; 16];
+        let word = if word.len() <= bytes.len() { word } else { &[] };
+        bytes.iter_mut().zip(word).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
+        Keyword { bytes, len: word.len() }
+    }
+
+    #[inline]
+    pub(super) fn as_slice(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::ranks;

@@ -116,6 +116,7 @@ fn smove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     }
     at.members(to, Set)?;
     let moves = source.get(member).is_some();
+    drop(source);
     if moves && from != to {
         at.set_mut(from)?.remove(member)?;
         at.announce(b's', "srem", from);
@@ -135,15 +136,17 @@ fn spop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     }
     let members = at.members(key, Set)?;
     let chosen = random::distinct(at, &members, count.unwrap_or(1));
+    let chosen: Vec<_> = chosen.into_iter().map(|member| Bytes::copied(member.name())).collect();
+    drop(members);
     match count {
         Some(_) => reply.set(chosen.len()),
         None if chosen.is_empty() => reply.null(),
         None => {}
     }
     let mut set = at.set_mut(key)?;
-    for member in &chosen {
-        reply.bulk(member.name());
-        set.remove(member.name())?;
+    for name in &chosen {
+        reply.bulk(name);
+        set.remove(name)?;
     }
     if !chosen.is_empty() {
         at.announce(b's', "spop", key);

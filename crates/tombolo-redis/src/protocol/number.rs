@@ -32,6 +32,10 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// Parses a floating-point number. Accepts a spelled-out infinity, but refuses NaN and numbers that
 /// overflow.
 pub fn parse_float(text: &[u8]) -> Option<f64> {
+    // Most scores are whole numbers. The cast rounds as the general parser does.
+    if let Some(whole) = parse_i64(text) {
+        return Some(whole as f64);
+    }
     let text = std::str::from_utf8(text).ok()?;
     let number = text.parse().ok().or_else(|| hexadecimal(text))?;
     // Rust also parses an overflowing number as infinity, so check that the text spells it out.
@@ -53,14 +57,23 @@ fn hexadecimal(text: &str) -> Option<f64> {
     Some(sign * digits as f64 * 2_f64.powi(exponent / 2) * 2_f64.powi(exponent - exponent / 2))
 }
 
+/// Returns the integer whose digits [`shortest`] gives for `number`, if there is one.
+#[inline]
+pub(super) fn as_whole(number: f64) -> Option<i64> {
+    let whole = number as i64;
+    // Comparing the bits keeps the sign of -0.
+    let is_exact = (whole as f64).to_bits() == number.to_bits();
+    (is_exact && number.abs() <= (i64::MAX / 2) as f64).then_some(whole)
+}
+
 /// Formats a number with the fewest digits that identify it, in the notation that Redis chooses.
 pub fn shortest(number: f64) -> String {
     if !number.is_finite() || number == 0.0 {
         return number.to_string().to_lowercase();
     }
     // Most scores are whole numbers, which need no search for the right digits.
-    if number.fract() == 0.0 && number.abs() <= (i64::MAX / 2) as f64 {
-        return (number as i64).to_string();
+    if let Some(whole) = as_whole(number) {
+        return whole.to_string();
     }
     let text = format!("{number:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));

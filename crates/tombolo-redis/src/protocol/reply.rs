@@ -3,7 +3,7 @@
 use itoa::Buffer;
 use serde::{Deserialize, Serialize};
 
-use super::number::shortest;
+use super::number::{as_whole, shortest};
 
 /// Protocol version, which the client chooses by HELLO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,7 +287,10 @@ impl Reply {
 
     /// A floating-point number with the fewest digits that identify it.
     pub fn double(&mut self, value: f64) {
-        self.number(&shortest(value));
+        match as_whole(value) {
+            Some(whole) => self.number(Buffer::new().format(whole)),
+            None => self.number(&shortest(value)),
+        }
     }
 
     /// A floating-point number as text.

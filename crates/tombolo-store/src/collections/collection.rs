@@ -3,7 +3,7 @@
 use super::large::Large;
 use super::members::Members;
 use super::shelf::{Shelf, State};
-use super::small::{self, Hidden, Small};
+use super::small::{self, Small};
 use super::stored::{Slot, Stored};
 use crate::page::Kind;
 use crate::record::{Gone, Record};
@@ -32,9 +32,9 @@ pub struct Collection {
 
 #[derive(Clone)]
 enum Form {
-    /// A small collection that is read where it lies. Its lifetime hides all members or none.
+    /// A small collection that is read where it lies. Its lifetime hides the first members.
     Packed {
-        is_over: bool,
+        hidden: usize,
     },
     /// Any other small collection, which was put on shelves for this read.
     Unpacked(Arc<Large>),
@@ -44,7 +44,7 @@ enum Form {
 impl Collection {
     /// An empty collection.
     pub(crate) fn new(key: &[u8]) -> Collection {
-        let form = Form::Packed { is_over: false };
+        let form = Form::Packed { hidden: 0 };
         Collection {
             record: Small::empty(key),
             form,
@@ -112,11 +112,9 @@ impl Collection {
         }
         let small = Small::of(&record);
         let lifetime = small.lifetime();
-        let form = match lifetime.map_or(Hidden::None, |it| small.hidden(it.cutoff(now(it)))) {
-            hidden if hidden != Hidden::Some && small.odd() == 0 => {
-                Form::Packed { is_over: hidden == Hidden::All }
-            }
-            _ => {
+        let form = match small.hidden_prefix(lifetime.map_or(Millis(0), |it| it.cutoff(now(it)))) {
+            Some(hidden) => Form::Packed { hidden },
+            None => {
                 let mut large = small.to_large();
                 lifetime.inspect(|lifetime| large.settle(now(*lifetime)));
                 Form::Unpacked(Arc::new(large))
@@ -162,21 +160,34 @@ impl Collection {
     }
 
     /// The members of the type `of` in the page, or on the shelf with the number `at`.
-    #[inline]
+    #[inline(always)]
     fn on(&self, (of, at): (CollectionType, usize)) -> Members<'_> {
-        let key = self.record.key();
-        match self.large().map(|large| &large.shelves()[at]) {
-            Some(shelf) => Members { of, key, rows: shelf.rows(), summary: Some(&shelf.summary) },
-            None => Members { of, key, rows: Small::of(&self.record).rows_of(of), summary: None },
-        }
+        let (rows, summary) = match &self.form {
+            Form::Packed { hidden } => {
+                (Small::of(&self.record).rows_of(of).without_first(*hidden), None)
+            }
+            Form::Unpacked(large) | Form::Large(large) => {
+                let shelf = &large.shelves()[at];
+                (shelf.rows(), Some(&shelf.summary))
+            }
+        };
+        Members { of, key: self.record.key(), rows, summary }
+    }
+
+    /// Number of the members of a packed collection that its lifetime hides.
+    #[inline]
+    fn hidden_in_page(&self) -> usize {
+        if let Form::Packed { hidden } = self.form { hidden } else { 0 }
     }
 
     /// Finds the first members that are not hidden, and whose type `is_wanted`.
     #[inline]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
-            let of = Small::of(&self.record).members_of().filter(|of| is_wanted(*of))?;
-            return matches!(self.form, Form::Packed { is_over: false }).then_some((of, 0));
+            let small = Small::of(&self.record);
+            let of = small.members_of().filter(|of| is_wanted(*of))?;
+            let hidden = self.hidden_in_page();
+            return (hidden == 0 || hidden < small.rows_of(of).len()).then_some((of, 0));
         };
         large.shelves().iter().enumerate().find_map(|(at, shelf)| match (shelf.kind, shelf.state) {
             (Kind::Of(of), State::Shown) if is_wanted(of) => Some((of, at)),
@@ -201,7 +212,7 @@ impl Collection {
     }
 
     /// The members of the first type.
-    #[inline]
+    #[inline(always)]
     fn members(&self) -> Option<Members<'_>> {
         Some(self.on(self.first?))
     }
@@ -218,8 +229,8 @@ impl Collection {
 
     /// Returns true if the lifetime hides a member.
     pub(super) fn has_hidden_members(&self) -> bool {
-        let is_over = matches!(self.form, Form::Packed { is_over: true });
-        is_over || self.large().is_some_and(|large| large.in_state(State::Hidden).next().is_some())
+        self.hidden_in_page() > 0
+            || self.large().is_some_and(|large| large.in_state(State::Hidden).next().is_some())
     }
 
     /// Describes the collection for a search for victims, and changes its level of use by `age`.
@@ -307,7 +318,7 @@ impl data::Collection for Collection {
 
     fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool) {
         let Some(members) = self.members() else { return };
-        members.rows.range(ranks, |row| see(&row.value().unwrap_or_default())).all(|it| it);
+        members.rows.each(ranks, |row| see(&row.value().unwrap_or_default()));
     }
 
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
@@ -360,12 +371,12 @@ impl data::Collection for Collection {
     fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
         let key = self.record.key();
         match &self.form {
-            Form::Packed { is_over: false } => Box::new(iter::empty()),
-            Form::Packed { is_over: true } => {
-                let hidden = Small::of(&self.record).members_of().map(|of| self.on((of, 0)));
-                Box::new(hidden.into_iter().flat_map(move |Members { rows, .. }| {
-                    rows.parts_from(key, rank % rows.len().max(1))
-                }))
+            Form::Packed { hidden: 0 } => Box::new(iter::empty()),
+            Form::Packed { hidden } => {
+                let small = Small::of(&self.record);
+                let rows = small.members_of().map(|of| small.rows_of(of));
+                let ranks = rank % hidden..*hidden;
+                Box::new(rows.into_iter().flat_map(move |rows| rows.parts_in(key, ranks.clone())))
             }
             Form::Unpacked(large) | Form::Large(large) => {
                 let shelves = || large.in_state(State::Hidden).chain(large.in_state(State::Reset));
@@ -373,7 +384,7 @@ impl data::Collection for Collection {
                 Box::new(shelves().flat_map(move |shelf| {
                     let skipped = rank.min(shelf.rows().len());
                     rank -= skipped;
-                    shelf.rows().parts_from(key, skipped)
+                    shelf.rows().parts_in(key, skipped..usize::MAX)
                 }))
             }
         }

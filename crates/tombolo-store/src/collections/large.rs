@@ -1,7 +1,20 @@
 //! Large collections, and small ones with members of several types or several fates.
 //!
-//! The rows lie on [shelves](Shelf), by what they mean for readers. So ranks count only members
-//! that readers see, and an expiry or a clear marker changes the state of whole shelves at once.
+//! A collection stores more than readers see: expired elements, tombstones, siblings and reset
+//! counter shards. If those lay among the visible members, `LLEN` would have to count, and an
+//! expiry would have to touch every element. So the rows lie on [shelves](Shelf), by their kind and
+//! by what they mean for readers. Ranks count only one shelf, and an expiry or a range tombstone
+//! changes the state of entire shelves at once.
+//!
+//! For example, the list `q` expires with a million elements, and `RPUSH q a` follows. The old
+//! shelf becomes hidden, and `a` starts a new shown one. Garbage collection empties the hidden
+//! shelf later.
+//!
+//! [`Large::replace`] makes every change. Nearly always the kind has one shelf, and the record
+//! stays on it. Otherwise [`Large::distribute`] works out which shelves the versions belong on.
+//!
+//! Invariant: a record has at most one row on the shelves that are not spare. If it has several
+//! versions, that row is derived from them, and the versions themselves lie on a spare shelf.
 
 use super::cleared::Cleared;
 use super::rows::Rows;
@@ -54,7 +67,12 @@ impl Default for Large {
 /// Returns true if `value` is that of a member which readers see, unless it is hidden.
 #[inline]
 pub(super) fn is_member(role: Role, value: Option<&[u8]>) -> bool {
-    value.is_some_and(|value| !role.is_sum() || Sum::parse(value).and_then(Sum::total).is_some())
+    value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
+}
+
+#[cold]
+fn keep(kept: &mut Vec<Entry>, event: &EntryRef<'_>) {
+    kept.push(event.to_entry());
 }
 
 /// Passes the record and the event of `row` to `see`.
@@ -74,7 +92,7 @@ impl Large {
             large.note_written(row.written());
             with_event(row, |part, event| large.tally.add(part, event));
         };
-        shelf.rows().page_at(0).0.all().for_each(count);
+        shelf.rows().page_at(&mut 0).all().for_each(count);
         large.shelves = vec![shelf];
         large
     }
@@ -110,6 +128,7 @@ impl Large {
     }
 
     /// Memory of the collection without its key, in bytes.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         OVERHEAD + self.shelves.iter().map(Shelf::bytes).sum::<usize>()
     }
@@ -157,23 +176,25 @@ impl Large {
         new.iter().for_each(|event| tally.add(part, event));
         // Siblings are rare, so the record is first written as if it had none.
         let mut kept: Vec<Entry> = Vec::new();
-        self.set(part, &address, new, &mut |row| {
-            let value = row.value();
-            let event = row.entry(value.as_deref());
-            if gone.takes(event) { tally.remove(part, &event) } else { kept.push(event.to_entry()) }
+        self.set(part, &address, new, &mut |event| {
+            if gone.takes(*event) { tally.remove(part, event) } else { keep(&mut kept, event) }
         });
         self.tally = tally;
-        let mut all = Vec::new();
         if !kept.is_empty() {
-            all.extend(kept.iter().map(Entry::as_ref).chain(new.iter().copied()));
-            self.set(part, &address, &all, &mut |_| ());
+            self.add_siblings(part, &kept, new);
         }
-        let events = if kept.is_empty() { new } else { &all };
         if part.role == Role::Cleared {
-            self.follow_marker(part, !events.is_empty(), cleared);
-        } else if new.iter().any(|event| self.is_cleared(part, event)) {
+            self.follow_marker(part, !kept.is_empty() || !new.is_empty(), cleared);
+        } else if self.reach.is_some() && new.iter().any(|event| self.is_cleared(part, event)) {
             cleared.push(part);
         }
+    }
+
+    /// Gives a record that has the `new` versions also the `kept` ones.
+    #[cold]
+    fn add_siblings(&mut self, part: PartKey<'_>, kept: &[Entry], new: &[EntryRef<'_>]) {
+        let all: Vec<_> = kept.iter().map(Entry::as_ref).chain(new.iter().copied()).collect();
+        self.set(part, &Address::of(part), &all, &mut |_| ());
     }
 
     /// Gives a record the event of an open transaction, which no tally counts.
@@ -188,12 +209,55 @@ impl Large {
     }
 
     /// Gives a record these events. Passes those that it had to `see`.
+    #[inline]
     fn set(
         &mut self,
         part: PartKey<'_>,
         address: &Address<'_>,
         events: &[EntryRef<'_>],
-        see: &mut dyn FnMut(RowRef<'_, '_>),
+        see: &mut dyn FnMut(&EntryRef<'_>),
+    ) {
+        let at = match (self.sole_shelf(address.kind), events) {
+            (Some(at), []) => at,
+            (Some(at), [only]) if self.is_plainly_shown(part, only) => {
+                self.note_written(only.original().stamp.millis());
+                at
+            }
+            _ => return self.distribute(part, address, events, see),
+        };
+        self.copied += self.shelves[at].put(address, events, false, see);
+        if self.shelves[at].tree.is_empty() {
+            self.shelves.remove(at);
+        }
+    }
+
+    /// Returns the number of the shown shelf of `kind`, if the kind has no other shelf.
+    #[inline(always)]
+    fn sole_shelf(&self, kind: Kind) -> Option<usize> {
+        let at = self.shelves.iter().position(|shelf| shelf.kind == kind)?;
+        let is_alone = self.shelves.get(at + 1).is_none_or(|next| next.kind != kind);
+        (is_alone && self.shelves[at].state == State::Shown).then_some(at)
+    }
+
+    /// Returns true if readers see the only version of a record, and its time ends no lifetime.
+    #[inline(always)]
+    fn is_plainly_shown(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+        let written = event.original().stamp.millis();
+        is_member(part.role, event.value)
+            && !self.is_cleared(part, event)
+            && self.state_at(written) == State::Shown
+            && self.cutoff_at(written) <= self.cutoff
+    }
+
+    /// Does [`Large::set`] for any record: puts each version on the shelf for its state, and
+    /// removes the record from all other shelves.
+    #[inline(never)]
+    fn distribute(
+        &mut self,
+        part: PartKey<'_>,
+        address: &Address<'_>,
+        events: &[EntryRef<'_>],
+        see: &mut dyn FnMut(&EntryRef<'_>),
     ) {
         let mut joined = Default::default();
         let shown = self.shown_of(part, events, &mut joined);
@@ -204,7 +268,6 @@ impl Large {
             state.map(|state| (state, shown.as_slice(), is_derived)),
             (!spare.is_empty()).then_some((State::Spare, spare, false)),
         ];
-        let see = &mut |row: RowRef<'_, '_>| _ = (!row.is_derived()).then(|| see(row));
         let is_alone = self.shelves.iter().filter(|shelf| shelf.kind == address.kind).count() == 1;
         for shelf in self.shelves.iter_mut().filter(|shelf| shelf.kind == address.kind) {
             let is_meant = |target: &mut (State, _, _)| target.0 == shelf.state;
@@ -277,10 +340,12 @@ impl Large {
         self.state_at(written)
     }
 
+    #[inline]
     fn state_at(&self, written: Millis) -> State {
         if written >= self.cutoff { State::Shown } else { State::Hidden }
     }
 
+    #[inline]
     fn note_written(&mut self, written: Millis) {
         self.oldest = self.oldest.min(written);
         self.newest = self.newest.max(written);

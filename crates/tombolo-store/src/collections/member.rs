@@ -1,4 +1,8 @@
 //! Members as readers see them: the value that was set, with the increments of all writers.
+//!
+//! Most members are one row, which is read as it is. A member that was incremented has a row for
+//! each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
+//! and B, the field `f` has three rows, and readers see 12. [`Summed`] adds such rows up.
 
 use crate::page::RowRef;
 use std::slice;
@@ -7,15 +11,35 @@ use tombolo_data::encoding::{Bytes, CollectionType, Sum, Total, stream_filing};
 use tombolo_data::{Member, Part};
 
 /// Returns the member that begins with `row`.
-#[inline]
+#[inline(always)]
 pub(super) fn member<'a>(of: CollectionType, row: RowRef<'_, 'a>) -> Member<'a> {
-    if !has_increments(row) {
+    let Some(stored) = row.plain_value().filter(|_| !has_increments(row)) else {
+        return unpacked_member(of, &row);
+    };
+    let (position, value) = of.split(stored);
+    Member::placed(row.name(), position, value.into(), row.expires())
+}
+
+#[inline(never)]
+fn unpacked_member<'a>(of: CollectionType, row: &RowRef<'_, 'a>) -> Member<'a> {
+    if !has_increments(*row) {
         return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
     }
-    with_increments(row, &[], |summed| {
+    if let Some((position, value)) = lone_shard(of, row) {
+        return Member::placed(row.name(), position, value, row.expires());
+    }
+    with_increments(*row, &[], |summed| {
         let (position, value) = summed.shown(of);
         Member::placed(row.name(), position, value, summed.newest().entry().expires)
     })
+}
+
+/// Does the same as [`Summed::shown`], if the member consists of one counter shard.
+#[inline]
+fn lone_shard(of: CollectionType, row: &RowRef<'_, '_>) -> Option<(u64, Bytes<'static>)> {
+    let position = row.sum_position().filter(|_| row.is_alone())?;
+    let value = Sum::total_in(row.value().as_deref()).added_to_member(of, None);
+    Some((if of.has_positions() { position } else { 0 }, value))
 }
 
 /// Returns the position of the member with increments that begins with `row`.
@@ -27,7 +51,7 @@ pub(super) fn position(of: CollectionType, row: RowRef<'_, '_>) -> u64 {
 }
 
 /// Returns true if the member that begins with `row` has increments.
-#[inline]
+#[inline(always)]
 pub(super) fn has_increments(row: RowRef<'_, '_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
@@ -40,7 +64,10 @@ pub(super) fn shown<R>(
     look: impl FnOnce(&EntryRef<'_>) -> R,
 ) -> R {
     if !has_increments(row) {
-        return look(&row.entry(row.value().as_deref()));
+        return row.with_entry(look);
+    }
+    if let Some((position, value)) = lone_shard(of, &row) {
+        return look(&row.entry(Some(&of.stored(position, &value))));
     }
     with_increments(row, &[], |summed| {
         let (position, value) = summed.shown(of);

@@ -1,4 +1,8 @@
 //! The members of one type that readers see, in their order.
+//!
+//! [`Members`] answers the reads of commands. A large collection has a [`Summary`] for questions
+//! about all members, such as the order of a sorted set by score. A small collection has none, and
+//! answers them by a pass over its one page.
 
 use super::member::{self, has_increments, member, order_of_score, score_of_order, share};
 use super::member::{Summed, with_increments};
@@ -74,15 +78,21 @@ impl<'a> Members<'a> {
 
     /// The highest position of a member.
     pub(super) fn last_position(self) -> u64 {
-        let position = |row: RowRef<'_, '_>| match has_increments(row) {
-            true => member::position(self.of, row),
-            false => self.of.split(&row.value().unwrap_or_default()).0,
-        };
-        self.rows.all(position).max().unwrap_or(0)
+        let mut last = 0;
+        self.rows.each(0..usize::MAX, |row| {
+            let position = match row.plain_value() {
+                _ if has_increments(row) => member::position(self.of, row),
+                Some(value) => self.of.split(value).0,
+                None => self.of.split(&row.value().unwrap_or_default()).0,
+            };
+            last = last.max(position);
+            true
+        });
+        last
     }
 
     /// The member with this name.
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
         self.rows.get(self.rows.kind.spot(name), |row| member(self.of, row))
     }
@@ -136,11 +146,12 @@ impl<'a> Members<'a> {
     /// The member with this rank.
     #[inline]
     pub(super) fn nth(self, rank: usize) -> Option<Member<'a>> {
-        if self.of == CollectionType::SortedSet || rank >= self.len() {
-            return self.range(rank..rank.saturating_add(1)).next();
+        match (self.of, self.index()) {
+            _ if rank >= self.len() => None,
+            (CollectionType::SortedSet, Some(index)) => Some(index.nth(rank, scored)),
+            (CollectionType::SortedSet, None) => self.sorted(rank..rank + 1).next(),
+            (of, _) => Some(self.rows.nth(rank, |row| member(of, row))),
         }
-        let (page, within) = self.rows.page_at(rank);
-        Some(member(self.of, page.row(page.nth(within))))
     }
 
     /// The members with these ranks, in their order.
@@ -165,7 +176,7 @@ impl<'a> Members<'a> {
 
     /// The members of a small sorted set with these ranks.
     fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
-        let page = self.rows.page_at(0).0;
+        let page = self.rows.page_at(&mut 0);
         let order = |row| order_of_score(member(self.of, row).score());
         let mut all = Vec::with_capacity(page.len());
         all.extend(page.members().map(|row| (order(row), row.at())));
@@ -245,14 +256,23 @@ impl<'a> Members<'a> {
             })?;
         }
         if self.len() == 1 {
-            let page = self.rows.page_at(0).0;
-            see(&page.row(page.start()).part(self.key));
+            self.rows.nth(0, |row| see(&row.part(self.key)));
         } else {
-            let mut sums: Vec<_> = self.rows.parts(self.key).collect();
-            sums.sort_by_key(|sum| sum.entry().original());
-            sums.iter().for_each(see);
+            self.sorted_shards().iter().for_each(see);
         }
         None
+    }
+
+    /// The shards of a counter, the oldest first.
+    #[inline(never)]
+    fn sorted_shards(self) -> Vec<Part<'a>> {
+        let mut shards = Vec::with_capacity(self.len());
+        self.rows.each(0..usize::MAX, |row| {
+            shards.push(row.part(self.key));
+            true
+        });
+        shards.sort_by_key(|shard| shard.entry().original());
+        shards
     }
 
     /// The last value that a member was set to, without its increments.

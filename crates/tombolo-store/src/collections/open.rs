@@ -40,6 +40,8 @@ pub(crate) struct Closed {
     pub(crate) standings: [Option<Standing>; 2],
     /// `Some` if the map must get another record, or must lose the one that it has.
     pub(crate) replacement: Option<Option<Record>>,
+    /// Bytes of replaced pages that a reader or a capture keeps.
+    copied: usize,
     /// The record that readers wait for.
     loan: Option<Loan>,
 }
@@ -142,24 +144,31 @@ impl OpenCollection {
     pub(crate) fn close(&mut self) -> Closed {
         self.drop_view();
         let before = self.counted;
-        let Some(record) = self.record.take() else {
-            return Closed { standings: [before, None], replacement: Some(None), loan: None };
-        };
-        let Some(mut large) = self.large.take() else {
-            let after = Some(Standing::of_record(&record));
-            let standings = [if self.is_edited { before } else { after }, after];
-            return match record.is_busy() {
-                true => Closed { standings, replacement: None, loan: Some(Loan::Small(record)) },
-                false => Closed { standings, replacement: Some(Some(record)), loan: None },
-            };
-        };
-        let mut counted = before.unwrap_or_default();
-        let shrunk = Changed::of(&record, &mut large, &mut counted).shrunk;
-        let after =
-            shrunk.as_ref().map_or(Some(counted), |it| it.as_ref().map(Standing::of_record));
-        let replacement = shrunk.or_else(|| self.is_enlarged.then(|| Some(record.clone())));
-        let loan = Some(Loan::Large(record, large, counted));
-        Closed { standings: [before, after], replacement, loan }
+        let mut closed =
+            Closed { standings: [before, None], replacement: None, copied: 0, loan: None };
+        match (self.record.take(), self.large.take()) {
+            (None, _) => closed.replacement = Some(None),
+            (Some(small), None) => {
+                let after = Some(Standing::of_record(&small));
+                closed.standings = [if self.is_edited { before } else { after }, after];
+                match small.is_busy() {
+                    true => closed.loan = Some(Loan::Small(small)),
+                    false => closed.replacement = Some(Some(small)),
+                }
+            }
+            (Some(record), Some(mut large)) => {
+                let mut counted = before.unwrap_or_default();
+                let Changed { shrunk, copied, .. } = Changed::of(&record, &mut large, &mut counted);
+                closed.standings[1] = match &shrunk {
+                    Some(small) => small.as_ref().map(Standing::of_record),
+                    None => Some(counted),
+                };
+                closed.replacement = shrunk.or(self.is_enlarged.then(|| Some(record.clone())));
+                closed.copied = copied;
+                closed.loan = Some(Loan::Large(record, large, counted));
+            }
+        }
+        closed
     }
 
     /// Gives a collection that was only read back to readers.
@@ -192,10 +201,12 @@ impl Closed {
         }
     }
 
-    /// Shows the edits that were made in place to readers.
+    /// Shows the edits that were made in place to readers. Returns the bytes of the pages that the
+    /// edits have left to earlier snapshots.
     #[inline]
-    pub(crate) fn release(self) {
+    pub(crate) fn release(self) -> usize {
         self.loan.into_iter().for_each(Loan::end);
+        self.copied
     }
 }
 

@@ -1,7 +1,12 @@
 //! Reading sorted members, whether they lie in one page or in a tree.
+//!
+//! A small collection is one page, and a large one is a [`Tree`] of pages. [`Rows`] hides that
+//! difference from readers: it finds the page for a name or a rank, and a [`Cursor`] continues from
+//! one page to the next.
 
 use super::tree::Tree;
 use crate::page::{self, Address, Anchor, At, Kind, Page, RowRef, Spot, members_in};
+use crate::record::Record;
 use crate::visits::note_visits;
 use std::iter;
 use std::ops::Range;
@@ -17,7 +22,12 @@ pub(super) struct Rows<'a> {
 
 #[derive(Clone, Copy)]
 enum Source<'a> {
-    Page(Anchor, &'a [u8]),
+    /// A page without some of its first members.
+    Page {
+        anchor: Anchor,
+        bytes: &'a [u8],
+        skipped: usize,
+    },
     Tree(&'a Tree),
 }
 
@@ -33,7 +43,16 @@ pub(super) struct Cursor<'a> {
 impl<'a> Rows<'a> {
     #[inline]
     pub(super) fn in_page(kind: Kind, anchor: Anchor, bytes: &'a [u8]) -> Rows<'a> {
-        Rows { kind, source: Source::Page(anchor, bytes) }
+        Rows { kind, source: Source::Page { anchor, bytes, skipped: 0 } }
+    }
+
+    /// Leaves out the first `count` members of a page, in which each member has one row.
+    #[inline(always)]
+    pub(super) fn without_first(mut self, count: usize) -> Rows<'a> {
+        if let Source::Page { skipped, .. } = &mut self.source {
+            *skipped = count;
+        }
+        self
     }
 
     #[inline]
@@ -45,7 +64,7 @@ impl<'a> Rows<'a> {
     #[inline]
     pub(super) fn len(self) -> usize {
         match self.source {
-            Source::Page(_, bytes) => members_in(bytes),
+            Source::Page { bytes, skipped, .. } => members_in(bytes) - skipped,
             Source::Tree(tree) => tree.len(),
         }
     }
@@ -53,46 +72,50 @@ impl<'a> Rows<'a> {
     /// Returns false if it is known without a search that no row has an expiry.
     #[inline]
     pub(super) fn may_expire(self) -> bool {
-        !matches!(self.source, Source::Page(_, bytes) if !page::may_expire(bytes))
+        !matches!(self.source, Source::Page { bytes, .. } if !page::may_expire(bytes))
     }
 
     /// Returns false if it is known without a search that no row holds increments.
     #[inline]
     pub(super) fn may_have_increments(self) -> bool {
-        !matches!(self.source, Source::Page(_, bytes) if !page::may_have_increments(bytes))
+        !matches!(self.source, Source::Page { bytes, .. } if !page::may_have_increments(bytes))
     }
 
     /// The page in which the member at `spot` is or would be. Calls `pass` with numbers that add up
     /// to that of the members in earlier pages.
-    #[inline]
+    #[inline(always)]
     fn page_for(self, spot: Spot<'_>, pass: impl FnMut(usize)) -> Page<'a> {
-        let (anchor, bytes) = match self.source {
-            Source::Page(anchor, bytes) => (anchor, bytes),
-            Source::Tree(tree) => {
-                tree.leaf_for(spot, pass).map_or((Anchor::NONE, &[][..]), |leaf| {
-                    leaf.fetch();
-                    (Anchor::of(leaf), leaf.value())
-                })
+        let Source::Tree(tree) = self.source else { return self.page(None) };
+        let leaf = tree.leaf_for(spot, pass);
+        leaf.filter(|_| spot.order != 0).inspect(|leaf| leaf.fetch());
+        self.page(leaf)
+    }
+
+    /// The page with the member that has `rank`. Makes `rank` the member's rank in that page.
+    #[inline(always)]
+    pub(super) fn page_at(self, rank: &mut usize) -> Page<'a> {
+        let Source::Tree(tree) = self.source else { return self.page(None) };
+        let found = tree.leaf_at(*rank);
+        *rank = found.map_or(0, |(_, within)| within);
+        self.page(found.map(|(leaf, _)| leaf))
+    }
+
+    /// The page of a leaf, or else the only page. That of an empty tree has no rows.
+    #[inline(always)]
+    fn page(self, leaf: Option<&'a Record>) -> Page<'a> {
+        let (anchor, bytes) = match (leaf, self.source) {
+            (Some(leaf), _) => (Anchor::of(leaf), leaf.value()),
+            (None, Source::Page { anchor, bytes, skipped: 0 }) => (anchor, bytes),
+            (None, Source::Page { anchor, bytes, skipped }) => {
+                return Page::without_first(self.kind, anchor, bytes, skipped);
             }
+            (None, Source::Tree(_)) => (Anchor::NONE, &[][..]),
         };
         Page::new(self.kind, anchor, bytes)
     }
 
-    /// The page with the member that has `rank`, and the member's rank there.
-    #[inline]
-    pub(super) fn page_at(self, rank: usize) -> (Page<'a>, usize) {
-        let (anchor, bytes, within) = match self.source {
-            Source::Page(anchor, bytes) => (anchor, bytes, rank),
-            Source::Tree(tree) => match tree.leaf_at(rank) {
-                Some((leaf, within)) => (Anchor::of(leaf), leaf.value(), within),
-                None => (Anchor::NONE, &[][..], 0),
-            },
-        };
-        (Page::new(self.kind, anchor, bytes), within)
-    }
-
     /// Calls `look` with the member at `spot`, if it is there.
-    #[inline]
+    #[inline(always)]
     pub(super) fn get<R>(
         self,
         spot: Spot<'_>,
@@ -101,47 +124,85 @@ impl<'a> Rows<'a> {
         self.page_for(spot, |_| ()).member(spot).map(look)
     }
 
+    /// Calls `look` with the member that has `rank`, which must exist.
+    #[inline(always)]
+    pub(super) fn nth<R>(self, mut rank: usize, look: impl FnOnce(RowRef<'_, 'a>) -> R) -> R {
+        let page = self.page_at(&mut rank);
+        look(page.row(page.nth(rank)))
+    }
+
+    /// Passes the members with these ranks to `see`, until it returns false.
+    #[inline(always)]
+    pub(super) fn each(self, ranks: Range<usize>, mut see: impl FnMut(RowRef<'_, 'a>) -> bool) {
+        let end = ranks.end.min(self.len());
+        let mut rank = ranks.start;
+        while rank < end {
+            let mut within = rank;
+            let page = self.page_at(&mut within);
+            let mut at = page.nth(within);
+            while rank < end && !page.is_end(at) {
+                note_visits(1);
+                let row = page.row(at);
+                at = row.next_member();
+                rank += 1;
+                if !see(row) {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Passes the events of the record at `address` to `see`.
-    #[inline]
     pub(super) fn events(self, address: &Address<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.get(address.spot, |member| {
-            let own = member.rows().filter(|row| row.is_of(address) && !row.is_derived());
-            own.for_each(|row| see(row.entry(row.value().as_deref())));
-        });
+        let page = self.page_for(address.spot, |_| ());
+        let mut next = page.member(address.spot);
+        while let Some(row) = &next {
+            if row.is_of(address) && !row.is_derived() {
+                row.with_entry(|event| see(*event));
+            }
+            next = row.following();
+        }
     }
 
     /// Returns the record and the event of each row, in the collection `key`.
     pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = Part<'a>> {
-        self.parts_from(key, 0)
+        self.parts_in(key, 0..usize::MAX)
     }
 
-    /// Does the same as [`Rows::parts`] from the member at `rank` on.
-    pub(super) fn parts_from(self, key: &'a [u8], rank: usize) -> impl Iterator<Item = Part<'a>> {
+    /// Does the same as [`Rows::parts`] for the members with these ranks.
+    pub(super) fn parts_in(
+        self,
+        key: &'a [u8],
+        ranks: Range<usize>,
+    ) -> impl Iterator<Item = Part<'a>> {
         let read = move |member: RowRef<'_, 'a>| {
             let further: Vec<_> = member.rows().skip(1).map(|row| row.part(key)).collect();
             iter::once(member.part(key)).chain(further)
         };
-        self.range(rank..usize::MAX, read).flatten()
+        self.range(ranks, read).flatten()
     }
 
     /// Returns the place before the first member at `spot` or after it.
     pub(super) fn from(self, spot: Spot<'_>) -> Cursor<'a> {
         let mut before = 0;
         let page = self.page_for(spot, |len| before += len);
-        let (Ok(at) | Err(at)) = page.find(spot);
+        let at = page.find(spot).map_or_else(|at| at, |row| row.at());
         Cursor { rows: self, rank: before + page.rank(at), page, at }
     }
 
     /// Number of members before `spot`.
     pub(super) fn rank(self, spot: Spot<'_>) -> usize {
-        self.from(spot).rank
+        let mut before = 0;
+        let page = self.page_for(spot, |len| before += len);
+        before + page.rank_of(spot)
     }
 
     /// Returns the place before the member with `rank`, or the end.
     #[inline]
     pub(super) fn at(self, rank: usize) -> Cursor<'a> {
         let len = self.len();
-        let (page, within) = self.page_at(rank.min(len.saturating_sub(1)));
+        let mut within = rank.min(len.saturating_sub(1));
+        let page = self.page_at(&mut within);
         let at = if rank < len { page.nth(within) } else { page.end() };
         Cursor { rows: self, page, at, rank: rank.min(len) }
     }
@@ -155,8 +216,10 @@ impl<'a> Rows<'a> {
     ) -> impl Iterator<Item = T> {
         let mut cursor = self.at(ranks.start);
         iter::from_fn(move || {
-            let found = (cursor.rank < ranks.end).then(|| cursor.member().map(&mut read))??;
-            cursor.advance();
+            let row = if cursor.rank < ranks.end { cursor.member()? } else { return None };
+            let next = row.next_member();
+            let found = read(row);
+            cursor.advance_to(next);
             Some(found)
         })
     }
@@ -192,8 +255,13 @@ impl<'a> Cursor<'a> {
     /// Passes the member that [`Cursor::member`] has returned.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
+        self.advance_to(self.page.next(self.at));
+    }
+
+    #[inline(always)]
+    fn advance_to(&mut self, next: At) {
         note_visits(1);
-        self.at = self.page.next(self.at);
+        self.at = next;
         self.rank += 1;
     }
 

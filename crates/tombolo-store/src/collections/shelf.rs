@@ -1,4 +1,11 @@
 //! Shelves: the rows of a large collection that have the same kind and the same state.
+//!
+//! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`Summary`], so that no read has
+//! to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the tree, which
+//! is sorted by the hashes of names, and moves `m` in the summary's index, which is sorted by score.
+//!
+//! Invariant: the summary counts exactly the members in the tree. [`Shelf::put`] is the only change
+//! of either. It takes the old member out of the summary, and then adds the new one.
 
 use super::member::{self, has_increments, index_order, score_of_order, share};
 use super::rows::Rows;
@@ -55,7 +62,7 @@ struct Indexed {
 
 impl Summary {
     /// Adds a member or takes it away, except for the index. Returns its entry there.
-    #[inline]
+    #[inline(never)]
     fn count(
         &mut self,
         of: CollectionType,
@@ -90,8 +97,29 @@ impl Summary {
         member::shown(of, row, |entry| self.count(of, &row.name(), entry, is_added))
     }
 
+    /// Takes away a `member` that may have several rows, if the shelf has members of the type `of`.
+    /// Passes the versions of the record at `address` to `see`.
+    #[inline(never)]
+    fn remove_rows(
+        &mut self,
+        of: Option<CollectionType>,
+        address: &Address<'_>,
+        member: &RowRef<'_, '_>,
+        see: &mut dyn FnMut(&EntryRef<'_>),
+    ) -> Option<Indexed> {
+        let own = member.rows().filter(|row| row.is_of(address) && !row.is_derived());
+        own.for_each(|row| row.with_entry(&mut *see));
+        self.count_row(of?, *member, false)
+    }
+
+    /// Adds the member at `spot`, which may have several rows, or none.
+    #[inline(never)]
+    fn add_rows(&mut self, of: CollectionType, rows: Rows<'_>, spot: Spot<'_>) -> Option<Indexed> {
+        rows.get(spot, |member| self.count_row(of, member, true)).flatten()
+    }
+
     /// Moves a member in the index. Returns what [`Tree::put`] does.
-    #[inline]
+    #[inline(never)]
     fn reindex(&mut self, name: &[u8], before: Option<Indexed>, after: Option<Indexed>) -> usize {
         if before == after {
             return 0;
@@ -150,40 +178,50 @@ impl Shelf {
         self.rows().get(address.spot, has) == Some(true)
     }
 
-    /// Replaces the rows of the record at `address` by those of `events`, and passes the old ones
-    /// to `see`. Returns what [`Tree::put`] does.
+    /// Replaces the rows of the record at `address` by those of `events`, and passes the versions
+    /// that it had to `see`. Returns what [`Tree::put`] does.
     pub(super) fn put(
         &mut self,
         address: &Address<'_>,
         events: &[EntryRef<'_>],
         is_derived: bool,
-        see: &mut dyn FnMut(RowRef<'_, '_>),
+        see: &mut dyn FnMut(&EntryRef<'_>),
     ) -> usize {
-        let row = |event| Row::new(address, event).derived(is_derived);
         let rows: &mut [Row<'_>] = match events {
-            [only] => &mut [row(only)],
-            _ => &mut events.iter().map(row).collect::<Vec<_>>(),
+            [] => &mut [],
+            [only] => &mut [Row::new(address, only)],
+            _ => &mut events.iter().map(|event| Row::new(address, event)).collect::<Vec<_>>(),
         };
+        if is_derived {
+            rows.iter_mut().for_each(Row::set_derived);
+        }
         let of = self.members_of();
+        let name = address.spot.name;
         let Shelf { tree, summary, .. } = self;
         let mut before = None;
         let mut is_summed = address.is_increments();
         let copied = tree.put(address, rows, &mut |member| {
-            let Some(member) = member else { return };
-            member.rows().filter(|row| row.is_of(address)).for_each(&mut *see);
-            is_summed |= has_increments(member);
-            before = of.and_then(|of| summary.count_row(of, member, false));
+            is_summed |= has_increments(*member);
+            if is_summed {
+                before = summary.remove_rows(of, address, member, see);
+                return;
+            }
+            member.with_entry(|event| {
+                if !member.is_derived() {
+                    see(event);
+                }
+                before = of.and_then(|of| summary.count(of, name, event, false));
+            });
         });
         let Some(of) = of else { return copied };
         debug_assert!(events.len() <= 1, "readers see one row of a record");
-        let name = address.spot.name;
         let after = match is_summed {
-            true => {
-                let rows = Rows::in_tree(address.kind, tree);
-                rows.get(address.spot, |member| summary.count_row(of, member, true)).flatten()
-            }
+            true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.spot),
             false => events.first().and_then(|event| summary.count(of, name, event, true)),
         };
+        if before.is_none() && after.is_none() {
+            return copied;
+        }
         copied + summary.reindex(name, before, after)
     }
 }

@@ -1,13 +1,27 @@
-//! Small collections, each in the value of one record: two bytes, the page of the lifetime, and the
-//! page of the members.
+//! Small collections, each in the value of one record.
 //!
-//! A change edits the record in place if nobody else has it, and otherwise makes a copy.
+//! Most keys are counters or hashes with a few fields, for which the shelves and trees of a
+//! [`Large`] would take ten times the memory of the data. The record of such a key has two bytes of
+//! head, the page of the TTL record, and the page of the members. Both pages have the record's
+//! version as their anchor.
+//!
+//! Readers use the pages where they lie. [`edit`] splices one row into its page, in place if nobody
+//! else has the record. For example, `INCR c` overwrites a few bytes of the counter's only row.
+//!
+//! Invariant: the members have one type, were all written before the deadline, and fit into
+//! [`MOST`] bytes. A change that would break this returns [`Unfit`], and the collection becomes
+//! large.
+//!
+//! A collection of up to [`FEW`] rows also stays small if some of them are siblings, tombstones, or
+//! left from an expired collection. Expired rows at the start of the page are skipped by readers.
+//! That is the case of a rate limiter, whose new counter shard follows the old one. In the other
+//! cases each reader unpacks the collection into a [`Large`].
 
 use super::cleared::Cleared;
 use super::large::{Large, is_member};
 use super::rows::Rows;
 use super::shelf::State;
-use crate::page::{Address, Anchor, Built, Change, Kind, Page, Row, RowRef};
+use crate::page::{Address, Anchor, Change, Content, Kind, Page, Row, RowRef, events_in};
 use crate::record::{Edit, Gone, Record};
 use std::iter;
 use tombolo_core::{EntryRef, Millis};
@@ -53,7 +67,7 @@ pub(super) struct Small<'a> {
 
 /// The share of a small collection's members that a lifetime hides.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hidden {
+enum Hidden {
     None,
     Some,
     All,
@@ -65,7 +79,7 @@ impl<'a> Small<'a> {
         Small { anchor: Anchor::NONE, head: 0, lifetimes: &[], members: &[] };
 
     /// The collection in `record`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn of(record: &'a Record) -> Small<'a> {
         let Some(([head, length], pages)) = record.value().split_first_chunk() else {
             return Small::EMPTY;
@@ -122,7 +136,7 @@ impl<'a> Small<'a> {
             .map(move |it| self.rows(it))
     }
 
-    #[inline]
+    #[inline(always)]
     fn bytes(self, kind: Kind) -> &'a [u8] {
         match kind {
             Kind::Lifetime => self.lifetimes,
@@ -131,7 +145,7 @@ impl<'a> Small<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn page(self, kind: Kind) -> Page<'a> {
         Page::new(kind, self.anchor, self.bytes(kind))
     }
@@ -143,25 +157,36 @@ impl<'a> Small<'a> {
     }
 
     /// The lifetime that counts.
-    #[inline]
-    pub(super) fn lifetime(self) -> Option<Lifetime> {
-        if self.lifetimes.is_empty() {
-            return None;
-        }
-        let page = self.page(Kind::Lifetime);
-        page.row(page.start()).rows().filter_map(|row| Lifetime::parse(&row.value()?)).max()
+    #[inline(always)]
+    pub(super) fn lifetime(&self) -> Option<Lifetime> {
+        if self.lifetimes.is_empty() { None } else { self.greatest_lifetime() }
     }
 
-    /// Returns the share of the events that were written before `cutoff`.
-    #[inline]
-    pub(super) fn hidden(self, cutoff: Millis) -> Hidden {
-        let Some(page) = (cutoff.0 > 0).then(|| self.members()).flatten() else {
-            return Hidden::None;
-        };
+    #[inline(never)]
+    fn greatest_lifetime(&self) -> Option<Lifetime> {
+        let page = self.page(Kind::Lifetime);
+        let first = page.row(page.start());
+        if first.is_alone() { first.lifetime() } else { greatest_of_siblings(first) }
+    }
+
+    /// Returns the number of members that were written before `cutoff`. `None` unless they are the
+    /// first ones, and no event is odd: readers must then unpack the collection.
+    #[inline(always)]
+    pub(super) fn hidden_prefix(&self, cutoff: Millis) -> Option<usize> {
+        if self.odd() > 0 {
+            return None;
+        }
+        if cutoff.0 == 0 { Some(0) } else { self.prefix_before(cutoff) }
+    }
+
+    #[inline(never)]
+    fn prefix_before(&self, cutoff: Millis) -> Option<usize> {
+        let Some(of) = self.members_of() else { return Some(0) };
+        let page = self.page(Kind::Of(of));
         match page.written_before(cutoff.0) {
-            0 => Hidden::None,
-            count if count == page.events() => Hidden::All,
-            _ => Hidden::Some,
+            0 => Some(0),
+            count if count == page.events() => Some(page.len()),
+            count => page.starts_before(count, cutoff.0).then_some(count),
         }
     }
 
@@ -187,7 +212,19 @@ impl<'a> Small<'a> {
 
     /// Returns the record of `large`, if that has shrunk to half of what a small collection holds.
     /// `None` if it has no records.
+    #[inline]
     pub(super) fn of_large(key: &[u8], large: &Large) -> Result<Option<Record>, Unfit> {
+        // Every write to a large collection asks.
+        match large.shelves().last() {
+            Some(shelf) if shelf.kind != Kind::Lifetime && shelf.tree.only_leaf().is_none() => {
+                Err(Unfit)
+            }
+            _ => Small::of_few_leaves(key, large),
+        }
+    }
+
+    #[inline(never)]
+    fn of_few_leaves(key: &[u8], large: &Large) -> Result<Option<Record>, Unfit> {
         let (lifetimes, others) = match large.shelves() {
             [first, rest @ ..] if first.kind == Kind::Lifetime => (Some(first), rest),
             all => (None, all),
@@ -211,77 +248,64 @@ impl<'a> Small<'a> {
         Ok(record)
     }
 
-    /// Returns true if readers see a member until the deadline. Fails if each of them would have to
-    /// sort many members out.
-    #[inline]
-    fn judge(self) -> Result<bool, Unfit> {
-        let most = if self.members_of() == Some(CollectionType::Set) { MOST_OF_SET } else { MOST };
-        if self.members.is_empty() || self.members.len() > most {
-            return self.members.is_empty().then_some(false).ok_or(Unfit);
+    /// Returns true if readers see a member until the deadline. Fails if the collection is too
+    /// large, or if each reader would have to sort many members out.
+    ///
+    /// `added` is the time of a member that was just written, if there is one.
+    #[inline(always)]
+    fn judge(&self, added: Option<Millis>) -> Result<bool, Unfit> {
+        if is_too_large(self.members_of(), self.members.len()) {
+            return Err(Unfit);
         }
-        if self.lifetimes.is_empty() && self.odd() == 0 {
+        if self.members.is_empty() || self.lifetimes.is_empty() && self.odd() == 0 {
+            return Ok(!self.members.is_empty());
+        }
+        self.judge_rows(added)
+    }
+
+    #[inline(never)]
+    fn judge_rows(&self, added: Option<Millis>) -> Result<bool, Unfit> {
+        let lifetime = self.lifetime().unwrap_or_default();
+        let is_few = events_in(self.members) <= FEW;
+        // All other members were written before the deadline, by the invariant.
+        let is_shown = added.is_some_and(|at| lifetime.floor <= at && at < lifetime.deadline);
+        if is_shown && self.odd() == 0 && (is_few || lifetime.floor.0 == 0) {
             return Ok(true);
         }
-        let lifetime = self.lifetime().unwrap_or_default();
-        // Members from after the deadline are a new collection, which must count as a key.
-        if lifetime.expires().is_some_and(|deadline| self.hidden(deadline) != Hidden::All) {
-            return Err(Unfit);
-        }
-        let hidden = self.hidden(lifetime.floor);
-        if self.odd() == 0 && hidden != Hidden::Some {
-            return Ok(hidden == Hidden::None);
-        }
-        if self.members().is_some_and(|page| page.events() > FEW) {
-            return Err(Unfit);
-        }
-        Ok(self.odd() == 0 || self.to_large().in_state(State::Shown).next().is_some())
-    }
-
-    /// Returns the record in which the page of `kind` has these rows. `head` is its first byte.
-    fn with_rows(
-        self,
-        key: &[u8],
-        head: u8,
-        kind: Kind,
-        rows: &[Row<'_>],
-    ) -> Result<Record, Unfit> {
-        let other = if kind == Kind::Lifetime { self.members } else { self.lifetimes };
-        // The closer the anchor, the shorter the bases. The other page depends on it.
-        let anchor = rows.first().filter(|_| other.is_empty()).map_or(self.anchor, Row::anchor);
-        let built = Built::new(kind, anchor, rows);
-        let size = built.size();
-        let (before, lifetimes, after) = if kind == Kind::Lifetime {
-            (&[][..], size, other)
-        } else {
-            (other, other.len(), &[][..])
+        let page = self.page(Kind::Of(TYPES[usize::from(self.head & 7)]));
+        let hidden = |cutoff: Millis| match page.written_before(cutoff.0) {
+            0 => Hidden::None,
+            count if count == page.events() => Hidden::All,
+            _ => Hidden::Some,
         };
-        let head = [head, u8::try_from(lifetimes).map_err(|_| Unfit)?];
-        let version = (anchor.dot, anchor.stamp);
-        Ok(Record::packed(key, version, HEAD + size + other.len(), |value| {
-            value.put(&head);
-            value.put(before);
-            built.write(value);
-            value.put(after);
-        }))
+        // Members from after the deadline are a new collection, which must count as a key.
+        if lifetime.expires().is_some_and(|deadline| hidden(deadline) != Hidden::All) {
+            return Err(Unfit);
+        }
+        match hidden(lifetime.floor) {
+            Hidden::None if self.odd() == 0 => Ok(true),
+            Hidden::All if self.odd() == 0 => Ok(false),
+            _ if !is_few => Err(Unfit),
+            _ => Ok(self.odd() == 0 || self.to_large().in_state(State::Shown).next().is_some()),
+        }
     }
 }
 
-/// The events of one record, as far as they are odd.
-#[derive(Default)]
-struct Events {
-    count: usize,
-    /// True if the last one is no member.
-    is_odd: bool,
+/// Returns true if a page of members with this length must become the leaf of a tree.
+#[inline(always)]
+fn is_too_large(of: Option<CollectionType>, length: usize) -> bool {
+    length > MOST && (of != Some(CollectionType::Set) || length > MOST_OF_SET)
 }
 
-impl Events {
-    fn add(&mut self, is_odd: bool) {
-        *self = Events { count: self.count + 1, is_odd };
-    }
+#[cold]
+fn greatest_of_siblings(first: RowRef<'_, '_>) -> Option<Lifetime> {
+    first.rows().filter_map(|row| row.lifetime()).max()
+}
 
-    fn odd(&self) -> usize {
-        if self.count > 1 { self.count } else { self.is_odd.into() }
-    }
+/// Returns the number of odd events of a record that has `count`. `is_member` concerns the last.
+#[inline(always)]
+fn odd_events(count: usize, is_member: bool) -> usize {
+    if count == 1 && is_member { 0 } else { count }
 }
 
 /// Changes the record `part` of the small collection in `record`: removes the versions `gone`, and
@@ -301,63 +325,131 @@ pub(crate) fn edit(
     new: Option<EntryRef<'_>>,
 ) -> Result<(), Unfit> {
     let small = record.as_ref().map_or(Small::EMPTY, Small::of);
-    let address = Address::of(part);
     let of = part.role.of().or(small.members_of());
-    let is_long = |new: EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
+    let is_long = |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
     let is_foreign =
         part.role == Role::Cleared || small.members_of().is_some_and(|it| Some(it) != of);
-    if is_foreign || new.is_some_and(is_long) {
+    if is_foreign || new.as_ref().is_some_and(is_long) {
         return if new.is_none() { Ok(()) } else { Err(Unfit) };
+    }
+    let address = Address::of(part);
+    if small.members.is_empty() && small.lifetimes.is_empty() {
+        *gone = Gone::ALL;
+        return new.map_or(Ok(()), |new| create(record, part, &address, &new));
     }
     let page = small.page(address.kind);
     let found = page.find(address.spot);
-    let [mut before, mut after] = <[Events; 2]>::default();
     let mut kept = Vec::new();
-    for row in found.iter().flat_map(|at| page.row(*at).rows()).filter(|row| row.is_of(&address)) {
-        let value = row.value();
-        let is_odd = small.odd() > 0 && !is_member(part.role, value.as_deref());
-        before.add(is_odd);
-        if !gone.takes(row.entry(value.as_deref())) {
-            after.add(is_odd);
-            kept.push(row.to_row());
+    // True if the last version that was seen, and the last one that is left, are members.
+    let mut was_member = true;
+    let mut ends_with_member = true;
+    let change = Change::new(&page, &address, &found, |row| {
+        row.with_entry(|event| {
+            was_member = small.odd() == 0 || is_member(part.role, event.value);
+            if !gone.takes(*event) {
+                ends_with_member = was_member;
+                kept.push(row.to_row());
+            }
+        });
+    });
+    *gone = if kept.is_empty() { Gone::ALL } else { all_but(&kept) };
+    let rows: &mut [Row<'_>] = match &new {
+        None if kept.len() == change.old_rows() => return Ok(()),
+        None => &mut kept,
+        Some(new) if kept.is_empty() => &mut [Row::new(&address, new)],
+        Some(new) => {
+            kept.push(Row::new(&address, new));
+            &mut kept
         }
-    }
-    *gone = Gone::AllBut(kept.iter().map(|row| row.anchor().dot).collect());
-    if new.is_none() && kept.len() == before.count {
-        return Ok(());
-    }
-    new.inspect(|new| after.add(!is_member(part.role, new.value)));
+    };
     let is_lifetime = part.role == Role::Lifetime;
-    let odd = if is_lifetime { small.odd() } else { small.odd() + after.odd() - before.odd() };
-    if odd > FEW {
-        return Err(Unfit);
+    let mut odd = small.odd();
+    if !is_lifetime {
+        let is_member = new.as_ref().map_or(ends_with_member, |it| is_member(part.role, it.value));
+        odd = odd + odd_events(rows.len(), is_member) - odd_events(change.old_rows(), was_member);
     }
-    let head = of.map_or(0, |of| of as u8) | (odd as u8) << 3 | SHOWS;
-    let mut new = new.map(|new| Row::new(&address, &new));
-    let change = Change::new(&page, &address, found);
-    let start = HEAD + small.lifetimes.len();
-    let splice = (kept.is_empty() && !is_lifetime).then(|| change.splice(new.as_mut_slice()));
-    if let Some(splice) = splice.flatten() {
-        let record = record.as_mut().expect("a page that is spliced has rows");
-        record.splice(&splice.edits(new.as_ref(), start));
-        record.change_usage(|usage| usage.max(Usage::ONCE));
-    } else {
-        kept.extend(new);
-        let built =
-            change.with_rows(&kept, |all| small.with_rows(part.key, head, address.kind, all))?;
-        record.iter().for_each(|old| built.continue_use(old));
-        *record = Some(built).filter(|built| built.value().len() > HEAD);
-    }
-    record.as_mut().map_or(Ok(()), |record| set_head(record, head))
+    let splice = change.splice(rows);
+    let edits = splice.edits(rows, if is_lifetime { HEAD } else { HEAD + small.lifetimes.len() });
+    let lifetimes = small.lifetimes.len();
+    let lifetimes = if is_lifetime { Edit::length_after(lifetimes, &edits) } else { lifetimes };
+    let head = head(of, odd, lifetimes)?;
+    record.as_mut().expect("the collection has rows").splice(&edits);
+    let added = new.as_ref().filter(|_| !is_lifetime).map(|new| new.original().stamp.millis());
+    finish(record, head, added)
 }
 
-/// Gives a changed record its `head`, without [`SHOWS`] unless readers see a member.
-fn set_head(record: &mut Record, head: u8) -> Result<(), Unfit> {
-    let changed = Small::of(record);
-    let shows = Small { head, ..changed }.judge();
-    let head = if matches!(shows, Ok(false)) { head & !SHOWS } else { head };
-    if head != changed.head {
-        record.splice(&[Edit { old: 0..1, new: [&[head], &[]] }]);
+#[cold]
+fn all_but<'g>(kept: &[Row<'_>]) -> Gone<'g> {
+    Gone::AllBut(kept.iter().map(|row| row.anchor().dot).collect())
+}
+
+/// Returns the head of a collection, with [`SHOWS`].
+#[inline(always)]
+fn head(of: Option<CollectionType>, odd: usize, lifetimes: usize) -> Result<[u8; HEAD], Unfit> {
+    let lifetimes = u8::try_from(lifetimes).ok().filter(|_| odd <= FEW).ok_or(Unfit)?;
+    Ok([of.map_or(0, |of| of as u8) | (odd as u8) << 3 | SHOWS, lifetimes])
+}
+
+/// Does [`edit`] for a collection without records.
+#[inline(never)]
+fn create(
+    record: &mut Option<Record>,
+    part: PartKey<'_>,
+    address: &Address<'_>,
+    new: &EntryRef<'_>,
+) -> Result<(), Unfit> {
+    let of = part.role.of();
+    let odd = usize::from(of.is_some() && !is_member(part.role, new.value));
+    let rows = &mut [Row::new(address, new)];
+    let created = Content::of_record(address.kind, rows).build(|anchor, length, write| {
+        let mut head = head(of, odd, if of.is_none() { length } else { 0 })?;
+        if of.is_none() || odd > 0 {
+            head[0] &= !SHOWS;
+        }
+        if is_too_large(of, length) {
+            return Err(Unfit);
+        }
+        Ok(Record::packed(part.key, (anchor.dot, anchor.stamp), HEAD + length, |value| {
+            value.put(&head);
+            write(value);
+        }))
+    })?;
+    record.iter().for_each(|old| created.continue_use(old));
+    *record = Some(created);
+    Ok(())
+}
+
+/// Gives a changed record its `head`, without [`SHOWS`] unless readers see a member. `added` is for
+/// [`Small::judge`].
+#[inline(always)]
+fn finish(
+    record: &mut Option<Record>,
+    mut head: [u8; HEAD],
+    added: Option<Millis>,
+) -> Result<(), Unfit> {
+    let changed = record.as_mut().expect("the collection had rows");
+    let Some((old_head, pages @ [_, ..])) = changed.value().split_first_chunk() else {
+        *record = None;
+        return Ok(());
+    };
+    let (lifetimes, members) = pages.split_at(head[1].into());
+    let small = Small { anchor: Anchor::of(changed), head: head[0], lifetimes, members };
+    let shows = small.judge(added);
+    if matches!(shows, Ok(false)) {
+        head[0] &= !SHOWS;
     }
+    if head != *old_head {
+        set_head(changed, head);
+    }
+    // Eviction would otherwise prefer the keys that are written often.
+    changed.change_usage(|usage| usage.max(Usage::ONCE));
     shows.map(drop)
 }
+
+#[inline(never)]
+fn set_head(record: &mut Record, head: [u8; HEAD]) {
+    record.splice(&[Edit { old: 0..HEAD, new: [&head, &[]] }]);
+}
+
+#[cfg(test)]
+mod tests;

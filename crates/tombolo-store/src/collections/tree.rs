@@ -1,13 +1,27 @@
 //! Trees of pages, which know the rank of each member.
 //!
-//! A tree is a B+ tree whose nodes count the members below them. Clones share all nodes. A change
-//! copies the nodes on its path that are shared, and changes the others in place. So a reader can
-//! keep a snapshot for the cost of a pointer, while the writer continues.
+//! A write moves the bytes of a page, so a large collection needs many pages. They are the leaves
+//! of a B+ tree. Each inner node also counts the members below each child, so that `LINDEX q 5000`
+//! or `ZRANK` finds its leaf as quickly as a lookup by name does.
+//!
+//! Clones share all nodes. A change copies the nodes on its path that are shared, and changes the
+//! others in place. So a reader can keep a snapshot for the cost of a pointer, while the writer
+//! continues.
+//!
+//! [`Tree::put`] makes every change. It descends to a leaf and splices the row into it. If the leaf
+//! is then too large, it is split, and the way back up adds the new children. A leaf that has
+//! become small is merged with a neighbour.
+//!
+//! Invariant: all leaves have the same depth, none is empty, and no member spans two leaves.
+
+mod shared;
 
 use crate::heap::Compaction;
-use crate::page::{Address, Anchor, Built, Change, Kind, Page, Row, RowRef, Spot, members_in};
+use crate::page::{
+    Address, Anchor, Change, Content, Kind, Page, Row, RowRef, Span, Spot, members_in,
+};
 use crate::record::Record;
-use std::sync::Arc;
+use shared::Shared;
 use std::{iter, mem};
 use tombolo_data::encoding::Bytes;
 
@@ -31,7 +45,7 @@ pub(super) struct Tree {
 #[derive(Clone)]
 enum Node {
     Leaf(Record),
-    Inner(Arc<Vec<Child>>),
+    Inner(Shared<Vec<Child>>),
 }
 
 #[derive(Clone)]
@@ -68,9 +82,9 @@ impl Bound {
         }
     }
 
-    #[inline]
-    fn admits(&self, spot: Spot<'_>) -> bool {
-        self.order < spot.order || self.order == spot.order && *self.name <= *spot.name
+    #[inline(always)]
+    fn admits(&self, spot: &Spot<'_>) -> bool {
+        if self.order == spot.order { *self.name <= *spot.name } else { self.order < spot.order }
     }
 }
 
@@ -78,23 +92,26 @@ impl Bound {
 struct Put<'p, 'r> {
     address: &'p Address<'p>,
     new: &'p mut [Row<'r>],
-    see: &'p mut dyn FnMut(Option<RowRef<'_, '_>>),
+    see: &'p mut dyn FnMut(&RowRef<'_, '_>),
     /// The change of the number of members, wrapping.
     len: usize,
     /// The change of the bytes, wrapping.
     bytes: usize,
     /// Bytes of the leaves that others keep, and that were replaced.
     copied: usize,
+    /// The new nodes that follow the node just changed, which its parent must adopt.
+    split: Vec<Child>,
 }
-
-/// The lower bounds and the nodes that follow a node which was split.
-type Split = Vec<Child>;
 
 impl Tree {
     /// Returns the tree of the one page `bytes`.
     pub(super) fn of_page(anchor: Anchor, bytes: &[u8]) -> Tree {
-        let leaf = Record::leaf((anchor.dot, anchor.stamp), bytes.len(), |value| value.put(bytes));
-        Tree { len: members_in(bytes), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
+        let version = (anchor.dot, anchor.stamp);
+        Tree::of_leaf(Record::leaf(version, bytes.len(), |value| value.put(bytes)))
+    }
+
+    fn of_leaf(leaf: Record) -> Tree {
+        Tree { len: members_in(leaf.value()), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
     }
 
     /// Number of members.
@@ -128,13 +145,14 @@ impl Tree {
                 Node::Leaf(leaf) => return Some(leaf),
                 Node::Inner(children) => children,
             };
-            let at = child_of(children, spot);
+            let at = child_of(children, &spot);
             children[..at].iter().for_each(|child| pass(child.len));
             node = &children[at].node;
         }
     }
 
     /// The leaf that holds the member with `rank`, and the member's rank there.
+    #[inline]
     pub(super) fn leaf_at(&self, mut rank: usize) -> Option<(&Record, usize)> {
         let mut node = self.root.as_ref().filter(|_| rank < self.len)?;
         let mut len = self.len;
@@ -149,36 +167,47 @@ impl Tree {
         }
     }
 
-    /// Replaces the rows of the record at `address` by `new`. Before that it calls `see` once,
-    /// with the record's member. Returns the bytes that stay allocated because a clone has them.
+    /// Replaces the rows of the record at `address` by `new`. Before that it calls `see` with the
+    /// record's member, if the tree has it. Returns the bytes that stay allocated because a clone
+    /// has them.
     pub(super) fn put(
         &mut self,
         address: &Address<'_>,
         new: &mut [Row<'_>],
-        see: &mut dyn FnMut(Option<RowRef<'_, '_>>),
+        see: &mut dyn FnMut(&RowRef<'_, '_>),
     ) -> usize {
-        let mut put = Put { address, new, see, len: 0, bytes: 0, copied: 0 };
-        let root = self.root.get_or_insert_with(|| {
-            let empty = Record::leaf((Anchor::NONE.dot, Anchor::NONE.stamp), 0, |_| ());
-            put.bytes = size(&empty);
-            Node::Leaf(empty)
-        });
-        let split = put.below(root);
+        let Some(root) = &mut self.root else {
+            if !new.is_empty() {
+                *self = Tree::of_leaf(Content::of_record(address.kind, new).to_leaf());
+            }
+            return 0;
+        };
+        let mut put = Put { address, new, see, len: 0, bytes: 0, copied: 0, split: Vec::new() };
+        put.below(root);
         self.len = self.len.wrapping_add(put.len);
         self.bytes = self.bytes.wrapping_add(put.bytes);
+        let is_thin = matches!(root, Node::Inner(children) if children.len() == 1);
+        if is_thin || self.len == 0 || !put.split.is_empty() {
+            self.change_root(mem::take(&mut put.split));
+        }
+        put.copied
+    }
+
+    /// Adds a level above the root and the nodes of `split`, or removes needless levels.
+    #[cold]
+    fn change_root(&mut self, split: Vec<Child>) {
+        let Some(root) = self.root.as_mut().filter(|_| self.len > 0) else {
+            return *self = Tree::default();
+        };
         if !split.is_empty() {
             let first = Child::new(Bound::default(), root.clone());
-            *root = Node::Inner(Arc::new(iter::once(first).chain(split).collect()));
+            *root = Node::Inner(Shared::new(iter::once(first).chain(split).collect()));
         }
         while let Node::Inner(children) = root
             && let [only] = &children[..]
         {
             *root = only.node.clone();
         }
-        if self.len == 0 {
-            *self = Tree::default();
-        }
-        put.copied
     }
 
     /// Moves the leaves that `compaction` names, among some from the member with `rank` on. Returns
@@ -197,7 +226,7 @@ impl Tree {
                 while let Node::Inner(children) = node {
                     let at = child_at(children, len, &mut rank);
                     len = children[at].len;
-                    node = &mut Arc::make_mut(children)[at].node;
+                    node = &mut children.make_mut()[at].node;
                 }
                 *node = Node::Leaf(copy);
             }
@@ -245,15 +274,29 @@ impl Child {
 }
 
 /// Index of the child whose range contains `spot`.
-#[inline]
-fn child_of(children: &[Child], spot: Spot<'_>) -> usize {
-    // Queues and streams change at their ends.
-    match &children[1..] {
-        [] => 0,
-        [.., last] if last.low.admits(spot) => children.len() - 1,
-        [second, ..] if !second.low.admits(spot) => 0,
-        later => later.partition_point(|child| child.low.admits(spot)),
+#[inline(never)]
+fn child_of(children: &[Child], spot: &Spot<'_>) -> usize {
+    // Invariant: the child `low` admits the spot, and those from `high` on do not.
+    let mut low = 0;
+    let mut high = children.len();
+    // Lists and streams have no order beside their names, and change at their ends.
+    if spot.order == 0 && high > 1 {
+        if !children[1].low.admits(spot) {
+            return 0;
+        }
+        if children[high - 1].low.admits(spot) {
+            return high - 1;
+        }
     }
+    while high - low > 1 {
+        let middle = (low + high) / 2;
+        if children[middle].low.admits(spot) {
+            low = middle;
+        } else {
+            high = middle;
+        }
+    }
+    low
 }
 
 /// Index of the child that has the member with `rank` among `len`. Makes that the rank there.
@@ -274,50 +317,48 @@ fn child_at(children: &[Child], len: usize, rank: &mut usize) -> usize {
     at
 }
 
-fn leaf_of(kind: Kind, rows: &[Row<'_>]) -> Record {
-    let anchor = rows.first().map_or(Anchor::NONE, Row::anchor);
-    let built = Built::new(kind, anchor, rows);
-    Record::leaf((anchor.dot, anchor.stamp), built.size(), |value| built.write(value))
-}
-
-/// Adds leaves with `rows` to `leaves`: one, or as many as their size needs. A cell has about
-/// `stride` bytes.
-fn cut(kind: Kind, rows: &[Row<'_>], stride: usize, leaves: &mut Vec<Record>) {
-    let total: usize = rows.iter().map(|row| stride + row.size()).sum();
-    let mut before = 0;
-    let cuts = rows.iter().enumerate().filter_map(|(at, row)| {
-        let imbalance = total.abs_diff(2 * before);
-        before += stride + row.size();
-        (at > 0 && !row.is_continued()).then_some((imbalance, at))
-    });
+/// Adds leaves with the rows of `span` to `leaves`: one, or as many as their size needs.
+fn cut(span: Span<'_>, leaves: &mut Vec<Record>) {
     // A leaf that is nearly full would be split by the next write.
-    match cuts.min().filter(|_| total > LEAF - LEAF / 8) {
-        Some((_, at)) => {
-            [&rows[..at], &rows[at..]].iter().for_each(|it| cut(kind, it, stride, leaves))
-        }
-        None => leaves.push(leaf_of(kind, rows)),
+    match (span.size() > LEAF - LEAF / 8).then(|| span.halves()).flatten() {
+        Some(halves) => halves.into_iter().for_each(|half| cut(half, leaves)),
+        None => leaves.push(Content::of_spans(span, None).to_leaf()),
     }
 }
 
 impl Put<'_, '_> {
-    fn below(&mut self, node: &mut Node) -> Split {
-        let children = match node {
-            Node::Leaf(leaf) => return self.in_leaf(leaf),
-            Node::Inner(children) => Arc::make_mut(children),
-        };
-        let at = child_of(children, self.address.spot);
-        let split = self.below(&mut children[at].node);
-        let child = &mut children[at];
-        child.len = child.len.wrapping_add(self.len) - split.iter().map(|it| it.len).sum::<usize>();
-        if !split.is_empty() {
-            return adopt(children, at + 1, split);
+    #[inline]
+    fn below(&mut self, node: &mut Node) {
+        match node {
+            Node::Leaf(leaf) => self.in_leaf(leaf),
+            Node::Inner(children) => self.in_inner(children.make_mut()),
         }
-        if child.len == 0 {
+    }
+
+    #[inline(never)]
+    fn in_inner(&mut self, children: &mut Vec<Child>) {
+        let at = child_of(children, &self.address.spot);
+        let child = &mut children[at];
+        self.below(&mut child.node);
+        child.len = child.len.wrapping_add(self.len);
+        let has_shrunk = self.bytes.cast_signed() < 0;
+        if !self.split.is_empty() || child.len == 0 || has_shrunk && child.quarters() == 0 {
+            self.rebalance(children, at);
+        }
+    }
+
+    /// Follows a change that has split the child `at`, or has left little or nothing of it.
+    #[inline(never)]
+    fn rebalance(&mut self, children: &mut Vec<Child>, at: usize) {
+        if !self.split.is_empty() {
+            let split = mem::take(&mut self.split);
+            children[at].len -= split.iter().map(|child| child.len).sum::<usize>();
+            self.split = adopt(children, at + 1, split);
+        } else if children[at].len == 0 {
             self.forget(&children.remove(at).node);
-        } else if self.bytes.cast_signed() < 0 && child.quarters() == 0 {
+        } else {
             self.merge(children, at);
         }
-        Split::new()
     }
 
     /// Counts an empty node as gone.
@@ -327,59 +368,72 @@ impl Put<'_, '_> {
         }
     }
 
-    fn in_leaf(&mut self, leaf: &mut Record) -> Split {
-        let kind = self.address.kind;
+    #[inline(never)]
+    fn in_leaf(&mut self, leaf: &mut Record) {
         let spot = self.address.spot;
-        leaf.fetch();
-        let page = Page::of(kind, leaf);
-        let found = page.find(spot);
-        (self.see)(found.ok().map(|at| page.row(at)));
-        if found.is_err() && self.new.is_empty() {
-            return Split::new();
+        if spot.order != 0 {
+            leaf.fetch();
         }
-        let len = page.len();
-        let bytes = size(leaf);
-        let kept = if leaf.is_shared() { bytes } else { 0 };
-        let growth = self.new.iter().map(|row| page.stride() + row.size()).sum::<usize>();
+        let page = Page::of(self.address.kind, leaf);
         let length = leaf.value().len();
-        let change = Change::new(&page, self.address, found);
-        let mut split = Split::new();
-        match (found, change.splice(self.new)) {
-            // A list that grows at one end leaves full leaves behind. The new leaf gets the whole
-            // gap, so that members which arrive in the opposite order fill it too.
-            (Err(at), _) if len > 0 && length + growth > LEAF && page.is_edge(at) => {
-                let empty = Page::new(kind, Anchor::NONE, &[]);
-                let alone = Change::new(&empty, self.address, Err(empty.end()));
-                let mut new = alone.with_rows(self.new, |rows| leaf_of(kind, rows));
-                self.len = 1;
-                self.bytes = size(&new);
-                if page.is_end(at) {
-                    let low = Bound::above(page.row(page.previous(at)), spot.order);
-                    return vec![Child::new(low, Node::Leaf(new))];
+        let found = page.find(spot);
+        match &found {
+            Ok(member) => (self.see)(member),
+            Err(_) if self.new.is_empty() => return,
+            Err(at) => {
+                let growth: usize = self.new.iter().map(|row| page.stride() + row.size()).sum();
+                if length + growth > LEAF && page.is_edge(*at) {
+                    let is_last = page.is_end(*at);
+                    return self.add_leaf(leaf, is_last);
                 }
-                let low = Bound::at(page.row(at), spot.order);
-                mem::swap(leaf, &mut new);
-                return vec![Child::new(low, Node::Leaf(new))];
-            }
-            (_, Some(splice)) if splice.length(length, self.new.first()) <= length.max(LEAF) => {
-                leaf.splice(&splice.edits(self.new.first(), 0));
-                self.len = members_in(leaf.value()).wrapping_sub(len);
-                self.bytes = self.bytes.wrapping_add(leaf.value().len()).wrapping_sub(length);
-                self.copied = kept;
-                return split;
-            }
-            _ => {
-                let mut leaves = Vec::new();
-                change.with_rows(self.new, |rows| cut(kind, rows, page.stride(), &mut leaves));
-                split = leaves.windows(2).map(|two| follower(kind, &two[0], &two[1])).collect();
-                *leaf = leaves.swap_remove(0);
             }
         }
-        let leaves = || split.iter().filter_map(Child::leaf).chain([&*leaf]);
-        self.len = leaves().map(|it| members_in(it.value())).sum::<usize>().wrapping_sub(len);
-        self.bytes = self.bytes.wrapping_add(leaves().map(size).sum()).wrapping_sub(bytes);
-        self.copied = kept;
-        split
+        let change = Change::new(&page, self.address, &found, |_| ());
+        if change.old_rows() == 0 && self.new.is_empty() {
+            return;
+        }
+        let splice = change.splice(self.new);
+        let len = page.len();
+        self.copied = if leaf.is_shared() { size(leaf) } else { 0 };
+        leaf.splice(&splice.edits(self.new, 0));
+        let changed = leaf.value();
+        self.len = members_in(changed).wrapping_sub(len);
+        self.bytes = changed.len().wrapping_sub(length);
+        if changed.len() > length.max(LEAF) && members_in(changed) > 1 {
+            self.split_leaf(leaf);
+        }
+    }
+
+    /// Puts a new member into a leaf of its own, behind the full `leaf` or before it.
+    ///
+    /// So a list that grows at one end leaves full leaves behind. The new leaf gets the whole gap,
+    /// so that members which arrive in the opposite order fill it too.
+    #[cold]
+    fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
+        let order = self.address.spot.order;
+        let mut new = Content::of_record(self.address.kind, self.new).to_leaf();
+        self.len = 1;
+        self.bytes = size(&new);
+        let page = Page::of(self.address.kind, leaf);
+        let low = match is_last {
+            true => Bound::above(page.row(page.previous(page.end())), order),
+            false => Bound::at(page.row(page.start()), order),
+        };
+        if !is_last {
+            mem::swap(leaf, &mut new);
+        }
+        self.split.push(Child::new(low, Node::Leaf(new)));
+    }
+
+    #[cold]
+    fn split_leaf(&mut self, leaf: &mut Record) {
+        let kind = self.address.kind;
+        let mut leaves = Vec::new();
+        cut(Span::all(&Page::of(kind, leaf)), &mut leaves);
+        self.bytes =
+            self.bytes.wrapping_add(leaves.iter().map(size).sum()).wrapping_sub(size(leaf));
+        self.split = leaves.windows(2).map(|two| follower(kind, &two[0], &two[1])).collect();
+        *leaf = leaves.swap_remove(0);
     }
 
     /// Merges the child `at` with a neighbour, if both together leave room for growth.
@@ -397,26 +451,19 @@ impl Put<'_, '_> {
             (Node::Leaf(one), Node::Leaf(other)) => {
                 let kept = [&*one, &other].into_iter().filter(|leaf| leaf.is_shared());
                 self.copied += kept.map(size).sum::<usize>();
-                let pages = [&*one, &other].map(|leaf| Page::of(self.address.kind, leaf));
-                let rows: Vec<_> = pages.iter().flat_map(Page::all).map(RowRef::to_row).collect();
-                let both = leaf_of(self.address.kind, &rows);
+                let [first, second] = [&*one, &other].map(|leaf| Page::of(self.address.kind, leaf));
+                let both = Content::of_spans(Span::all(&first), Some(Span::all(&second))).to_leaf();
                 self.bytes =
                     self.bytes.wrapping_add(size(&both)).wrapping_sub(size(one) + size(&other));
                 *one = both;
             }
             (Node::Inner(one), Node::Inner(other)) => {
-                let mut more = Arc::unwrap_or_clone(other);
+                let mut more = other.into_inner();
                 more[0].low = right.low;
-                Arc::make_mut(one).append(&mut more);
+                one.make_mut().append(&mut more);
             }
             _ => unreachable!("all leaves have the same depth"),
         }
-    }
-}
-
-impl Child {
-    fn leaf(&self) -> Option<&Record> {
-        if let Node::Leaf(leaf) = &self.node { Some(leaf) } else { None }
     }
 }
 
@@ -427,14 +474,15 @@ fn follower(kind: Kind, left: &Record, right: &Record) -> Child {
     Child::new(Bound::at(page.row(page.start()), last.order()), Node::Leaf(right.clone()))
 }
 
-/// Inserts `new` children at `at`. Splits the node if it has too many then.
-fn adopt(children: &mut Vec<Child>, at: usize, new: Split) -> Split {
+/// Inserts `new` children at `at`. Splits the node if it has too many then, and returns the
+/// second half.
+fn adopt(children: &mut Vec<Child>, at: usize, new: Vec<Child>) -> Vec<Child> {
     let is_last = at == children.len();
     // Most trees have few leaves, and a `Vec` would double its room.
     children.reserve_exact(new.len());
     children.splice(at..at, new);
     if children.len() <= CHILDREN {
-        return Split::new();
+        return Vec::new();
     }
     // A tree that grows at one end leaves full nodes behind.
     let cut = match at {
@@ -444,7 +492,7 @@ fn adopt(children: &mut Vec<Child>, at: usize, new: Split) -> Split {
     };
     let right = children.split_off(cut);
     children.shrink_to_fit();
-    vec![Child::new(right[0].low.clone(), Node::Inner(Arc::new(right)))]
+    vec![Child::new(right[0].low.clone(), Node::Inner(Shared::new(right)))]
 }
 
 #[cfg(test)]

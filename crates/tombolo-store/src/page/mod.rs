@@ -1,31 +1,46 @@
-//! Pages: the events of many records of one collection, packed into one block of bytes.
+//! Pages: the versions of many records of one collection, packed into one block of bytes.
 //!
-//! Each event is a *row*. Its numbers, such as the dot and the stamp, lie in columns. A column has
-//! a base, and each row keeps only its distance from that base, in as many bytes as the page needs
-//! (frame of reference: Goldstein, Ramakrishnan and Shaft, 1998). So a number that all rows share
-//! costs nothing, and any row can be read without those before it.
+//! Every element of a collection is replicated as a record, with its own dot and HLC timestamp.
+//! Stored in full, these would take several times the memory of a typical element. But neighbours
+//! have similar numbers. For example, `RPUSH q a b c` on node A makes the dots A.700, A.701 and
+//! A.702 in one millisecond. The page stores the origin, the millisecond and the 700 once, and the
+//! distances 0, 1 and 2 in a byte each.
+//!
+//! Each version is a *row*, and each of its numbers belongs to a *column*. A column has a *frame*:
+//! a base, and a width in bytes for the distances from that base (frame of reference: Goldstein,
+//! Ramakrishnan and Shaft, 1998). The distances of one row form its *cell*. All cells of a page
+//! have the same length, so any number of any row can be read directly.
 //!
 //! | part | content |
 //! |---|---|
 //! | counts | number of rows, and of those that continue a member |
-//! | columns | a bit for each that is present; the processes that rows name; widths and bases |
+//! | columns | a bit for each that is described; the processes that rows name; the frames |
 //! | cells | the distances of each row |
 //! | payloads | the name and the value of each row |
 //!
-//! The rows of one member are adjacent: its value, its sums, and their siblings. Members are in the
-//! order of their [`Spot`].
+//! The bases are stored as distances too: from the page's [`Anchor`], a version in the header of
+//! the record around the page. A column whose rows all have the anchor's number takes no bytes.
+//!
+//! [`Page::new`] reads the frames. [`search`] finds a member, [`row`] converts between rows and
+//! versions, and [`change`] computes the few bytes that a write replaces. Only if a number lies
+//! outside its frame does [`build`] choose new frames.
+//!
+//! Invariant: members are in the order of their [`Spot`]. The rows of one member (its value, its
+//! counter shards and their siblings) are adjacent, and so are the rows of one record among them.
 
+mod build;
+mod change;
 mod row;
 mod search;
-mod write;
 
+pub(crate) use build::{Content, Span};
+pub(crate) use change::Change;
 pub(crate) use row::{Address, Row, RowRef};
-pub(crate) use write::{Built, Change};
 
 use crate::record::Record;
 use std::num::NonZeroU32;
 use tombolo_core::{Dot, Incarnation, Millis, Stamp};
-use tombolo_data::encoding::{CollectionType, at_distance, take_number};
+use tombolo_data::encoding::{CollectionType, take_number};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Column: the bits that say which other columns a row uses, and how its bytes are packed.
@@ -60,6 +75,9 @@ const PROCESSES: u16 = 1 << ORIGIN | 1 << OWNER | 1 << AUTHOR | 1 << WRITER;
 
 /// The bit beside those of the columns which says that the page lists processes.
 const HAS_LIST: u16 = 1 << (COLUMNS - 1);
+
+/// The shift of a page without hints, which leaves no bit of an order.
+const NO_HINTS: u8 = 64;
 
 /// The records that a page holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -113,10 +131,11 @@ impl Anchor {
         Anchor { dot, stamp }
     }
 
-    /// Returns the base that each column has unless the page says otherwise.
-    #[inline]
-    fn bases(self) -> [u64; COLUMNS] {
+    /// Returns the base that each column has in a page of `kind`, unless the page says otherwise.
+    #[inline(always)]
+    fn bases(self, kind: Kind) -> [u64; COLUMNS] {
         let mut bases = [0; COLUMNS];
+        bases[FLAGS] = row::usual_flags(kind);
         bases[SEQ] = self.dot.seq;
         bases[MILLIS] = self.stamp.0 >> 16;
         bases[TICK] = self.stamp.0 & 0xffff;
@@ -134,13 +153,14 @@ pub(crate) struct At {
     payload: usize,
 }
 
-/// The first row of a member, or else the row before which that member would lie.
-pub(crate) type Found = Result<At, At>;
+/// The first row of a member, or else the position at which that member would lie.
+pub(crate) type Found<'p, 'a> = Result<RowRef<'p, 'a>, At>;
 
-/// A page whose columns are decoded.
+/// A page whose frames are decoded.
 #[derive(Clone)]
 pub(crate) struct Page<'a> {
     kind: Kind,
+    anchor: Anchor,
     bytes: &'a [u8],
     rows: usize,
     /// Number of rows that belong to the same member as the row before.
@@ -148,12 +168,13 @@ pub(crate) struct Page<'a> {
     /// Length of the counts.
     counts: usize,
     present: u16,
-    /// Number of bits of an order that its hint leaves out.
+    /// Number of bits of an order that its hint leaves out. [`NO_HINTS`] if there are none.
     shift: u8,
-    origin: u64,
     processes: &'a [[u8; 8]],
     /// Offset of the first cell.
     cells: usize,
+    /// Offset of the first payload.
+    payloads: usize,
     /// Length of a cell.
     stride: usize,
     bases: [u64; COLUMNS],
@@ -169,6 +190,12 @@ pub(crate) fn members_in(mut bytes: &[u8]) -> usize {
         return 0;
     }
     (take_number(&mut bytes) - take_number(&mut bytes)) as usize
+}
+
+/// Returns the number of rows in the page `bytes`.
+#[inline]
+pub(crate) fn events_in(mut bytes: &[u8]) -> usize {
+    if bytes.is_empty() { 0 } else { take_number(&mut bytes) as usize }
 }
 
 /// Returns true if the page `bytes` has one of these columns.
@@ -194,126 +221,150 @@ pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
     has_any(bytes, 1 << FLAGS)
 }
 
+/// For each width in bytes, the largest number that fits, and half of the number after that.
+const LIMITS: [[u64; 16]; 2] = {
+    let mut limits = [[u64::MAX; 16], [1 << 63; 16]];
+    let mut width = 0;
+    while width < 8 {
+        limits[0][width] = (1 << (8 * width)) - 1;
+        limits[1][width] = (1 << (8 * width)) / 2;
+        width += 1;
+    }
+    limits
+};
+
 /// Returns the largest number of `width` bytes.
-#[inline]
+#[inline(always)]
 fn mask(width: u8) -> u64 {
-    const MASKS: [u64; 16] = {
-        let mut masks = [u64::MAX; 16];
-        let mut width = 0;
-        while width < 8 {
-            masks[width] = (1 << (8 * width)) - 1;
-            width += 1;
-        }
-        masks
-    };
-    MASKS[usize::from(width & 15)]
+    LIMITS[0][usize::from(width & 15)]
 }
 
-/// Reads a number of `width` bytes, the lowest first.
+/// Returns the number that is added to a signed distance of `width` bytes, to store it unsigned.
 #[inline(always)]
-fn read(bytes: &[u8], at: usize, width: u8) -> u64 {
-    let word = match (bytes[at..].first_chunk(), bytes.last_chunk()) {
-        (Some(word), _) => u64::from_le_bytes(*word),
-        (None, Some(last)) => {
-            u64::from_le_bytes(*last).wrapping_shr(8 * (at + 8 - bytes.len()) as u32)
-        }
-        (None, None) => read_short(&bytes[at..]),
-    };
-    word & mask(width)
+fn bias(width: u8) -> u64 {
+    LIMITS[1][usize::from(width & 15)]
+}
+
+/// Reads eight bytes, the lowest first. Those beyond the end of `bytes` are arbitrary.
+#[inline(always)]
+fn word(bytes: &[u8], at: usize) -> u64 {
+    // A record is shorter than 4 GiB. Saying so spares a check for overflow.
+    let at = at as u32 as usize;
+    match bytes.get(at..at + 8).and_then(<[u8]>::first_chunk) {
+        Some(word) => u64::from_le_bytes(*word),
+        None => last_word(bytes, at),
+    }
 }
 
 #[cold]
-fn read_short(bytes: &[u8]) -> u64 {
-    bytes.iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte))
+fn last_word(bytes: &[u8], at: usize) -> u64 {
+    match bytes.last_chunk() {
+        Some(last) => u64::from_le_bytes(*last).wrapping_shr(8 * (at + 8 - bytes.len()) as u32),
+        None => bytes[at..].iter().rfold(0, |sum, byte| sum << 8 | u64::from(*byte)),
+    }
 }
 
 /// Returns the columns that have a bit in `set`.
-#[inline]
+#[inline(always)]
 fn columns(set: u16) -> impl Iterator<Item = usize> {
     let mut left = u32::from(set & !HAS_LIST);
-    std::iter::from_fn(move || {
-        let column = NonZeroU32::new(left)?.trailing_zeros() as usize % COLUMNS;
-        left &= left - 1;
-        Some(column)
-    })
-}
-
-/// Calls `see` with the columns that a row with these flags uses, in their order.
-#[inline(always)]
-fn each_used(flags: u64, mut see: impl FnMut(usize)) {
-    // The compiler unrolls the loop over those that every row uses, and so knows each column.
-    (0..OWNER).for_each(&mut see);
-    columns(row::used(flags) >> OWNER << OWNER).for_each(see);
+    std::iter::from_fn(
+        #[inline(always)]
+        move || {
+            let column = NonZeroU32::new(left)?.trailing_zeros() as usize % COLUMNS;
+            left &= left - 1;
+            Some(column)
+        },
+    )
 }
 
 impl<'a> Page<'a> {
-    /// Decodes the columns of the page `bytes`. No bytes are a page without rows.
-    #[inline]
+    /// Decodes the frames of the page `bytes`. No bytes are a page without rows.
+    ///
+    /// A frame is one byte with the width and with the length of the base, and then the base.
+    #[inline(never)]
     pub(crate) fn new(kind: Kind, anchor: Anchor, bytes: &'a [u8]) -> Page<'a> {
+        // `page` is never borrowed, so the compiler builds it where the caller wants it.
         let mut page = Page {
             kind,
+            anchor,
             bytes,
             rows: 0,
             continued: 0,
             counts: 0,
             present: 0,
-            shift: 0,
-            origin: anchor.dot.origin.0,
+            shift: NO_HINTS,
             processes: &[],
             cells: 0,
+            payloads: 0,
             stride: 0,
-            bases: anchor.bases(),
+            bases: anchor.bases(kind),
             offsets: [0; COLUMNS],
             widths: [0; COLUMNS],
         };
-        if !bytes.is_empty() {
-            page.read_columns();
+        if bytes.is_empty() {
+            return page;
         }
+        let mut rest = bytes;
+        page.rows = take_number(&mut rest) as usize;
+        page.continued = take_number(&mut rest) as usize;
+        page.counts = bytes.len() - rest.len();
+        page.present = u16::from_le_bytes([rest[0], rest[1]]);
+        let mut at = page.counts + 2;
+        if page.present & HAS_LIST != 0 {
+            rest = &bytes[at..];
+            let count = take_number(&mut rest) as usize;
+            page.processes = &rest.as_chunks().0[..count];
+            at = bytes.len() - rest.len() + 8 * count;
+        }
+        if page.present & 1 << HINT != 0 {
+            page.shift = bytes[at];
+            at += 1;
+        }
+        let mut stride = 0;
+        for column in columns(page.present) {
+            let frame = bytes[at];
+            at += 1;
+            page.offsets[column] = stride;
+            page.widths[column] = frame & 15;
+            stride += frame & 15;
+            if frame > 15 {
+                let length = frame >> 4;
+                let distance = (word(bytes, at) & mask(length)).wrapping_sub(bias(length));
+                page.bases[column] = page.bases[column].wrapping_add(distance);
+                at += usize::from(length);
+            }
+        }
+        page.cells = at;
+        page.stride = stride.into();
+        page.payloads = at + page.rows * page.stride;
         page
     }
 
     /// The page that is the whole value of `record`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of(kind: Kind, record: &'a Record) -> Page<'a> {
         Page::new(kind, Anchor::of(record), record.value())
     }
 
-    fn read_columns(&mut self) {
-        let bytes = self.bytes;
-        let mut rest = bytes;
-        self.rows = take_number(&mut rest) as usize;
-        self.continued = take_number(&mut rest) as usize;
-        self.counts = bytes.len() - rest.len();
-        self.present = u16::from_le_bytes([rest[0], rest[1]]);
-        rest = &rest[2..];
-        if self.present & HAS_LIST != 0 {
-            let count = take_number(&mut rest) as usize;
-            self.processes = &rest.as_chunks().0[..count];
-            rest = &rest[8 * count..];
-        }
-        let mut at = bytes.len() - rest.len();
-        if self.has(HINT) {
-            self.shift = bytes[at];
-            at += 1;
-        }
-        let mut stride = 0;
-        for column in columns(self.present) {
-            let width = bytes[at] & 15;
-            let length = bytes[at] >> 4;
-            at += 1;
-            if length > 0 {
-                self.bases[column] = at_distance(read(bytes, at, length), self.bases[column]);
-                at += usize::from(length);
-            }
-            self.offsets[column] = stride;
-            self.widths[column] = width;
-            stride += width;
-        }
-        self.cells = at;
-        self.stride = stride.into();
+    /// Does the same as [`Page::new`] for readers, and leaves out the first `count` members. Each
+    /// member must have one row.
+    #[inline(never)]
+    pub(crate) fn without_first(
+        kind: Kind,
+        anchor: Anchor,
+        bytes: &'a [u8],
+        count: usize,
+    ) -> Page<'a> {
+        let mut page = Page::new(kind, anchor, bytes);
+        debug_assert_eq!(page.continued, 0, "ranks are the numbers of rows");
+        page.payloads = page.at(count).payload;
+        page.cells += count * page.stride;
+        page.rows -= count;
+        page
     }
 
-    #[inline]
+    #[inline(always)]
     fn has(&self, column: usize) -> bool {
         self.present & 1 << column != 0
     }
@@ -325,14 +376,30 @@ impl<'a> Page<'a> {
             return self.bases[column];
         }
         let at = self.cells + row * self.stride + usize::from(self.offsets[column]);
-        self.bases[column].wrapping_add(read(self.bytes, at, width))
+        self.bases[column].wrapping_add(word(self.bytes, at) & mask(width))
+    }
+
+    /// Returns a function that does the same as [`Page::get`], for loops over one column.
+    #[inline(always)]
+    fn column(&self, column: usize) -> impl Fn(usize) -> u64 + Copy + use<'a> {
+        let Page { bytes, stride, .. } = *self;
+        let first = self.cells + usize::from(self.offsets[column]);
+        let base = self.bases[column];
+        let mask = mask(self.widths[column]);
+        #[inline(always)]
+        move |row| base.wrapping_add(word(bytes, first + row * stride) & mask)
     }
 
     /// Returns the process that a row names in `column`.
-    #[inline]
+    #[inline(always)]
     fn process(&self, row: usize, column: usize) -> u64 {
+        if self.processes.is_empty() { self.anchor.dot.origin.0 } else { self.listed(row, column) }
+    }
+
+    #[inline(never)]
+    fn listed(&self, row: usize, column: usize) -> u64 {
         let listed = (self.get(row, column) as usize).checked_sub(1);
-        listed.map_or(self.origin, |at| u64::from_le_bytes(self.processes[at]))
+        listed.map_or(self.anchor.dot.origin.0, |at| u64::from_le_bytes(self.processes[at]))
     }
 
     /// Number of members.
@@ -352,6 +419,13 @@ impl<'a> Page<'a> {
         self.rows
     }
 
+    /// The time at which the value of `row` was made.
+    #[inline(always)]
+    fn written(&self, row: usize) -> Millis {
+        let is_renewal = self.has(BORN) && self.get(row, FLAGS) & row::HAS_ORIGINAL != 0;
+        Millis(if is_renewal { self.get(row, BORN) >> 16 } else { self.get(row, MILLIS) })
+    }
+
     /// Returns the number of rows whose value was made before the time `cutoff`.
     pub(crate) fn written_before(&self, cutoff: u64) -> usize {
         // Mostly the frame of the stamps lies on one side.
@@ -360,79 +434,76 @@ impl<'a> Page<'a> {
         match cutoff.checked_sub(self.bases[MILLIS]).filter(|_| cutoff > 0) {
             None | Some(0) if is_framed || cutoff == 0 => 0,
             Some(beyond) if is_framed && beyond > mask(self.widths[MILLIS]) => self.rows,
-            _ => self.all().filter(|row| row.written().0 < cutoff).count(),
+            _ => (0..self.rows).filter(|row| self.written(*row).0 < cutoff).count(),
         }
+    }
+
+    /// Returns true if each member has one row, and the first `count` were made before `cutoff`.
+    pub(crate) fn starts_before(&self, count: usize, cutoff: u64) -> bool {
+        self.continued == 0 && (0..count).all(|row| self.written(row).0 < cutoff)
     }
 
     /// The earliest time at which the value of a row was made.
     pub(crate) fn oldest(&self) -> Option<Millis> {
-        // Each change of an expiry asks, so this reads one column if it can.
-        match self.has(BORN) {
-            true => self.all().map(|row| row.written()).min(),
-            false => (0..self.rows).map(|row| Millis(self.get(row, MILLIS))).min(),
-        }
+        (0..self.rows).map(|row| self.written(row)).min()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn start(&self) -> At {
-        At { row: 0, payload: self.cells + self.rows * self.stride }
+        At { row: 0, payload: self.payloads }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn end(&self) -> At {
         At { row: self.rows, payload: self.bytes.len() }
     }
 
     /// Returns the length of the payloads of the rows from `first` to just before `end`.
-    #[inline]
-    fn payloads(&self, first: usize, end: usize) -> usize {
-        let bases = (self.bases[NAME] + self.bases[VALUE]) as usize * (end - first);
-        let mut at = self.cells + first * self.stride;
-        let cells = &self.bytes[..self.cells + end * self.stride];
-        let mut sum = bases;
-        match (self.widths[NAME], self.widths[VALUE]) {
-            (0, 0) => {}
-            (0, 1) | (1, 0) => {
-                at += usize::from(self.offsets[if self.widths[NAME] == 1 { NAME } else { VALUE }]);
-                while let Some(length) = cells.get(at) {
-                    sum += usize::from(*length);
-                    at += self.stride;
+    #[inline(always)]
+    fn lengths(&self, first: usize, end: usize) -> usize {
+        let mut sum = (self.bases[NAME] + self.bases[VALUE]) as usize * (end - first);
+        for column in [NAME, VALUE] {
+            let mut at = self.cells + first * self.stride + usize::from(self.offsets[column]);
+            match self.widths[column] {
+                0 => {}
+                1 => {
+                    let cells = &self.bytes[..self.cells + end * self.stride];
+                    while let Some(distance) = cells.get(at) {
+                        sum += usize::from(*distance);
+                        at += self.stride;
+                    }
                 }
+                _ => sum += self.wide_distances(column, first, end),
             }
-            (1, 1) => {
-                at += usize::from(self.offsets[VALUE]);
-                while at < cells.len() {
-                    sum += usize::from(cells[at - 1]) + usize::from(cells[at]);
-                    at += self.stride;
-                }
-            }
-            _ => sum = (first..end).map(|row| self.payload_of(row)).sum(),
         }
         sum
     }
 
-    /// Returns the length of the payload of `row`.
+    #[inline(never)]
+    fn wide_distances(&self, column: usize, first: usize, end: usize) -> usize {
+        let get = self.column(column);
+        (first..end).map(|row| (get(row) - self.bases[column]) as usize).sum()
+    }
+
+    /// Returns the position of `row`, by adding up the payloads from the nearer end.
     #[inline(always)]
-    fn payload_of(&self, row: usize) -> usize {
-        (self.get(row, NAME) + self.get(row, VALUE)) as usize
+    fn at(&self, row: usize) -> At {
+        match row {
+            0 => self.start(),
+            _ => self.at_from(row, if 2 * row < self.rows { self.start() } else { self.end() }),
+        }
     }
 
-    /// Returns the position of `row`, counted from `near` or from the nearer end.
-    #[inline]
-    fn at(&self, row: usize, near: At) -> At {
-        if row == near.row { near } else { self.other(row, near) }
-    }
-
-    fn other(&self, row: usize, near: At) -> At {
-        let end = if 2 * row < self.rows { self.start() } else { self.end() };
-        let from = if end.row.abs_diff(row) < near.row.abs_diff(row) { end } else { near };
-        let length = self.payloads(row.min(from.row), row.max(from.row));
-        let payload = if from.row < row { from.payload + length } else { from.payload - length };
+    /// Returns the position of `row`, by adding up the payloads between it and `near`.
+    #[inline(never)]
+    fn at_from(&self, row: usize, near: At) -> At {
+        let length = self.lengths(row.min(near.row), row.max(near.row));
+        let payload = if near.row < row { near.payload + length } else { near.payload - length };
         At { row, payload }
     }
 
-    /// The row at a position other than the end.
-    #[inline]
+    /// The first row of the member at a position other than the end.
+    #[inline(always)]
     pub(crate) fn row(&self, at: At) -> RowRef<'_, 'a> {
         RowRef::new(self, at)
     }
@@ -440,7 +511,10 @@ impl<'a> Page<'a> {
     /// Returns the position of the row after that at `at`.
     #[inline(always)]
     fn after(&self, At { row, payload }: At) -> At {
-        At { row: row + 1, payload: payload + self.payload_of(row) }
+        At {
+            row: row + 1,
+            payload: payload + (self.get(row, NAME) + self.get(row, VALUE)) as usize,
+        }
     }
 
     /// Returns true if `row` exists, and belongs to the same member as the row before.
@@ -460,8 +534,18 @@ impl<'a> Page<'a> {
 
     /// Returns the position of the member after that at `at`.
     #[inline(always)]
-    pub(crate) fn next(&self, mut at: At) -> At {
-        at = self.after(at);
+    pub(crate) fn next(&self, at: At) -> At {
+        self.member_from(self.after(at))
+    }
+
+    /// Returns the first position from `at` on at which a member starts, or the end.
+    #[inline(always)]
+    fn member_from(&self, at: At) -> At {
+        if self.continued == 0 { at } else { self.after_continued(at) }
+    }
+
+    #[inline(never)]
+    fn after_continued(&self, mut at: At) -> At {
         while self.continues(at.row) {
             at = self.after(at);
         }
@@ -471,7 +555,7 @@ impl<'a> Page<'a> {
     /// Returns the position of the member before `at`.
     #[inline]
     pub(crate) fn previous(&self, at: At) -> At {
-        self.at(self.first_of(at.row - 1), at)
+        self.at_from(self.first_of(at.row - 1), at)
     }
 
     /// Returns true if there is no row at `at`.
@@ -493,18 +577,21 @@ impl<'a> Page<'a> {
     }
 
     /// Returns the position of the member with this rank, or the end.
+    #[inline]
     pub(crate) fn nth(&self, rank: usize) -> At {
-        let mut firsts = (0..self.rows).filter(|row| !self.continues(*row));
-        let row = if self.continued == 0 { rank } else { firsts.nth(rank).unwrap_or(self.rows) };
-        self.at(row, self.start())
+        if self.continued == 0 {
+            return self.at(rank);
+        }
+        self.at((0..self.rows).filter(|row| !self.continues(*row)).nth(rank).unwrap_or(self.rows))
     }
 
     /// Returns the number of members before `at`.
     pub(crate) fn rank(&self, at: At) -> usize {
-        if self.continued == 0 {
-            return at.row;
-        }
-        (0..at.row).filter(|row| !self.continues(*row)).count()
+        self.members_before(at.row)
+    }
+
+    fn members_before(&self, row: usize) -> usize {
+        if self.continued == 0 { row } else { (0..row).filter(|it| !self.continues(*it)).count() }
     }
 
     /// All rows.
@@ -517,7 +604,7 @@ impl<'a> Page<'a> {
         let mut at = self.start();
         std::iter::from_fn(move || {
             let first = (!self.is_end(at)).then(|| self.row(at))?;
-            at = self.next(at);
+            at = first.next_member();
             Some(first)
         })
     }

@@ -1,7 +1,15 @@
-//! Rows: an event as numbers and a payload, and back. Any name and any value survive that.
+//! Rows: a version of a record as numbers and a payload, and back.
+//!
+//! Much of a record consists of numbers in disguise. For example, the name of a list's element is
+//! three numbers of eight bytes, and a counter shard has 34 bytes that are mostly 0. [`Row::new`]
+//! moves such names into columns, and packs such values. The row's flags say what was done, so
+//! that [`RowRef`] can undo it.
+//!
+//! Invariant: every name and every value is read back exactly as it was written. Whatever does not
+//! have the expected form is stored as it is.
 
 use super::{AUTHOR, BORN, COLUMNS, EXPIRES, FIRST, FLAGS, HINT, LAST, MILLIS, NAME, ORIGIN};
-use super::{Anchor, At, Kind, OWNER, PROCESSES, Page, SEQ, Spot, TICK, VALUE, WRITER, each_used};
+use super::{Anchor, At, Kind, OWNER, PROCESSES, Page, SEQ, Spot, TICK, VALUE, WRITER, columns};
 use std::cmp::Ordering;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Part;
@@ -26,20 +34,36 @@ const ZERO: u64 = 16;
 const PACKED: u64 = 32;
 const TOMBSTONE: u64 = 48;
 /// Flag: the name consists of digits, and the payload has their number.
-const INTEGER: u64 = 64;
+pub(super) const INTEGER: u64 = 64;
 const HAS_EXPIRY: u64 = 128;
-const HAS_ORIGINAL: u64 = 256;
+pub(super) const HAS_ORIGINAL: u64 = 256;
 const OUTCOME: u64 = 512;
 /// Flag: the row is no event, but shows the result of several that lie elsewhere.
 const DERIVED: u64 = 1_024;
 /// Position of the epoch among the flags.
 const EPOCH: u32 = 16;
 
+/// The flags that tell of more than a dot, a timestamp and a value.
+const MARKED: u64 = HAS_OWNER | HAS_EXPIRY | HAS_ORIGINAL | OUTCOME | 0xff << EPOCH;
+
 /// The bit by which the numbers of a list's places differ from signed numbers.
 const SIGN: u64 = 1 << 63;
 
+/// Returns the flags that most rows of this kind have. A page need not store them.
+#[inline(always)]
+pub(super) fn usual_flags(kind: Kind) -> u64 {
+    match kind {
+        Kind::Lifetime => PACKED | HAS_ORIGINAL,
+        Kind::Of(CollectionType::Counter) => NUMBERED | PACKED,
+        Kind::Of(CollectionType::Set) => ZERO,
+        Kind::Of(CollectionType::List | CollectionType::Stream) | Kind::Index => NUMBERED,
+        // `may_have_increments` relies on this.
+        Kind::Of(CollectionType::Hash | CollectionType::SortedSet) | Kind::Markers => 0,
+    }
+}
+
 /// Returns the columns that a row with these flags uses.
-#[inline]
+#[inline(always)]
 pub(super) fn used(flags: u64) -> u16 {
     let with = |flag, columns: u16| if flags & flag != 0 { columns } else { 0 };
     const ALWAYS: u16 = (1 << OWNER) - 1;
@@ -50,11 +74,32 @@ pub(super) fn used(flags: u64) -> u16 {
         | with(NUMBERED, 1 << FIRST | 1 << WRITER | 1 << LAST)
 }
 
-#[inline]
+#[inline(always)]
 fn numbers_of<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
     let (numbers, []) = bytes.as_chunks() else { return None };
     let numbers: &[[u8; 8]; N] = numbers.try_into().ok()?;
-    Some(std::array::from_fn(|at| u64::from_be_bytes(numbers[at])))
+    let mut all = [0; N];
+    for at in 0..N {
+        all[at] = u64::from_be_bytes(numbers[at]);
+    }
+    Some(all)
+}
+
+/// Returns the numbers for the columns [`FIRST`], [`WRITER`] and [`LAST`], if the name of a member
+/// consists of such. The id of a stream's entry has no writer, and gets `writer`.
+#[inline(always)]
+pub(super) fn numbers_in(kind: Kind, name: &[u8], writer: u64) -> Option<[u64; 3]> {
+    match kind {
+        Kind::Of(CollectionType::Counter) => numbers_of(name),
+        Kind::Of(CollectionType::List) => {
+            numbers_of(name).map(|[first, writer, last]| [first ^ SIGN, writer, last ^ SIGN])
+        }
+        Kind::Of(CollectionType::Stream) => {
+            let [STREAM_ENTRY, id @ ..] = name else { return None };
+            numbers_of(id).map(|[time, number]| [time, writer, number])
+        }
+        _ => None,
+    }
 }
 
 /// A record of a collection, as pages find it.
@@ -69,16 +114,19 @@ pub(crate) struct Address<'a> {
 }
 
 impl<'a> Address<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of(part: PartKey<'a>) -> Address<'a> {
         let kind = Kind::from(part.role);
         let is_increments = matches!(part.role, Role::Increments(_));
-        let length = part.name.len().checked_sub(SUM_NAME).filter(|_| is_increments);
-        let (name, tail) = part.name.split_at(length.unwrap_or(part.name.len()));
-        Address { kind, spot: kind.spot(name), is_increments, tail: numbers_of(tail) }
+        let (name, tail) = match part.name.split_last_chunk::<SUM_NAME>() {
+            Some((name, tail)) if is_increments => (name, numbers_of(tail)),
+            _ => (part.name, None),
+        };
+        Address { kind, spot: kind.spot(name), is_increments, tail }
     }
 
     /// The address of an entry of an index.
+    #[inline]
     pub(crate) fn in_index(spot: Spot<'a>) -> Address<'a> {
         Address { kind: Kind::Index, spot, is_increments: false, tail: None }
     }
@@ -86,23 +134,6 @@ impl<'a> Address<'a> {
     #[inline]
     pub(crate) fn is_increments(&self) -> bool {
         self.is_increments
-    }
-
-    /// Returns the numbers that the name consists of, or ends with.
-    #[inline]
-    fn numbers(&self, origin: Incarnation) -> Option<[u64; 3]> {
-        let name = self.spot.name;
-        match self.kind {
-            Kind::Of(CollectionType::Counter) => numbers_of(name),
-            Kind::Of(CollectionType::List) => {
-                numbers_of(name).map(|[first, writer, last]| [first ^ SIGN, writer, last ^ SIGN])
-            }
-            Kind::Of(CollectionType::Stream) => {
-                let id = numbers_of(name.strip_prefix(&[STREAM_ENTRY])?);
-                id.map(|[time, number]| [time, origin.0, number])
-            }
-            _ => self.tail,
-        }
     }
 }
 
@@ -128,36 +159,56 @@ pub(crate) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// Packs an event of the record at `address`.
-    #[inline]
+    /// Packs a version of the record at `address`.
+    #[inline(never)]
     pub(crate) fn new(address: &Address<'a>, event: &EntryRef<'a>) -> Row<'a> {
-        let mut row =
-            Row { numbers: [0; COLUMNS], name: Bytes::default(), value: Bytes::default() };
-        let EntryRef { dot, stamp, mark, expires, value } = *event;
+        let EntryRef { dot, stamp, ref mark, expires, value } = *event;
+        let kind = address.kind;
+        let whole = numbers_in(kind, address.spot.name, dot.origin.0);
+        let numbered = whole.or(address.tail);
+        let [first, writer, last] = numbered.unwrap_or_default();
+        let is_set = kind == Kind::Of(CollectionType::Set);
+        let (name_form, name) = match is_set.then(|| as_integer(address.spot.name)).flatten() {
+            Some(number) => (INTEGER, packed_integer(number)),
+            None => (0, if whole.is_some() { Bytes::default() } else { address.spot.name.into() }),
+        };
+        let (value_form, value) = packed_value(address, value, stamp.0 >> 16, last);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        row.numbers[FLAGS] = u64::from(mark.epoch) << EPOCH
+        let mut numbers = [0; COLUMNS];
+        numbers[FLAGS] = name_form
+            | value_form
+            | u64::from(mark.epoch) << EPOCH
             | flag(mark.outcome, OUTCOME)
-            | flag(mark.owner.is_some(), HAS_OWNER)
-            | flag(mark.original.is_some(), HAS_ORIGINAL)
-            | flag(expires.is_some(), HAS_EXPIRY)
-            | flag(address.is_increments, INCREMENTS);
-        row.numbers[HINT] = address.spot.order;
-        row.numbers[SEQ] = dot.seq;
-        row.numbers[MILLIS] = stamp.0 >> 16;
-        row.numbers[TICK] = stamp.0 & 0xffff;
-        row.numbers[ORIGIN] = dot.origin.0;
-        row.numbers[OWNER] = mark.owner.map_or(0, |owner| owner.0);
-        row.numbers[EXPIRES] = expires.map_or(0, |at| at.0);
-        row.numbers[BORN] = mark.original.map_or(0, |original| original.stamp.0);
-        row.numbers[AUTHOR] = mark.original.map_or(0, |original| original.origin.0);
-        row.pack_name(address, dot.origin);
-        row.pack_value(address, value);
-        row.numbers[NAME] = row.name.len() as u64;
-        row.numbers[VALUE] = row.value.len() as u64;
-        row
+            | flag(address.is_increments, INCREMENTS)
+            | flag(numbered.is_some(), NUMBERED);
+        numbers[HINT] = address.spot.order;
+        numbers[NAME] = name.len() as u64;
+        numbers[VALUE] = value.len() as u64;
+        numbers[SEQ] = dot.seq;
+        numbers[MILLIS] = stamp.0 >> 16;
+        numbers[TICK] = stamp.0 & 0xffff;
+        numbers[ORIGIN] = dot.origin.0;
+        numbers[FIRST] = first;
+        numbers[WRITER] = writer;
+        numbers[LAST] = last;
+        if let Some(owner) = mark.owner {
+            numbers[FLAGS] |= HAS_OWNER;
+            numbers[OWNER] = owner.0;
+        }
+        if let Some(at) = expires {
+            numbers[FLAGS] |= HAS_EXPIRY;
+            numbers[EXPIRES] = at.0;
+        }
+        if let Some(original) = mark.original {
+            numbers[FLAGS] |= HAS_ORIGINAL;
+            numbers[BORN] = original.stamp.0;
+            numbers[AUTHOR] = original.origin.0;
+        }
+        Row { numbers, name, value }
     }
 
     /// Packs an entry of an index, with an expiry and a value of its own.
+    #[inline]
     pub(crate) fn in_index(spot: Spot<'a>, expires: Option<Millis>, value: &'a [u8]) -> Row<'a> {
         let mut numbers = [0; COLUMNS];
         numbers[FLAGS] = NUMBERED | expires.map_or(0, |_| HAS_EXPIRY);
@@ -168,53 +219,9 @@ impl<'a> Row<'a> {
         Row { numbers, name: spot.name.into(), value: value.into() }
     }
 
-    #[inline]
-    fn pack_name(&mut self, address: &Address<'a>, origin: Incarnation) {
-        let name = address.spot.name;
-        if let Some(numbers) = address.numbers(origin) {
-            self.numbers[FLAGS] |= NUMBERED;
-            self.numbers[FIRST..=LAST].copy_from_slice(&numbers);
-            if !address.is_increments {
-                return;
-            }
-        }
-        let is_set = address.kind == Kind::Of(CollectionType::Set);
-        let Some(number) = is_set.then(|| as_integer(name)).flatten() else {
-            self.name = name.into();
-            return;
-        };
-        // With few lengths, the names of a page mostly have the same.
-        let fits = |bits: u32| number << (64 - bits) >> (64 - bits) == number;
-        let bits = [16, 32].into_iter().find(|bits| fits(*bits)).unwrap_or(64);
-        self.numbers[FLAGS] |= INTEGER;
-        self.name = Bytes::copied(&number.to_le_bytes()[..bits as usize / 8]);
-    }
-
-    #[inline]
-    fn pack_value(&mut self, address: &Address<'a>, value: Option<&'a [u8]>) {
-        let is_sum = address.is_increments || address.kind == Kind::Of(CollectionType::Counter);
-        let packed = value.and_then(|value| match address.kind {
-            Kind::Lifetime => Lifetime::pack(value, self.numbers[MILLIS]),
-            _ => is_sum.then(|| Sum::pack(value, self.numbers[LAST]))?,
-        });
-        match (value, packed) {
-            (_, Some(packed)) => {
-                self.numbers[FLAGS] |= PACKED;
-                self.value = packed;
-            }
-            (None, _) => self.numbers[FLAGS] |= TOMBSTONE,
-            (Some([0]), _) if address.kind == Kind::Of(CollectionType::Set) => {
-                self.numbers[FLAGS] |= ZERO
-            }
-            (Some(value), _) => self.value = value.into(),
-        }
-    }
-
-    /// Returns the same row, as one that is no event but stands for several if it `is_derived`.
-    #[inline]
-    pub(crate) fn derived(mut self, is_derived: bool) -> Row<'a> {
-        self.numbers[FLAGS] |= if is_derived { DERIVED } else { 0 };
-        self
+    /// Marks the row as one that is no version itself, but stands for several.
+    pub(crate) fn set_derived(&mut self) {
+        self.numbers[FLAGS] |= DERIVED;
     }
 
     /// The version of the row's event.
@@ -224,26 +231,15 @@ impl<'a> Row<'a> {
         Anchor { dot, stamp: Stamp(self.numbers[MILLIS] << 16 | self.numbers[TICK]) }
     }
 
-    /// Returns true if the row belongs to the same member as the row before.
-    #[inline]
-    pub(crate) fn is_continued(&self) -> bool {
-        self.numbers[FLAGS] & CONTINUED != 0
-    }
-
-    #[inline]
+    /// Makes the row one that belongs to the same member as the row before, or the first one.
     pub(super) fn set_continued(&mut self, is_continued: bool) {
         self.numbers[FLAGS] = self.numbers[FLAGS] & !CONTINUED | u64::from(is_continued);
         self.numbers[NAME] = if is_continued { 0 } else { self.name.len() as u64 };
     }
 
-    #[inline]
-    pub(super) fn is_integer(&self) -> bool {
-        self.numbers[FLAGS] & INTEGER != 0
-    }
-
-    #[inline]
+    #[inline(always)]
     pub(super) fn payload(&self) -> [&[u8]; 2] {
-        [&self.name[..self.numbers[NAME] as usize], &self.value]
+        [if self.numbers[NAME] == 0 { &[] } else { &self.name }, &self.value]
     }
 
     /// Length of the payload.
@@ -253,29 +249,49 @@ impl<'a> Row<'a> {
     }
 }
 
+/// Returns the bytes of an integer in a set. With few lengths, the names of a page mostly have the
+/// same.
+fn packed_integer(number: i64) -> Bytes<'static> {
+    let fits = |bits: u32| number << (64 - bits) >> (64 - bits) == number;
+    let bits = [16, 32].into_iter().find(|bits| fits(*bits)).unwrap_or(64);
+    Bytes::copied(&number.to_le_bytes()[..bits as usize / 8])
+}
+
+/// Returns the form of a value and its payload, for a row with these [`MILLIS`] and [`LAST`].
+#[inline(always)]
+fn packed_value<'a>(
+    address: &Address<'_>,
+    value: Option<&'a [u8]>,
+    millis: u64,
+    last: u64,
+) -> (u64, Bytes<'a>) {
+    let Some(value) = value else { return (TOMBSTONE, Bytes::default()) };
+    let packed = match address.kind {
+        Kind::Of(CollectionType::Set) if value == [0] => return (ZERO, Bytes::default()),
+        Kind::Lifetime => Lifetime::pack(value, millis),
+        Kind::Of(CollectionType::Counter) => Sum::pack(value, last),
+        _ if address.is_increments => Sum::pack(value, last),
+        _ => return (0, value.into()),
+    };
+    packed.map_or((0, value.into()), |packed| (PACKED, packed))
+}
+
 impl Page<'_> {
-    /// Compares the name of `row` with `name`, if both consist of numbers. That needs no payload.
-    #[inline]
-    pub(super) fn compare_numbers(&self, row: usize, name: &[u8]) -> Option<Ordering> {
-        let get = |column| self.get(row, column);
-        let is_numbered = || get(FLAGS) & (NUMBERED | INCREMENTS) == NUMBERED;
-        let sign = match self.kind {
-            Kind::Of(CollectionType::Stream) if is_numbered() => {
-                let (section, id) = name.split_first()?;
-                if *section != STREAM_ENTRY {
-                    return Some(STREAM_ENTRY.cmp(section));
-                }
-                let [time, number] = numbers_of(id)?;
-                return Some(get(FIRST).cmp(&time).then_with(|| get(LAST).cmp(&number)));
-            }
-            Kind::Of(CollectionType::List) if is_numbered() => SIGN,
-            Kind::Of(CollectionType::Counter) if is_numbered() => 0,
-            _ => return None,
-        };
-        let [first, writer, last] = numbers_of(name)?;
-        let order = (get(FIRST) ^ sign).cmp(&first);
-        let order = order.then_with(|| self.process(row, WRITER).cmp(&writer));
-        Some(order.then_with(|| (get(LAST) ^ sign).cmp(&last)))
+    /// Returns true if the name of `row` is stored in columns, in a page that is sorted by name.
+    #[inline(always)]
+    pub(super) fn is_numbered(&self, row: usize) -> bool {
+        self.get(row, FLAGS) & NUMBERED != 0
+    }
+
+    /// Compares the name of a [numbered](Page::is_numbered) row with the result of [`numbers_in`].
+    #[inline(always)]
+    pub(super) fn compare_numbers(&self, row: usize, [first, writer, last]: [u64; 3]) -> Ordering {
+        let sign = if self.kind == Kind::Of(CollectionType::List) { SIGN } else { 0 };
+        let mut order = (self.get(row, FIRST) ^ sign).cmp(&(first ^ sign));
+        if order.is_eq() && self.kind != Kind::Of(CollectionType::Stream) {
+            order = self.process(row, WRITER).cmp(&writer);
+        }
+        if order.is_eq() { (self.get(row, LAST) ^ sign).cmp(&(last ^ sign)) } else { order }
     }
 }
 
@@ -287,48 +303,67 @@ pub(crate) struct RowRef<'p, 'a> {
     flags: u64,
     /// The name in the payload of the member's first row.
     name: &'a [u8],
+    /// The value in the row's payload.
+    value: &'a [u8],
 }
 
 impl<'p, 'a> RowRef<'p, 'a> {
     /// The first row of a member.
     #[inline(always)]
     pub(super) fn new(page: &'p Page<'a>, at: At) -> RowRef<'p, 'a> {
-        let name = &page.bytes[at.payload..][..page.get(at.row, NAME) as usize];
-        RowRef { page, at, flags: page.get(at.row, FLAGS), name }
+        let (name, rest) = page.bytes[at.payload..].split_at(page.get(at.row, NAME) as usize);
+        let value = &rest[..page.get(at.row, VALUE) as usize];
+        RowRef { page, at, flags: page.get(at.row, FLAGS), name, value }
     }
 
-    #[inline]
+    #[inline(always)]
     fn get(&self, column: usize) -> u64 {
         self.page.get(self.at.row, column)
     }
 
-    #[inline]
+    #[inline(always)]
     fn process(&self, column: usize) -> Incarnation {
         Incarnation(self.page.process(self.at.row, column))
     }
 
-    #[inline]
+    #[inline(always)]
     fn is(&self, flag: u64) -> bool {
         self.flags & flag != 0
+    }
+
+    /// The position behind this row.
+    #[inline(always)]
+    pub(super) fn end(&self) -> At {
+        let name = if self.is(CONTINUED) { 0 } else { self.name.len() };
+        At { row: self.at.row + 1, payload: self.at.payload + name + self.value.len() }
+    }
+
+    /// The position of the next member, or the end of the page.
+    #[inline(always)]
+    pub(crate) fn next_member(&self) -> At {
+        self.page.member_from(self.end())
+    }
+
+    /// The next row, if it belongs to the same member.
+    #[inline(always)]
+    pub(crate) fn following(&self) -> Option<RowRef<'p, 'a>> {
+        if self.page.continued == 0 { None } else { self.continuation() }
+    }
+
+    #[inline(never)]
+    fn continuation(&self) -> Option<RowRef<'p, 'a>> {
+        let is_there = self.page.continues(self.at.row + 1);
+        is_there.then(|| RowRef { name: self.name, ..RowRef::new(self.page, self.end()) })
     }
 
     /// This row, and the further ones of its member.
     #[inline]
     pub(crate) fn rows(self) -> impl Iterator<Item = RowRef<'p, 'a>> + Clone {
-        let page = self.page;
-        let mut next = Some(self);
-        std::iter::from_fn(move || {
-            let row = next.take()?;
-            if page.continues(row.at.row + 1) {
-                let at = page.after(row.at);
-                next = Some(RowRef { at, flags: page.get(at.row, FLAGS), ..row });
-            }
-            Some(row)
-        })
+        std::iter::successors(Some(self), RowRef::following)
     }
 
     /// Returns true if this row and no other is all that its member consists of.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn is_alone(&self) -> bool {
         !self.is(CONTINUED) && !self.page.continues(self.at.row + 1)
     }
@@ -345,10 +380,15 @@ impl<'p, 'a> RowRef<'p, 'a> {
     }
 
     /// Returns true if this row of the member at `address` belongs to the record there.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn is_of(&self, address: &Address<'_>) -> bool {
         self.is(INCREMENTS) == address.is_increments
-            && (!address.is_increments || self.is(NUMBERED).then(|| self.numbers()) == address.tail)
+            && (!address.is_increments || self.tail() == address.tail)
+    }
+
+    #[inline(never)]
+    fn tail(&self) -> Option<[u64; 3]> {
+        self.is(NUMBERED).then(|| self.numbers())
     }
 
     /// The position that the name of increments has.
@@ -362,12 +402,12 @@ impl<'p, 'a> RowRef<'p, 'a> {
         self.at
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn stamp(&self) -> Stamp {
         Stamp(self.get(MILLIS) << 16 | self.get(TICK))
     }
 
-    #[inline]
+    #[inline(always)]
     fn numbers(&self) -> [u64; 3] {
         [self.get(FIRST), self.process(WRITER).0, self.get(LAST)]
     }
@@ -406,8 +446,13 @@ impl<'p, 'a> RowRef<'p, 'a> {
         }
     }
 
+    /// Returns true if the payload has exactly this name, which is not empty.
+    #[inline(always)]
+    pub(super) fn has_name(&self, name: &[u8]) -> bool {
+        !self.is(INTEGER) && !name.is_empty() && self.name == name
+    }
+
     /// Compares the member with the one at `spot`.
-    #[inline]
     pub(crate) fn compare(&self, spot: Spot<'_>) -> Ordering {
         if self.page.kind == Kind::Index {
             return self.get(FIRST).cmp(&spot.order).then_with(|| self.name.cmp(spot.name));
@@ -422,36 +467,48 @@ impl<'p, 'a> RowRef<'p, 'a> {
         }
     }
 
+    /// The value, if the payload has it as it is.
     #[inline(always)]
-    fn payload(&self) -> &'a [u8] {
-        let name = if self.is(CONTINUED) { 0 } else { self.name.len() };
-        &self.page.bytes[self.at.payload + name..][..self.get(VALUE) as usize]
+    pub(crate) fn plain_value(&self) -> Option<&'a [u8]> {
+        match self.flags & FORM {
+            0 => Some(self.value),
+            ZERO => Some(&[0]),
+            _ => None,
+        }
     }
 
     /// The value. `None` in a tombstone.
     #[inline(always)]
     pub(crate) fn value(&self) -> Option<Bytes<'a>> {
+        match self.plain_value() {
+            Some(value) => Some(value.into()),
+            None if self.flags & FORM == PACKED => Some(self.unpack_value()),
+            None => None,
+        }
+    }
+
+    /// The value of a row in a page of lifetimes, if it is a lifetime.
+    #[inline(always)]
+    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
         match self.flags & FORM {
-            0 => Some(self.payload().into()),
-            ZERO => Some([0].as_slice().into()),
-            PACKED => Some(self.unpack_value()),
-            _ => None,
+            PACKED => Some(Lifetime::unpack(self.value, self.get(MILLIS))),
+            _ => Lifetime::parse(self.plain_value()?),
         }
     }
 
     fn unpack_value(&self) -> Bytes<'a> {
         if self.page.kind == Kind::Lifetime {
-            return Bytes::copied(&Lifetime::unpack(self.payload(), self.get(MILLIS)).to_bytes());
+            return Bytes::copied(&Lifetime::unpack(self.value, self.get(MILLIS)).to_bytes());
         }
-        Sum::unpack(self.payload(), if self.is(NUMBERED) { self.get(LAST) } else { 0 })
+        Sum::unpack(self.value, if self.is(NUMBERED) { self.get(LAST) } else { 0 })
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn expires(&self) -> Option<Millis> {
         self.is(HAS_EXPIRY).then(|| Millis(self.get(EXPIRES)))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn dot(&self) -> Dot {
         Dot { origin: self.process(ORIGIN), seq: self.get(SEQ) }
     }
@@ -459,12 +516,18 @@ impl<'p, 'a> RowRef<'p, 'a> {
     /// The time of the write that made the value.
     #[inline]
     pub(crate) fn written(&self) -> Millis {
-        Millis(if self.is(HAS_ORIGINAL) { self.get(BORN) >> 16 } else { self.get(MILLIS) })
+        self.page.written(self.at.row)
     }
 
-    /// The event, with `value` as its value.
+    /// The version, with `value` as its value.
     #[inline(always)]
     pub(crate) fn entry<'v>(&self, value: Option<&'v [u8]>) -> EntryRef<'v> {
+        let (mark, expires) = if self.is(MARKED) { self.marks() } else { Default::default() };
+        EntryRef { dot: self.dot(), stamp: self.stamp(), mark, expires, value }
+    }
+
+    #[inline(never)]
+    fn marks(&self) -> (Mark, Option<Millis>) {
         let original = || Original { stamp: Stamp(self.get(BORN)), origin: self.process(AUTHOR) };
         let mark = Mark {
             epoch: (self.flags >> EPOCH) as u8,
@@ -472,7 +535,21 @@ impl<'p, 'a> RowRef<'p, 'a> {
             owner: self.is(HAS_OWNER).then(|| self.process(OWNER)),
             original: self.is(HAS_ORIGINAL).then(original),
         };
-        EntryRef { dot: self.dot(), stamp: self.stamp(), mark, expires: self.expires(), value }
+        (mark, self.expires())
+    }
+
+    /// Calls `look` with the version.
+    #[inline(always)]
+    pub(crate) fn with_entry<R>(&self, look: impl FnOnce(&EntryRef<'_>) -> R) -> R {
+        let unpacked;
+        let value = match self.flags & FORM {
+            PACKED => {
+                unpacked = self.unpack_value();
+                Some(&*unpacked)
+            }
+            _ => self.plain_value(),
+        };
+        look(&self.entry(value))
     }
 
     /// The record and the event, in the collection `key`.
@@ -492,20 +569,18 @@ impl<'p, 'a> RowRef<'p, 'a> {
         Part::new(role, key, name, self.entry(None), self.value())
     }
 
-    /// Returns the row for another page.
-    #[inline]
-    pub(crate) fn to_row(self) -> Row<'a> {
+    /// Returns a copy of the row that does not borrow from the page.
+    #[cold]
+    pub(crate) fn to_row(self) -> Row<'static> {
         let mut numbers = [0; COLUMNS];
-        each_used(
-            self.flags,
-            #[inline(always)]
-            |column| {
-                let is_process = PROCESSES & 1 << column != 0;
-                numbers[column] =
-                    if is_process { self.process(column).0 } else { self.get(column) };
-            },
-        );
+        for column in columns(used(self.flags)) {
+            let is_process = PROCESSES & 1 << column != 0;
+            numbers[column] = if is_process { self.process(column).0 } else { self.get(column) };
+        }
         numbers[HINT] = self.order();
-        Row { numbers, name: self.name.into(), value: self.payload().into() }
+        let mut row =
+            Row { numbers, name: Bytes::copied(self.name), value: Bytes::copied(self.value) };
+        row.set_continued(false);
+        row
     }
 }

@@ -1,55 +1,122 @@
 //! Finding a member in a page.
+//!
+//! The position of a payload is the sum of the lengths before it, so reading a name costs more
+//! than reading a column. A search therefore uses columns for as long as it can:
+//!
+//! - Hashes, sets and sorted sets have a byte of each member's hash in the column [`HINT`], and an
+//!   index has its number in [`FIRST`]. A binary search in that column mostly leaves one member,
+//!   whose name is then compared.
+//! - The names of list elements, stream entries and counter shards lie entirely in columns. Queues
+//!   change at their ends, so the search tries those first.
 
+use super::row::numbers_in;
 use super::{At, FIRST, Found, HINT, Kind, Page, RowRef, Spot};
 use std::cmp::Ordering;
 use tombolo_data::encoding::{CollectionType, STREAM_ENTRY};
 
-/// An end of the rows that are left to search.
-enum End {
-    First,
-    Last,
-}
+/// The first row of a member, or else the number of the row before which the member would lie.
+type Searched<'p, 'a> = Result<RowRef<'p, 'a>, usize>;
 
 impl<'a> Page<'a> {
     /// Finds the member at `spot`.
-    #[inline]
-    pub(crate) fn find(&self, spot: Spot<'_>) -> Found {
-        self.search(spot).map_err(|(row, near)| self.at(row, near))
+    #[inline(always)]
+    pub(crate) fn find(&self, spot: Spot<'_>) -> Found<'_, 'a> {
+        self.search(spot).map_err(|row| self.at(row))
     }
 
     /// Returns the first row of the member at `spot`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn member(&self, spot: Spot<'_>) -> Option<RowRef<'_, 'a>> {
-        self.search(spot).ok().map(|at| self.row(at))
+        self.search(spot).ok()
     }
 
-    /// Finds the member at `spot`. Otherwise returns the row before which it would lie, and a
-    /// position that is near.
-    fn search(&self, spot: Spot<'_>) -> Result<At, (usize, At)> {
-        let (mut low, mut high) = match self.kind {
-            Kind::Index => self.rows_with(FIRST, spot.order),
-            _ if self.has(HINT) => self.rows_with(HINT, spot.order >> self.shift),
-            _ => (0, self.rows),
+    /// Returns the number of members before `spot`.
+    pub(crate) fn rank_of(&self, spot: Spot<'_>) -> usize {
+        self.members_before(self.search(spot).map_or_else(|row| row, |found| found.at.row))
+    }
+
+    #[inline(always)]
+    fn search(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
+        if self.kind.is_hashed() || self.kind == Kind::Index {
+            self.search_by_order(spot)
+        } else {
+            self.search_by_name(spot)
+        }
+    }
+
+    #[inline(never)]
+    fn search_by_order(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
+        let (column, number) = match self.kind {
+            Kind::Index => (FIRST, spot.order),
+            _ => (HINT, spot.order.unbounded_shr(self.shift.into())),
         };
-        let mut near = self.start();
-        // Queues change at their ends. A stream begins with the few records that are no entries.
-        let mut ends = match (self.kind, spot.name) {
-            (Kind::Of(CollectionType::Stream), [STREAM_ENTRY, _, ..]) => [End::Last].iter(),
-            (Kind::Of(CollectionType::Stream), _) => [End::First, End::First].iter(),
-            (Kind::Of(CollectionType::List), _) => [End::First, End::Last].iter(),
-            _ => [].iter(),
-        };
+        let mut low = 0;
+        if self.widths[column] > 0 {
+            let get = self.column(column);
+            low = first_from(0, self.rows, |row| get(row) >= number);
+            if low == self.rows || get(low) != number {
+                return Err(low);
+            }
+        } else if self.rows == 0 || number != self.bases[column] {
+            return Err(if number < self.bases[column] { 0 } else { self.rows });
+        }
+        let first = self.row(self.at(low));
+        if first.has_name(spot.name) {
+            Ok(first)
+        } else {
+            self.search_equal(first.at, column, spot)
+        }
+    }
+
+    /// Searches among the rows that have the same number in `column` as the row at `first`.
+    #[inline(never)]
+    fn search_equal(&self, first: At, column: usize, spot: Spot<'_>) -> Searched<'_, 'a> {
+        let get = self.column(column);
+        let differs = |row| row >= self.rows || get(row) != get(first.row);
+        let mut high = first.row + 1;
+        if !differs(high) {
+            high = first_from(high + 1, self.rows, differs);
+        }
+        let mut low = first.row;
+        let mut near = first;
         while low < high {
-            let probe = match ends.next() {
-                Some(End::First) => low,
-                Some(End::Last) => high - 1,
-                None => low.midpoint(high),
+            near = self.at_from(self.first_of(low.midpoint(high - 1)), near);
+            let row = self.row(near);
+            match row.compare(spot) {
+                Ordering::Less => low = row.next_member().row,
+                Ordering::Equal => return Ok(row),
+                Ordering::Greater => high = near.row,
+            }
+        }
+        Err(low)
+    }
+
+    #[inline(never)]
+    fn search_by_name(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
+        let numbers = numbers_in(self.kind, spot.name, 0);
+        // A stream begins with its few records that are no entries, and grows at its end.
+        let is_stream = self.kind == Kind::Of(CollectionType::Stream);
+        let precedes_entries = is_stream && spot.name.first() < Some(&STREAM_ENTRY);
+        let mut from_start = if precedes_entries { 2 } else { usize::from(!is_stream) };
+        let mut from_end = !precedes_entries;
+        let mut low = 0;
+        let mut high = self.rows;
+        while low < high {
+            let probe = if from_start > 0 {
+                from_start -= 1;
+                low
+            } else if std::mem::take(&mut from_end) {
+                high - 1
+            } else {
+                low.midpoint(high)
             };
             let first = self.first_of(probe);
-            let order = self.compare_numbers(first, spot.name).unwrap_or_else(|| {
-                near = self.at(first, near);
-                self.row(near).compare(spot)
-            });
+            let order = match numbers {
+                _ if !self.is_numbered(first) => self.compare_name(first, spot),
+                Some(numbers) => self.compare_numbers(first, numbers),
+                None if precedes_entries => Ordering::Greater,
+                None => self.compare_name(first, spot),
+            };
             match order {
                 Ordering::Less => {
                     low = probe + 1;
@@ -57,35 +124,29 @@ impl<'a> Page<'a> {
                         low += 1;
                     }
                 }
-                Ordering::Equal => return Ok(self.at(first, near)),
+                Ordering::Equal => return Ok(self.row(self.at(first))),
                 Ordering::Greater => high = first,
             }
         }
-        Err((low, near))
+        Err(low)
     }
 
-    /// Returns the first row that has `number` in an ascending column, and the first row behind
-    /// those. It needs no payload, whose place costs a pass over the cells.
-    #[inline]
-    fn rows_with(&self, column: usize, number: u64) -> (usize, usize) {
-        let first = self.first_above(0, column, |found| found < number);
-        let has = |row| row < self.rows && self.get(row, column) == number;
-        let end = (first..first + 2).find(|row| !has(*row));
-        (first, end.unwrap_or_else(|| self.first_above(first + 2, column, |it| it <= number)))
+    #[inline(never)]
+    fn compare_name(&self, row: usize, spot: Spot<'_>) -> Ordering {
+        (*self.row(self.at(row)).name()).cmp(spot.name)
     }
+}
 
-    /// Returns the first row from `low` on whose number in `column` is not below.
-    #[inline]
-    fn first_above(&self, mut low: usize, column: usize, is_below: impl Fn(u64) -> bool) -> usize {
-        let mut high = self.rows;
-        while low < high {
-            let middle = (low + high) / 2;
-            if is_below(self.get(middle, column)) {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
+/// Returns the first row from `low` on that `is_beyond`, or else `high`. All later rows must be so.
+#[inline(always)]
+fn first_from(mut low: usize, mut high: usize, is_beyond: impl Fn(usize) -> bool) -> usize {
+    while low < high {
+        let middle = (low + high) / 2;
+        if is_beyond(middle) {
+            high = middle;
+        } else {
+            low = middle + 1;
         }
-        low
     }
+    low
 }

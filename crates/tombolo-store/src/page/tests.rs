@@ -57,16 +57,21 @@ fn entry() -> impl Strategy<Value = Entry> {
 fn changed(page: &Record, part: PartKey<'_>, event: Option<&Entry>) -> Record {
     let address = Address::of(part);
     let mut new = event.map(|event| Row::new(&address, &event.as_ref()));
-    let old = Page::of(address.kind, page);
-    let change = Change::new(&old, &address, old.find(address.spot));
-    if let Some(splice) = change.splice(new.as_mut_slice()) {
-        return page.spliced(&splice.edits(new.as_ref(), 0));
+    let rows = new.as_mut_slice();
+    if page.value().is_empty() && !rows.is_empty() {
+        return Content::of_record(address.kind, rows).to_leaf();
     }
-    change.with_rows(new.as_slice(), |rows| {
-        let anchor = rows.first().map_or(Anchor::NONE, Row::anchor);
-        let built = Built::new(address.kind, anchor, rows);
-        Record::leaf((anchor.dot, anchor.stamp), built.size(), |value| built.write(value))
-    })
+    let old = Page::of(address.kind, page);
+    let splice = Change::new(&old, &address, &old.find(address.spot), |_| ()).splice(rows);
+    let mut changed = page.clone();
+    changed.splice(&splice.edits(rows, 0));
+    changed
+}
+
+/// Returns the key and the version of each row.
+fn versions(page: &Page<'_>) -> Vec<(Vec<u8>, Entry)> {
+    let parts = page.all().map(|row| row.part(b""));
+    parts.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
 fn empty() -> Record {
@@ -79,8 +84,8 @@ proptest! {
     #[test]
     fn a_page_returns_any_events_as_they_were_put(
         role in 0..8_usize,
-        names in vec(name(), 1..12),
-        steps in vec((any::<usize>(), 0..3_u64, proptest::option::weighted(0.8, entry())), 1..40),
+        names in vec(name(), 1..30),
+        steps in vec((any::<usize>(), 0..3_u64, proptest::option::weighted(0.8, entry())), 1..60),
     ) {
         let kind = Kind::from(Role::ALL[role]);
         let increments = Role::ALL[8..].iter().find(|it| Kind::from(**it) == kind);
@@ -109,6 +114,18 @@ proptest! {
             prop_assert!(spots.is_sorted_by(|one, other| one < other) && spots.len() == page.len());
             let written = |it: &&Entry| it.as_ref().original().stamp.0 >> 16 == 0;
             prop_assert_eq!(page.written_before(1), model.values().filter(written).count());
+            for (rank, (order, name)) in spots.iter().enumerate() {
+                prop_assert_eq!(page.rank_of(Spot { order: *order, name }), rank);
+            }
+        }
+        // Splitting the page and merging the halves loses nothing either.
+        let page = Page::of(kind, &page);
+        if let Some(halves) = (page.len() > 0).then(|| Span::all(&page).halves()).flatten() {
+            let leaves = halves.map(|half| Content::of_spans(half, None).to_leaf());
+            let [first, second] = leaves.each_ref().map(|leaf| Page::of(kind, leaf));
+            prop_assert_eq!([versions(&first), versions(&second)].concat(), versions(&page));
+            let both = Content::of_spans(Span::all(&first), Some(Span::all(&second))).to_leaf();
+            prop_assert_eq!(versions(&Page::of(kind, &both)), versions(&page));
         }
     }
 }
@@ -140,4 +157,41 @@ fn versions_places_integers_and_sums_take_few_bytes() {
         (Sum::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), sum.to_vec())
     };
     assert!(size_of_run(Role::Increments(CollectionType::Hash), count) < 100 * 17);
+}
+
+/// Returns the version of the write with the number `seq`, in a table with 100 writes in each ms.
+fn version(seq: u64, value: &[u8]) -> Entry {
+    let dot = Dot { origin: Incarnation(7), seq };
+    let stamp = Stamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
+    Entry { dot, stamp, mark: Mark::default(), expires: None, value: Some(value.into()) }
+}
+
+#[test]
+fn overwrites_at_a_steady_pace_rarely_change_the_frames() {
+    let frames = |page: &Record| {
+        let page = Page::of(Kind::Of(CollectionType::Hash), page);
+        (page.bases, page.widths)
+    };
+    for (fields, pace) in [(1, 1), (1, 100_003), (4, 100_003)] {
+        let mut page = empty();
+        let mut rebuilds = 0;
+        for write in 0..1_000_u64 {
+            let name = [(write % fields) as u8];
+            let part = PartKey::member(CollectionType::Hash, b"", &name);
+            let before = frames(&page);
+            page = changed(&page, part, Some(&version(1 + write * pace, b"value")));
+            rebuilds += usize::from(frames(&page) != before);
+        }
+        assert!(rebuilds < 40, "{rebuilds} rebuilds of {fields} fields at the pace {pace}");
+    }
+}
+
+#[test]
+fn a_second_member_gives_an_overwritten_page_hints() {
+    let mut page = empty();
+    for (seq, name) in (1..).zip([b"a", b"a", b"b"]) {
+        let part = PartKey::member(CollectionType::Hash, b"", name);
+        page = changed(&page, part, Some(&version(seq, b"value")));
+    }
+    assert!(Page::of(Kind::Of(CollectionType::Hash), &page).has(HINT));
 }

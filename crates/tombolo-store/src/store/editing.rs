@@ -13,8 +13,8 @@
 //! Invariant: a reader that has seen one change of a transaction sees all of them from then on. So
 //! the commit first makes every changed key busy, and only then releases the first one.
 //!
-//! A table with a capture or an ordered index is not edited in place: both have to see each change
-//! at a moment when readers can.
+//! A table with a capture or an ordered index has no direct transactions: neither could take back a
+//! change. A single change that cannot roll back is made in place in every table.
 
 use super::ConcurrentStore;
 use super::totals::KeyTotals;
@@ -253,6 +253,20 @@ impl ConcurrentStore {
         edits.push(Undo { key, record: record_bytes, before, arrived });
     }
 
+    /// Changes one record of a collection outside of any batch, as a peer's op does. Such a change
+    /// never rolls back, so it needs no journal.
+    #[inline]
+    pub(super) fn edit_and_commit(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let key = self.edits.open(&self.writer, part.key);
+        self.edits.keys[key].collection.edit(part, gone, new, &mut self.cleared);
+        self.commit_edits();
+    }
+
     /// Does [`Store::savepoint`](tombolo_core::Store::savepoint).
     #[inline]
     pub(super) fn journal_length(&self) -> usize {
@@ -299,8 +313,11 @@ impl ConcurrentStore {
             [] => {}
             [only] if !(only.is_string_changed && only.collection.is_edited()) => {
                 self.records.count_change(false);
-                self.store_entry(0).release();
+                let copied = self.store_entry(0).release();
                 self.records.count_change(false);
+                if copied > 0 {
+                    self.captures.pin(copied);
+                }
             }
             _ => self.publish_together(),
         }

@@ -1,7 +1,7 @@
 //! Changes of the records of collections.
 
 use super::{ConcurrentStore, KeyTotals};
-use crate::collections::{Changed, Collection, Slot, Standing, edit_small};
+use crate::collections::{Changed, Collection, Standing};
 use crate::map::Ref;
 use crate::record::{Gone, Record};
 use tombolo_core::{EntryRef, Millis, Store};
@@ -43,32 +43,7 @@ impl ConcurrentStore {
             self.batch.unlisted.extend(may_leave.then(|| key.into()));
             return self.replace_part_in_batch(key, part, gone, new);
         }
-        self.records.count_change(false);
-        let old = self.writer.get(part.key).filter(|entry| entry.is_collection());
-        match old.as_deref().and_then(|record| Some((record, Slot::of(record)?))) {
-            Some((record, slot)) => {
-                let mut changing = slot.change();
-                changing.replace(part, gone, new.as_slice(), &mut self.cleared);
-                let changed = changing.finish(record);
-                drop(changing);
-                self.account_in_place(part.key, changed.standings);
-                self.end_change(part.key, changed);
-            }
-            None => {
-                let old = old.as_deref();
-                let mut record = old.cloned();
-                if edit_small(&mut record, part, gone, new).is_err() {
-                    let large = Slot::copy(part.key, old);
-                    let mut changing = Slot::of(&large).expect("it is large").change();
-                    changing.replace(part, gone, new.as_slice(), &mut self.cleared);
-                    changing.finish(&large);
-                    drop(changing);
-                    record = Some(large);
-                }
-                self.put_collection(part.key, |_| record);
-            }
-        }
-        self.records.count_change(false);
+        self.edit_and_commit(part, gone, new);
         if may_leave {
             self.unlist(key);
         }

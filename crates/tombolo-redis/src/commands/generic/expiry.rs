@@ -1,7 +1,5 @@
 //! Expiry of keys: EXPIRE, TTL, their variants, and PERSIST.
 
-use std::time::SystemTime;
-
 use tombolo_data::Transaction;
 
 use crate::{
@@ -23,7 +21,7 @@ pub(super) fn change(
     let conditions = Conditions::parse(args.from(3))?;
     let when = kind.resolve(parse_integer(args.at(2))?, at.now());
     let when = when.ok_or_else(|| Failure::ExpireTime(args.name()))?;
-    let holds = expiry_of(at, args.at(1)).is_some_and(|current| conditions.hold(when, current));
+    let holds = at.expiry_of(args.at(1)).is_some_and(|current| conditions.hold(when, current));
     if holds {
         // As in Redis, an expiry in the past deletes the key at once.
         at.set_expiry(args.at(1), Some(moment(when.try_into().unwrap_or(0))))?;
@@ -33,13 +31,8 @@ pub(super) fn change(
     Ok(())
 }
 
-/// Returns the expiry of a key. `None` if the key is missing.
-fn expiry_of(at: &mut Transaction<'_>, key: &[u8]) -> Option<Option<SystemTime>> {
-    at.value(key, |value| (!value.is_missing()).then(|| value.expires()))
-}
-
 pub(super) fn persist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let expires = expiry_of(at, args.at(1)).flatten().is_some();
+    let expires = at.expiry_of(args.at(1)).flatten().is_some();
     if expires {
         at.set_expiry(args.at(1), None)?;
         at.announce(b'g', "persist", args.at(1));
@@ -55,7 +48,7 @@ pub(super) fn tell(
     reply: &mut Reply,
     kind: Expiry,
 ) -> Done {
-    reply.integer(match expiry_of(at, args.at(1)) {
+    reply.integer(match at.expiry_of(args.at(1)) {
         // Redis replies -2 for a missing key, and -1 for a key without expiry.
         None => -2,
         Some(None) => -1,

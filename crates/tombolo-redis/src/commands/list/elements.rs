@@ -1,6 +1,6 @@
 //! Lists: elements in the order that their writers chose.
 
-use tombolo_data::{CollectionType::List, End, Member, Members, Transaction};
+use tombolo_data::{Bytes, CollectionType::List, End, Member, Members, Transaction};
 
 use crate::{
     commands::arguments::{parse_count, parse_integer, ranks, with_ranks},
@@ -46,7 +46,7 @@ pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, e
     }
     let count = args.get(2).map(parse_count).transpose()?;
     let mut list = at.list_mut(args.at(1))?;
-    match (count, list.elements()?.len()) {
+    match (count, list.count()?) {
         // Redis distinguishes a missing list (null) from a count of 0 (empty array).
         (Some(_), 0) => reply.null_array(),
         (Some(count), len) => reply.array(count.min(len)),
@@ -82,6 +82,11 @@ fn element(list: &Members, index: i64) -> Option<Member<'_>> {
     list.range(ranks).next().filter(|_| is_inside)
 }
 
+/// Returns the name of an element, so that the list's snapshot can be dropped before a write.
+fn copy_name(element: Member<'_>) -> Bytes<'static> {
+    Bytes::copied(element.name())
+}
+
 pub(super) fn lindex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let list = at.members(args.at(1), List)?;
     // Redis validates the index only if the list exists.
@@ -103,9 +108,10 @@ pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     if list.is_empty() {
         return Err(Failure::other("ERR no such key"));
     }
-    let found = element(&list, parse_integer(args.at(2))?);
-    let member = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
-    at.list_mut(key)?.replace(&member, args.at(3))?;
+    let found = element(&list, parse_integer(args.at(2))?).map(copy_name);
+    let name = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
+    drop(list);
+    at.list_mut(key)?.replace(&name, args.at(3))?;
     at.announce(b'l', "lset", key);
     reply.ok();
     Ok(())
@@ -124,9 +130,11 @@ pub(super) fn linsert(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         reply.integer(if list.is_empty() { 0 } else { -1 });
         return Ok(());
     };
+    let len = list.len();
+    drop(list);
     at.list_mut(key)?.insert(rank + usize::from(is_after), args.at(4))?;
     at.announce(b'l', "linsert", key);
-    reply.count(list.len() + 1);
+    reply.count(len + 1);
     Ok(())
 }
 
@@ -138,12 +146,13 @@ pub(super) fn lrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     // As in Redis, a count of 0 removes all matches.
     let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
     let is_equal = |member: &Member<'_>| member.value() == element;
-    let gone: Vec<Member<'_>> = match count < 0 {
-        false => list.iter().filter(is_equal).take(most).collect(),
-        true => list.range_back(0..list.len()).filter(is_equal).take(most).collect(),
+    let gone: Vec<_> = match count < 0 {
+        false => list.iter().filter(is_equal).take(most).map(copy_name).collect(),
+        true => list.range_back(0..list.len()).filter(is_equal).take(most).map(copy_name).collect(),
     };
+    drop(list);
     let mut changed = at.list_mut(key)?;
-    gone.iter().try_for_each(|member| changed.remove(member))?;
+    gone.iter().try_for_each(|name| changed.remove(name))?;
     if !gone.is_empty() {
         at.announce(b'l', "lrem", key);
     }
@@ -157,12 +166,14 @@ pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     let stop = parse_integer(args.at(3))?;
     let list = at.members(key, List)?;
     let kept = ranks(start, stop, list.len());
-    let mut changed = at.list_mut(key)?;
+    let len = list.len();
     // Deletes what is outside of the range. Elements that stay are not written.
-    for member in list.range(0..kept.start).chain(list.range(kept.end..list.len())) {
-        changed.remove(&member)?;
-    }
-    if !list.is_empty() {
+    let gone: Vec<_> =
+        list.range(0..kept.start).chain(list.range(kept.end..len)).map(copy_name).collect();
+    drop(list);
+    let mut changed = at.list_mut(key)?;
+    gone.iter().try_for_each(|name| changed.remove(name))?;
+    if len > 0 {
         at.announce(b'l', "ltrim", key);
     }
     reply.ok();

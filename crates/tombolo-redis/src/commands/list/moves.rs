@@ -1,11 +1,11 @@
 //! LMOVE, LMPOP and the other list commands on several keys, and their blocking forms.
 
-use tombolo_data::{CollectionType::List, End, Transaction};
+use tombolo_data::{Bytes, CollectionType::List, End, Transaction};
 
 use super::elements::{announce_pop, announce_push};
 use crate::{
     commands::{
-        arguments::{parse_keys, parse_pop_count},
+        arguments::{Keyword, parse_keys, parse_pop_count},
         waits::Popped,
     },
     protocol::{Args, Failure, Reply},
@@ -13,7 +13,7 @@ use crate::{
 };
 
 fn parse_end(word: &[u8]) -> Result<End, Failure> {
-    match word.to_ascii_lowercase().as_slice() {
+    match Keyword::of(word).as_slice() {
         b"left" => Ok(End::Left),
         b"right" => Ok(End::Right),
         _ => Err(Failure::Syntax),
@@ -68,8 +68,8 @@ fn move_element(
     // Refuse a wrong destination before the pop, because undoing a write is costly in a long
     // script.
     at.members(destination, List)?;
-    let mut taken = Vec::new();
-    at.list_mut(source)?.pop(from, 1, |element| taken = element.to_vec())?;
+    let mut taken = Bytes::new();
+    at.list_mut(source)?.pop(from, 1, |element| taken = Bytes::copied(element))?;
     at.list_mut(destination)?.push(to, [&taken[..]].into_iter())?;
     announce_push(at, destination, to);
     announce_pop(at, source, from);
@@ -100,7 +100,7 @@ fn pop_several(
     let count = parse_pop_count(args, rest + 1)?;
     for key in keys {
         let mut list = at.list_mut(key)?;
-        let count = count.min(list.elements()?.len());
+        let count = count.min(list.count()?);
         if count > 0 {
             reply.array(2);
             reply.bulk(key);

@@ -7,7 +7,7 @@ use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction}
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::{
     commands::{
-        arguments::{parse_integer, ranks, with_ranks},
+        arguments::{Keyword, parse_integer, ranks, with_ranks},
         small::LISTPACK,
     },
     protocol::{Args, Failure, Reply, parse_float},
@@ -147,7 +147,7 @@ impl Request {
     fn options(mut self, args: Args<'_>, from: usize, any_form: bool) -> Result<Request, Failure> {
         let mut words = args.from(from);
         while let Some(word) = words.next() {
-            match word.to_ascii_lowercase().as_slice() {
+            match Keyword::of(word).as_slice() {
                 b"withscores" => self.with_scores = true,
                 b"limit" => {
                     let skip = words.next().ok_or(Failure::Syntax)?;
@@ -241,10 +241,12 @@ fn reply_range(
     request: &Request,
 ) -> Done {
     let (members, ranks) = request.find(at, args, 1)?;
-    let found = collect(&members, ranks, request.reverse);
-    begin_pairs(found.len(), request.with_scores, reply);
-    for member in found {
-        reply_pair(member.name(), member.score(), request.with_scores, reply);
+    begin_pairs(ranks.len(), request.with_scores, reply);
+    let write =
+        |member: Member<'_>| reply_pair(member.name(), member.score(), request.with_scores, reply);
+    match request.reverse {
+        true => members.range_back(ranks).for_each(write),
+        false => members.range(ranks).for_each(write),
     }
     Ok(())
 }
@@ -279,10 +281,11 @@ pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut 
 
 pub(super) fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
     let (members, ranks) = Request::new(by, false).find(at, args, 1)?;
+    let names = members.into_names(ranks.clone());
     let mut set = at.sorted_set_mut(args.at(1))?;
     reply.count(ranks.len());
-    for member in members.range(ranks.clone()) {
-        set.remove(member.name())?;
+    for name in &names {
+        set.remove(name)?;
     }
     if !ranks.is_empty() && at.is_announcing() {
         at.announce(b'z', &args.name(), args.at(1));

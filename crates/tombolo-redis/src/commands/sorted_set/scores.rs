@@ -1,10 +1,12 @@
 //! Sorted sets: members with a score each.
 
-use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction};
+use std::iter;
+
+use tombolo_data::{Bytes, CollectionType::SortedSet, End, Member, Members, Transaction};
 
 use crate::{
     commands::{
-        arguments::{parse_count, parse_keys, parse_pop_count},
+        arguments::{Keyword, parse_count, parse_keys, parse_pop_count},
         random,
         waits::Popped,
     },
@@ -35,7 +37,7 @@ impl Options {
         let mut options = Options::default();
         let mut first = 2;
         for word in args.from(2) {
-            match word.to_ascii_lowercase().as_slice() {
+            match Keyword::of(word).as_slice() {
                 b"nx" => options.only_new = true,
                 b"xx" => options.only_present = true,
                 b"gt" => options.only_greater = true,
@@ -94,13 +96,15 @@ pub(super) fn zadd_needs(args: Args<'_>) -> Access {
 pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let (options, first) = Options::parse(args)?;
     // As in Redis nothing is written if any score is wrong.
-    let scores = (first..args.len()).step_by(2).map(|pair| parse_score(args.at(pair)));
-    let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
+    let first_score = parse_score(args.at(first))?;
+    let others: Vec<f64> =
+        args.from(first).step_by(2).skip(1).map(parse_score).collect::<Result<_, _>>()?;
+    let scores = iter::once(first_score).chain(others);
     let mut set = at.sorted_set_mut(args.at(1))?;
     let mut new = 0;
     let mut changed = 0;
     let mut result = None;
-    for (score, name) in scores.into_iter().zip(args.from(first + 1).step_by(2)) {
+    for (score, name) in scores.zip(args.from(first + 1).step_by(2)) {
         let is_plain = !options.depends_on_scores();
         let before = if is_plain { set.insert(name, score)? } else { set.score(name)? };
         result = options.decide(before, score)?;
@@ -111,7 +115,7 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
             let sum = set.add(name, score)?;
             result = Some(before.map_or(score, |_| sum));
         } else if !is_plain {
-            set.insert(name, after)?;
+            set.set(name, after)?;
         }
     }
     if new + changed > 0 {
@@ -175,7 +179,7 @@ pub(crate) fn store<'a>(
     at.delete_stored(key)?;
     let mut set = at.sorted_set_mut(key)?;
     for (name, score) in members {
-        set.insert(name, score)?;
+        set.set(name, score)?;
     }
     at.announce(b'o', "overwritten", key);
     at.announce(b'z', event, key);
@@ -266,19 +270,19 @@ fn pop(
     key: &[u8],
     end: End,
     count: usize,
-) -> Result<Vec<(Vec<u8>, f64)>, Failure> {
+) -> Result<Vec<(Bytes<'static>, f64)>, Failure> {
     let members = at.members(key, SortedSet)?;
     let count = count.min(members.len());
+    let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
     // Read from the end, so that the greatest comes first.
-    let taken: Vec<Member<'_>> = match end {
-        End::Left => members.range(0..count).collect(),
-        End::Right => members.range_back(members.len() - count..members.len()).collect(),
+    let popped: Vec<_> = match end {
+        End::Left => members.range(0..count).map(copy).collect(),
+        End::Right => members.range_back(members.len() - count..members.len()).map(copy).collect(),
     };
+    drop(members);
     let mut set = at.sorted_set_mut(key)?;
-    let mut popped = Vec::with_capacity(count);
-    for member in taken {
-        set.remove(member.name())?;
-        popped.push((member.name().to_vec(), member.score()));
+    for (name, _) in &popped {
+        set.remove(name)?;
     }
     if count > 0 {
         at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
@@ -340,7 +344,7 @@ fn pop_several(
     reply: &mut Reply,
 ) -> Popped {
     let (keys, rest) = parse_keys(args, first)?;
-    let end = match args.at(rest).to_ascii_lowercase().as_slice() {
+    let end = match Keyword::of(args.at(rest)).as_slice() {
         b"min" => End::Left,
         b"max" => End::Right,
         _ => return Err(Failure::Syntax),

@@ -91,10 +91,9 @@ pub(super) fn xnack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         _ => return Err(Failure::other("ERR mode must be SILENT, FAIL, or FATAL")),
     };
     let Release { ids, deliveries, is_forced } = Release::parse(args)?;
-    let stream = group.stream()?;
     let mut released = 0;
     for id in ids {
-        let forced = (is_forced && stream.get(id).is_some()).then_some(0);
+        let forced = (is_forced && group.entry(id, |_| ())?.is_some()).then_some(0);
         if let Some(before) = group.last_delivery(id, |it| it.deliveries)?.or(forced) {
             group.set_pending(Pending::released(id, deliveries.unwrap_or(counted(before))))?;
             released += 1;
@@ -236,17 +235,21 @@ pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
     let ids = args.from(5).map_while(|id| parse_id(id).ok());
     let claim = Claim::parse(args, 5 + ids.clone().count(), now)?;
-    let stream = group.stream()?;
-    if let Some(behind) = stream.group(name).filter(|it| it.last_delivered() < claim.last) {
-        group.move_to(claim.last, behind.entries_read())?;
+    // Only the option LASTID can move the group.
+    if claim.last > StreamId::MIN {
+        let progress =
+            group.stream()?.group(name).map(|it| (it.last_delivered(), it.entries_read()));
+        if let Some((_, read)) = progress.filter(|(last, _)| *last < claim.last) {
+            group.move_to(claim.last, read)?;
+        }
     }
     let start = reply.len();
     let mut claimed = 0;
     for id in ids {
-        let Some(entry) = stream.get(id) else {
+        if group.entry(id, |_| ())?.is_none() {
             group.drop_missing(id)?;
             continue;
-        };
+        }
         let before = match group.last_delivery(id, |it| (it.is_idle(now, idle), it.deliveries))? {
             Some((true, deliveries)) => deliveries,
             None if claim.is_forced => 1,
@@ -255,7 +258,7 @@ pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         let counted = before.saturating_add((!claim.shows_only_ids).into());
         let deliveries = claim.deliveries.unwrap_or(counted);
         group.set_pending(Pending { id, consumer, delivered: claim.delivered, deliveries })?;
-        write_claimed(reply, entry, claim.shows_only_ids);
+        group.entry(id, |entry| write_claimed(reply, entry, claim.shows_only_ids))?;
         claimed += 1;
     }
     group.note_attempt(consumer, claimed > 0)?;

@@ -155,8 +155,7 @@ fn holds(at: &mut Transaction<'_>, key: &[u8], condition: Condition<'_>) -> Resu
 
 #[inline]
 fn put(at: &mut Transaction<'_>, key: &[u8], value: &[u8], options: Options<'_>) -> Done {
-    let expires =
-        if options.keep_ttl { at.value(key, |old| old.expires()) } else { options.expires };
+    let expires = if options.keep_ttl { at.expiry_of(key).flatten() } else { options.expires };
     at.put(key, value, expires)?;
     at.announce(b'o', "overwritten", key);
     Ok(())

@@ -1,10 +1,11 @@
 //! Records whose values are pages: they are put together from pieces, and change by edits.
 
 use super::{BUSY, Extra, Header, REFERENCES, ROOMY, Record, block_length};
+use crate::block;
 use crate::fetch::{LINE, fetch};
 use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::slice;
+use std::ptr::NonNull;
 use std::sync::atomic::Ordering;
 use tombolo_core::{Dot, Incarnation, Stamp};
 
@@ -18,7 +19,13 @@ pub(crate) struct Edit<'a> {
 }
 
 impl Edit<'_> {
+    /// Returns the length that `length` bytes have after `edits`.
     #[inline]
+    pub(crate) fn length_after(length: usize, edits: &[Edit<'_>]) -> usize {
+        edits.iter().fold(length, |sum, edit| sum + edit.added() - edit.old.len())
+    }
+
+    #[inline(always)]
     fn added(&self) -> usize {
         self.new[0].len() + self.new[1].len()
     }
@@ -37,7 +44,7 @@ impl Filler<'_> {
     }
 
     /// Appends a piece. Panics if there is no room for it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn put(&mut self, piece: &[u8]) {
         if !piece.is_empty() {
             let room = self.0.split_off_mut(..piece.len());
@@ -108,8 +115,12 @@ impl Record {
     #[inline]
     pub(crate) fn fetch(&self) {
         let first = self.0.as_ptr().cast::<u8>();
-        let length = (self.header().value_length()).min(FETCHED);
-        (LINE..length).step_by(2 * LINE).for_each(|at| fetch(first.wrapping_add(at)));
+        let length = self.header().value_length().min(FETCHED);
+        let mut at = LINE;
+        while at < length {
+            fetch(first.wrapping_add(at));
+            at += 2 * LINE;
+        }
     }
 
     /// Returns true if the record has another owner.
@@ -123,11 +134,10 @@ impl Record {
 
     /// Returns a copy of a record of [`Record::packed`] or [`Record::leaf`] with `edits`, which
     /// ascend and do not overlap.
-    #[inline]
-    pub(crate) fn spliced(&self, edits: &[Edit<'_>]) -> Record {
+    #[inline(never)]
+    fn spliced(&self, edits: &[Edit<'_>]) -> Record {
         let value = self.value();
-        let length =
-            edits.iter().fold(value.len(), |sum, edit| sum + edit.added() - edit.old.len());
+        let length = Edit::length_after(value.len(), edits);
         let flags = self.header().flags & ROOMY;
         Record::with_flags(flags, self.key(), self.version(), length, |filler| {
             let mut end = 0;
@@ -143,37 +153,58 @@ impl Record {
 
     /// Does the same as [`Record::spliced`], and in place if the record has no other owner and its
     /// block stays the right one.
-    pub(crate) fn splice(&mut self, edits: &[Edit<'_>]) {
-        let mut length = self.value().len();
-        let start = self.length() - length;
+    #[inline(always)]
+    pub(crate) fn splice<const N: usize>(&mut self, edits: &[Edit<'_>; N]) {
+        let old_length = self.value().len();
+        let start = self.length() - old_length;
+        // For each edit, the end of the bytes that follow it, and the distance by which they move.
+        let mut ends = [old_length; N];
+        let mut shifts = [0; N];
+        let mut shift = 0;
+        for at in 0..N {
+            let old = &edits[at].old;
+            ends[at] = edits.get(at + 1).map_or(old_length, |next| next.old.start);
+            assert!(old.start <= old.end && old.end <= ends[at], "edits ascend within the value");
+            shift += edits[at].added().cast_signed() - (old.end - old.start).cast_signed();
+            shifts[at] = shift;
+        }
+        let length = old_length.wrapping_add_signed(shift);
         let block = |length: usize| block_length(self.header().flags, start + length);
-        let room = block(length);
-        let mut reached = length;
-        let stays = edits.iter().rev().all(|edit| {
-            assert!(edit.old.start <= edit.old.end && edit.old.end <= reached, "edits lie within");
-            reached = reached + edit.added() - edit.old.len();
-            block(reached) == room
-        });
-        if !stays || self.is_shared() {
+        if self.is_shared() || shift != 0 && !block::is_same_size(block(old_length), block(length))
+        {
             let copy = self.spliced(edits);
             copy.continue_use(self);
             *self = copy;
             return;
         }
         // SAFETY: No other reference to the record exists: a map counts as an owner until its
-        // readers have left. The loop above has checked that each edit lies within the value as it
-        // is by then, and that the block has room for the result. The pieces cannot be borrowed
-        // from the record, because it is borrowed exclusively.
+        // readers have left. The loop above has checked that the edits lie within the value, and
+        // the block has room for the result. The moved bytes and the pieces cover all of it. The
+        // pieces cannot be borrowed from the record, because it is borrowed exclusively.
         unsafe {
             let value = self.0.cast::<u8>().add(start);
-            for edit @ Edit { old, new: [one, other] } in edits.iter().rev() {
-                let at = value.add(old.start);
-                if edit.added() != old.len() {
-                    at.add(edit.added()).copy_from(value.add(old.end), length - old.end);
-                    length = length + edit.added() - old.len();
+            let slide = |at: usize| {
+                let from = value.add(edits[at].old.end);
+                from.offset(shifts[at]).copy_from(from, ends[at] - edits[at].old.end);
+            };
+            // In this order no bytes are overwritten before they have moved.
+            for at in 0..N {
+                if shifts[at] < 0 {
+                    slide(at);
                 }
-                let room = slice::from_raw_parts_mut(at.cast().as_ptr(), edit.added());
-                Filler::fill(room, |room| [one, other].iter().for_each(|piece| room.put(piece)));
+            }
+            for at in (0..N).rev() {
+                if shifts[at] > 0 {
+                    slide(at);
+                }
+                let before = if at == 0 { 0 } else { shifts[at - 1] };
+                let mut to = value.add(edits[at].old.start.wrapping_add_signed(before));
+                for piece in edits[at].new {
+                    if !piece.is_empty() {
+                        to.copy_from_nonoverlapping(NonNull::from(piece).cast(), piece.len());
+                        to = to.add(piece.len());
+                    }
+                }
             }
             let length = u32::try_from(length).expect("a value is shorter than 4 GiB");
             self.header().value.store(length, Ordering::Relaxed);
@@ -194,11 +225,13 @@ mod tests {
         for step in 0..60_u8 {
             let kept = step.is_multiple_of(5).then(|| (record.clone(), model.clone()));
             let new = [step; 9];
-            let (added, removed) = if step < 30 { (9, 2) } else { (1, 12) };
-            let first = Edit { old: 1..2, new: [&new[..2], &[]] };
+            let (added, removed) = if step < 30 { (9, 2) } else { (1, 9) };
+            // The first edit moves the bytes behind it to the left, not at all, or to the right.
+            let early = &new[..usize::from(step % 3) * 2];
+            let first = Edit { old: 1..3, new: [early, &[]] };
             record.splice(&[first, Edit { old: 40..40 + removed, new: [&new[..added], b"!"] }]);
             model.splice(40..40 + removed, [&new[..added], b"!"].concat());
-            model.splice(1..2, [step; 2]);
+            model.splice(1..3, early.iter().copied());
             assert_eq!((record.value(), record.version()), (&model[..], version));
             assert!(kept.is_none_or(|(record, model)| record.value() == model));
         }

@@ -1,0 +1,122 @@
+use super::*;
+use crate::collections::{Collection, Slot};
+use proptest::prelude::*;
+use tombolo_core::{Dot, Entry, Incarnation, Mark, Stamp};
+use tombolo_data::Collection as _;
+use tombolo_data::Part;
+use tombolo_data::encoding::{Sum, Total};
+
+/// A write of the member with a number, or of the TTL record. It may keep older versions.
+#[derive(Clone, Debug)]
+struct Write {
+    member: Option<u64>,
+    keeps_siblings: bool,
+    /// `None` adds no version, and `Some(None)` a tombstone.
+    value: Option<Option<u64>>,
+}
+
+fn write() -> impl Strategy<Value = Write> {
+    use proptest::option::weighted;
+    let value = weighted(0.85, weighted(0.95, 0..40_u64));
+    (weighted(0.8, 0..6_u64), prop::bool::weighted(0.05), value)
+        .prop_map(|(member, keeps_siblings, value)| Write { member, keeps_siblings, value })
+}
+
+fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
+    let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
+    let stamp = Stamp(time << 16);
+    Entry { dot, stamp, mark: Mark::default(), expires: None, value: value.map(Into::into) }
+}
+
+/// Returns the role, the name and the new version of the record that `write` changes at `time`.
+fn record_of(of: CollectionType, write: &Write, time: u64) -> (Role, Vec<u8>, Option<Entry>) {
+    let value = |number: u64| match write.member {
+        None => {
+            let floor = Millis(time.saturating_sub(number));
+            let deadline = Millis(time + 1 + number);
+            Lifetime { version: Millis(time), deadline, floor }.to_bytes().to_vec()
+        }
+        Some(_) if of == CollectionType::Counter => {
+            let sum = Sum::default().increased(Total::from(number as i64), time, 1);
+            if number == 0 { sum.reset() } else { sum }.to_bytes().to_vec()
+        }
+        Some(_) => vec![number as u8; number as usize % 3],
+    };
+    let new = write.value.map(|number| version(time, number.map(value)));
+    match write.member {
+        None => (Role::Lifetime, Vec::new(), new),
+        Some(member) => (Role::Member(of), Sum::name(&[], 0, Incarnation(1), member).to_vec(), new),
+    }
+}
+
+/// Returns what readers learn from a collection at `now`.
+fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug + use<>> {
+    let found = Collection::at(record.clone(), Millis(now))?;
+    let owned = |part: Part<'_>| (part.key().to_bytes(), part.entry().to_entry());
+    let shown: Vec<_> = found.entries().map(owned).collect();
+    let remains: Vec<_> = found.remains().map(owned).collect();
+    // Only a large collection notices that it has nothing but tombstones.
+    if shown.is_empty() && remains.is_empty() && found.lifetime().is_none() {
+        return None;
+    }
+    let names: Vec<_> = (0..6).map(|it| Sum::name(&[], 0, Incarnation(1), it)).collect();
+    let values: Vec<_> = names.iter().map(|it| Some(found.get(it)?.value().to_vec())).collect();
+    Some((found.of(), found.count(), found.lifetime(), found.fingerprint(), shown, remains, values))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_small_collection_shows_the_same_as_a_large_one(
+        of in prop::sample::select(&TYPES[..]),
+        writes in prop::collection::vec(write(), 1..40),
+    ) {
+        let mut record = None;
+        let large = Slot::copy(b"key", None);
+        for (time, write) in (1..).zip(&writes) {
+            let (role, name, new) = record_of(of, write, time);
+            let part = PartKey { role, key: b"key", name: &name };
+            let new = new.as_ref().map(Entry::as_ref);
+            let gone = || if write.keeps_siblings { Gone::These(&[]) } else { Gone::ALL };
+            let mut changing = Slot::of(&large).unwrap().change();
+            changing.replace(part, &mut gone(), new.as_slice(), &mut Cleared::default());
+            drop(changing);
+            let mut gone = gone();
+            if edit(&mut record, part, &mut gone, new).is_err() {
+                let copy = Slot::copy(b"key", record.as_ref());
+                let mut changing = Slot::of(&copy).unwrap().change();
+                changing.replace(part, &mut gone, new.as_slice(), &mut Cleared::default());
+                drop(changing);
+                prop_assert_eq!(reading(&copy, time), reading(&large, time));
+                break;
+            }
+            // Reading may hide members for good, so each reader gets a copy.
+            for now in [time, time + 10, time + 50] {
+                let expected = reading(&Slot::copy(b"key", Some(&large)), now);
+                prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);
+            }
+            let small = record.as_ref().map_or(Small::EMPTY, Small::of);
+            prop_assert_eq!(small.shows(), small.to_large().in_state(State::Shown).next().is_some());
+        }
+    }
+}
+
+#[test]
+fn a_counter_is_overwritten_in_place_unless_a_reader_has_it() {
+    let mut record = None;
+    let increment = |record: &mut Option<Record>, time: u64| {
+        let write = Write { member: Some(1), keeps_siblings: false, value: Some(Some(time)) };
+        let (role, name, new) = record_of(CollectionType::Counter, &write, time);
+        let part = PartKey { role, key: b"key", name: &name };
+        edit(record, part, &mut { Gone::ALL }, new.as_ref().map(Entry::as_ref)).unwrap();
+        record.as_ref().unwrap().value().as_ptr()
+    };
+    increment(&mut record, 1);
+    let place = increment(&mut record, 2);
+    assert_eq!([3, 4].map(|time| increment(&mut record, time)), [place; 2]);
+    let snapshot = record.clone().unwrap();
+    let before = reading(&snapshot, 5);
+    assert_ne!(increment(&mut record, 5), place);
+    assert_eq!(reading(&snapshot, 5), before);
+}

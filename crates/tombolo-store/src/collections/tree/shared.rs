@@ -1,0 +1,55 @@
+//! Shared ownership of a tree's nodes, with a cheap test for the only owner.
+//!
+//! A write passes several nodes, and must know for each whether a snapshot shares it.
+//! [`Arc::make_mut`] needs an atomic read-modify-write for that, because a `Weak` could be upgraded
+//! meanwhile. A [`Shared`] never has a `Weak`, so reading the count is enough.
+
+#![allow(unsafe_code, reason = "see above; `Arc` has no safe way to say that it has no `Weak`")]
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
+
+/// A value that is copied by the first change after a clone.
+///
+/// Invariant: no `Weak` of the `Arc` exists.
+#[derive(Clone)]
+pub(super) struct Shared<T>(Arc<T>);
+
+impl<T: Clone> Shared<T> {
+    pub(super) fn new(value: T) -> Shared<T> {
+        Shared(Arc::new(value))
+    }
+
+    /// Does the same as [`Arc::make_mut`].
+    #[inline(always)]
+    pub(super) fn make_mut(&mut self) -> &mut T {
+        if Arc::strong_count(&self.0) > 1 {
+            self.unshare();
+        }
+        // The reads of owners that have gone must happen before the writes of this one.
+        fence(Ordering::Acquire);
+        // SAFETY: This is the only reference, and none can be made while it is borrowed. `as_ptr`
+        // keeps the right to write.
+        unsafe { &mut *Arc::as_ptr(&self.0).cast_mut() }
+    }
+
+    #[cold]
+    fn unshare(&mut self) {
+        *self = Shared::new(T::clone(self));
+    }
+
+    /// Does the same as [`Arc::unwrap_or_clone`].
+    pub(super) fn into_inner(self) -> T {
+        Arc::unwrap_or_clone(self.0)
+    }
+}
+
+impl<T> Deref for Shared<T> {
+    type Target = T;
+
+    #[inline(always)]
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
