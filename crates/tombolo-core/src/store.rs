@@ -87,9 +87,9 @@ pub trait Store {
     /// [`Store::replace`] does. The table's own reads see the changes.
     fn begin(&mut self) {}
 
-    /// Tries to begin a batch that edits keys in place and can be rolled back. Readers of these keys
-    /// may have to wait for [`Store::commit`], so the batch must be short. It must not write a clear
-    /// marker. Returns false if the store cannot do that at the moment.
+    /// Tries to begin a batch that edits keys in place and can be rolled back. Readers of these
+    /// keys may have to wait for [`Store::commit`], so the batch must be short. It must not write a
+    /// clear marker. Returns false if the store cannot do that at the moment.
     fn begin_edits(&mut self) -> bool {
         false
     }

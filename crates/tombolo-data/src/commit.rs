@@ -165,7 +165,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         markers::narrow(&mut writes, self.table, self.records, start.now);
         if writes.collections().next().is_some() {
             lifetimes::repeat(&mut writes, self.table, self.records, self.now);
-            lifetimes::date(&mut writes, self.table, self.records, start);
+            lifetimes::date(&mut writes, self.table, self.records, start.now);
         }
         let written = self.write_draft(&writes, start.now, request);
         // Entries can return to a stream only behind a sync that has broken off.

@@ -7,31 +7,23 @@
 //!   give each write its dot at once, and store it in the key's entry. Readers of that key wait for
 //!   the commit, and an undo journal serves a rollback.
 //! - A **staged** transaction lists its changes, and reads its own writes from clones of the keys.
-//!   Its commit makes the changes (`writes/`). Long commands, proposals and strict tables are staged,
-//!   because they lack the lock or the dots.
+//!   Its commit makes the changes (`writes/`). Long commands, proposals and strict tables are
+//!   staged, because they lack the lock or the dots.
 //!
 //! The code of the data types is the same for both. For example, `INCR hits` reads the key through
-//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::write`]. These two
-//! pass the call on to [`Direct`] or to the change list.
+//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::write`]. These
+//! two pass the call on to [`Direct`] or to the change list.
 //!
-//! # Falling back to staging
-//!
-//! [`Writer::transact`] begins a direct transaction if it can. Some work is possible only in a
-//! staged one, because it cannot be undone, or has to see all changes before it makes the first:
-//! writing a range tombstone, replacing siblings, scanning the table. Such code first calls
-//! [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a staged
-//! one. Otherwise it fails from then on, and `transact` runs it a second time.
+//! `transact.rs` begins and commits direct transactions, and falls back to staging.
 //!
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
 
-use crate::commit::{Refusal, Writer};
 use crate::encoding::{Lifetime, PartKey, Role};
 use crate::lifetimes;
 use crate::records::Collection;
-use crate::rules::{Order, Pressure};
 use crate::slots::{Reusable, Slots};
-use crate::transaction::{Draft, Transaction};
+use crate::transaction::Transaction;
 use crate::writes::{self, Writes};
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
 
@@ -76,9 +68,9 @@ trait DirectTable {
 
 /// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
 /// in a command does not leave readers waiting for ever.
-struct OpenTable<'t, S: Store> {
-    table: &'t mut Table<S>,
-    is_open: bool,
+pub(crate) struct OpenTable<'t, S: Store> {
+    pub(crate) table: &'t mut Table<S>,
+    pub(crate) is_open: bool,
 }
 
 impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
@@ -134,9 +126,9 @@ pub(crate) struct Buffers {
     /// The change list of the last staged transaction.
     pub(crate) writes: Option<Box<Writes>>,
     /// The key of a collection's record.
-    record: Vec<u8>,
+    pub(crate) record: Vec<u8>,
     /// The keys in which a direct transaction may have left garbage.
-    shrunk: Slots<()>,
+    pub(crate) shrunk: Slots<()>,
 }
 
 impl Reusable for () {
@@ -161,7 +153,28 @@ pub(crate) struct Direct<'a> {
     restart: Option<u64>,
 }
 
-impl Direct<'_> {
+impl<'a> Direct<'a> {
+    /// Returns the state of a transaction of the process `me`, which may write `room` bytes.
+    #[inline]
+    pub(crate) fn new<S: OpenKeys>(
+        table: &'a mut OpenTable<'_, S>,
+        buffers: &'a mut Buffers,
+        me: Incarnation,
+        room: usize,
+        repeats_lifetimes: bool,
+    ) -> Self {
+        Direct {
+            table,
+            buffers,
+            me,
+            savepoint: Savepoint::default(),
+            free_bytes: room.min(MAX_DIRECT_BYTES),
+            repeats_lifetimes,
+            has_opened: false,
+            restart: None,
+        }
+    }
+
     /// Returns what `key` holds at `now`, the time of the transaction.
     #[inline]
     pub(crate) fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
@@ -330,116 +343,5 @@ impl Transaction<'_> {
         self.writes = Some(writes);
         self.direct = None;
         true
-    }
-}
-
-/// The way in which an attempt at a direct transaction has ended.
-enum Ending<R> {
-    /// The transaction has stayed direct, and is committed. It has the number of its last write.
-    Committed(R, Option<u64>),
-    /// The transaction has become a staged one, and waits for its commit.
-    Staged(R, Draft),
-    /// The transaction has to run again, as a staged one.
-    Restart,
-}
-
-impl<S: OpenKeys> Writer<'_, '_, S> {
-    /// Runs a transaction and commits it, under the table's lock. Returns the result of `run`, and
-    /// the sequence number of the last write if there was any.
-    ///
-    /// The transaction edits its keys in place, and readers of those keys wait for it. So `run` must
-    /// be short, and must not read the table in any other way. In rare cases `run` is called a second
-    /// time, after all writes of the first call were undone. Only the second result counts then.
-    ///
-    /// # Errors
-    ///
-    /// The error of `run`, or else a [`Refusal`]. Nothing is written then.
-    #[inline]
-    pub fn transact<R, E>(
-        &mut self,
-        order: Order,
-        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
-        if let Err(refusal) = self.may_write(order) {
-            return Ok(Err(refusal));
-        }
-        let (result, draft) = match self.run_direct(&mut run)? {
-            Ending::Committed(result, last) => return Ok(Ok((result, last))),
-            Ending::Staged(result, draft) => (result, draft),
-            Ending::Restart => {
-                let mut transaction = self.begin();
-                (run(&mut transaction)?, transaction.finish())
-            }
-        };
-        Ok(self.commit_for(draft, None).map(|last| (result, last)))
-    }
-
-    /// Returns true if no write has to ask for memory, or for the decision of a conflict function.
-    #[inline]
-    fn allows_direct(&self) -> bool {
-        let rules = &self.keyspace.rules;
-        let has_memory = self.pressure == Pressure::None && rules.max_bytes == usize::MAX;
-        has_memory && rules.has_collections && !rules.has_function
-    }
-
-    #[inline]
-    fn run_direct<R, E>(
-        &mut self,
-        run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<Ending<R>, E> {
-        if !self.allows_direct() || !self.table.begin_direct() {
-            return Ok(Ending::Restart);
-        }
-        let start = self.start();
-        let repeats_lifetimes = !start.leads_all || self.table.may_overtake_any();
-        self.keyspace.buffers.shrunk.truncate(0);
-        let mut table = OpenTable { table: self.table, is_open: true };
-        let direct = Direct {
-            table: &mut table,
-            buffers: &mut self.keyspace.buffers,
-            me: start.writer,
-            savepoint: Savepoint::default(),
-            free_bytes: self.room.min(MAX_DIRECT_BYTES),
-            repeats_lifetimes,
-            has_opened: false,
-            restart: None,
-        };
-        let mut transaction = Transaction::direct(self.records, start, direct);
-        let result = run(&mut transaction);
-        match transaction.direct.as_ref().map(|direct| direct.restart) {
-            None => return Ok(Ending::Staged(result?, transaction.finish())),
-            Some(Some(_)) => {
-                transaction.rewind_meter();
-                return Ok(Ending::Restart);
-            }
-            Some(None) => {}
-        }
-        let result = result?;
-        let unique = transaction.start.unique;
-        drop(transaction);
-        table.is_open = false;
-        drop(table);
-        self.keyspace.unique = unique;
-        Ok(Ending::Committed(result, self.commit_direct(start.now)))
-    }
-
-    /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
-    #[inline(never)]
-    fn commit_direct(&mut self, now: Millis) -> Option<u64> {
-        let Writer { table, keyspace, outbox, .. } = self;
-        for (key, ()) in keyspace.buffers.shrunk.iter() {
-            keyspace.cleaner.note(key, table.store_mut().open(key, now).collection, now);
-        }
-        keyspace.buffers.record.reset();
-        let mut last = None;
-        let mut count = 0;
-        table.commit_direct(|record, value, written| {
-            keyspace.note_write(record, value, written.dot.seq);
-            outbox.add(&written.op(record, value, None));
-            last = Some(written.dot.seq);
-            count += 1;
-        });
-        outbox.send(last?, count > 1);
-        last
     }
 }

@@ -1,12 +1,12 @@
 //! Changes the members of one collection. The files of the types build on this.
 //!
 //! One change of a member can take several records. For example, `HSET h f 1` after
-//! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first writes
-//! a new TTL record. [`Editor`] knows these rules, so that each type only names the member.
+//! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first
+//! writes a new TTL record. [`Editor`] knows these rules, so that each type only names the member.
 //!
 //! A direct transaction reads the collection as it is after its last edit. A staged one would have
-//! to apply each change to a clone for that. So there the editor keeps the snapshot of its last read,
-//! and looks single members up in the change list.
+//! to apply each change to a clone for that. So there the editor keeps the snapshot of its last
+//! read, and looks single members up in the change list.
 
 use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Sum, Total, as_integer};
 use crate::error::TransactionError;

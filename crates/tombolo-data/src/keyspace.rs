@@ -60,7 +60,8 @@ impl Keyspace {
         Keyspace { transactions: seed >> 1, ..self }
     }
 
-    /// Notes that this node's write `seq` has given `record` this value, for `WATCH` on other nodes.
+    /// Notes that this node's write `seq` has given `record` this value, for `WATCH` on other
+    /// nodes.
     #[inline]
     pub(crate) fn note_write(&mut self, record: &[u8], value: Option<&[u8]>, seq: u64) {
         if self.rules.is_ordered

@@ -60,6 +60,7 @@ mod string;
 mod subject;
 mod survey;
 pub mod time;
+mod transact;
 mod transaction;
 mod upkeep;
 mod usage;

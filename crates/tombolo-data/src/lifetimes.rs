@@ -2,7 +2,6 @@
 
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::records::Records;
-use crate::transaction::Start;
 use crate::writes::{Kind, Writes};
 use std::collections::BTreeSet;
 use tombolo_core::{Change, Incarnation, Millis, Original, Stamp, Store, Table};
@@ -50,11 +49,11 @@ pub(crate) fn date<S: Store>(
     writes: &mut Writes,
     table: &Table<S>,
     records: &dyn Records,
-    start: Start,
+    now: Millis,
 ) {
     writes.date_lifetimes(|record, key| {
-        let oldest = records.collection(key, start.now).and_then(|found| found.oldest());
-        Kind::Renew(table.me(), birth(table.store(), record, oldest, start.now, table.me()))
+        let oldest = records.collection(key, now).and_then(|found| found.oldest());
+        Kind::Renew(table.me(), birth(table.store(), record, oldest, now, table.me()))
     });
 }
 

@@ -122,6 +122,14 @@ listed! {
     LargeCollection,
     /// A collection was deleted by a clear marker.
     Cleared,
+    /// A direct transaction committed writes.
+    DirectCommit,
+    /// A direct transaction committed writes to several keys.
+    DirectCommitOfSeveralKeys,
+    /// Writes of a direct transaction were rolled back.
+    DirectRollback,
+    /// A direct transaction ran again as a staged one.
+    DirectRestart,
     /// A Lua script was executed.
     Script,
     /// A leader made the writes of a program's transaction.

@@ -1,12 +1,13 @@
 //! The store of a simulated table: the shipping store, beside the core's reference store.
 
+use crate::sight::Sight;
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_core::{Replacement, Takes, VisibleOwners};
-use tombolo_data::{Arrivals, KeyView, OpenKeys};
+use tombolo_data::{Arrivals, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// A store that writes to both the shipping store and the reference store.
@@ -19,6 +20,8 @@ pub struct SimStore {
     walks_shipped: bool,
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
+    /// The situations that direct transactions have reached, and that are not counted yet.
+    pub(crate) sights: Vec<Sight>,
     /// Number of changes so far.
     pub(crate) changes: u64,
 }
@@ -31,7 +34,8 @@ impl SimStore {
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
         let (shipped, reader) = Records::open(Order::Hashed, 0);
         let reference = BTreeStore::default();
-        (SimStore { shipped, reference, walks_shipped, journal: None, changes: 0 }, reader)
+        let sights = Vec::new();
+        (SimStore { shipped, reference, walks_shipped, journal: None, sights, changes: 0 }, reader)
     }
 
     /// Calls `see` with every entry of the reference store.
@@ -105,6 +109,7 @@ impl Store for SimStore {
     fn roll_back(&mut self, savepoint: usize) {
         self.shipped.roll_back(savepoint);
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
+        self.sights.extend((!undone.is_empty()).then_some(Sight::DirectRollback));
         for (key, entries) in undone.iter().rev() {
             self.reference.exchange(key, &mut |_| true, None);
             entries.iter().for_each(|entry| self.reference.replace(key, &[], Some(entry.as_ref())));
@@ -122,7 +127,10 @@ impl Store for SimStore {
     }
 
     fn commit(&mut self) {
-        self.journal = None;
+        let journal = self.journal.take().unwrap_or_default();
+        let keys: BTreeSet<_> = journal.iter().map(|(record, _)| Subject::of(record).key).collect();
+        self.sights.extend((!keys.is_empty()).then_some(Sight::DirectCommit));
+        self.sights.extend((keys.len() > 1).then_some(Sight::DirectCommitOfSeveralKeys));
         self.shipped.commit();
     }
 

@@ -25,7 +25,7 @@ impl World {
         if !self.watch_rng.chance(20) {
             return;
         }
-        if self.watchers.len() < WATCHERS && self.watch_rng.chance(20) {
+        if self.starts_watchers && self.watchers.len() < WATCHERS && self.watch_rng.chance(20) {
             let watcher = self.some_watcher();
             return self.watchers.push(watcher);
         }

@@ -119,6 +119,9 @@ pub struct World {
     /// Separate random generator for the watchers, so that they do not change the schedule's random
     /// numbers.
     pub(crate) watch_rng: Rng,
+    /// False if no random watcher starts. A table stages all writes once it has had a watcher, so
+    /// half of the schedules with a database have none, and their transactions stay direct.
+    pub(crate) starts_watchers: bool,
     pub(crate) ready: Vec<Channel>,
     /// The first violation that was found inside a step.
     pub(crate) found: Option<Violation>,
@@ -158,6 +161,7 @@ impl World {
             watchers: Vec::new(),
             // Draw the seed from a clone, so that `rng` itself does not advance.
             watch_rng: Rng::new(rng.clone().bits()),
+            starts_watchers: !config.database || Rng::new(!rng.clone().bits()).chance(50),
             ready: Vec::new(),
             found: None,
             filter: InvariantFilter::default(),

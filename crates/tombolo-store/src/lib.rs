@@ -1,8 +1,8 @@
-//! Concurrent record maps for Tombolo: one writer, and readers that never wait.
+//! Concurrent record maps for Tombolo: one writer, and many readers.
 //!
 //! [`Records::open`] returns the two ends of a table's memory: a [`ConcurrentStore`], to which the
 //! replication core writes under the table's lock, and a [`Reader`], which any number of threads
-//! use without a lock.
+//! use without that lock. A reader waits only while the writer edits its key in place.
 //!
 //! Records are stored in a hash map with [`SHARDS`] shards. One entry of the map holds all records
 //! of a key: its string, its collection, or both. The shards allow walks over the table in short

@@ -69,6 +69,15 @@ const BANS: [Ban; 7] = [
 /// Names of the storage encoding, which only the data crate and the store know.
 const ENCODING: [&str; 2] = ["PartKey", "RESERVED"];
 
+/// The test that the wire format and the storage encoding agree on the keys of records. Only the
+/// library may depend on both crates.
+const ENCODING_TEST: &str = "crates/tombolo/src/insider/ops.rs";
+
+/// The one file of the core that may use a hash table. The order of a hash table must never reach
+/// an effect, because a seed must give the same run. This file computes its hashes itself, and only
+/// inserts and finds.
+const CORE_HASH_TABLE: &str = "renewals.rs";
+
 /// Checks that the core declares itself `no_std`.
 pub fn check_crate(files: &[File]) -> Option<Violation> {
     let path = format!("{CORE}lib.rs");
@@ -98,7 +107,10 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
     for ban in BANS.iter().filter(|ban| is_within(ban.within)) {
         refuse(ban.words, ban.remedy);
     }
-    if !is_within(&["crates/tombolo-data/", STORE]) {
+    if file.path.strip_prefix(CORE).is_some_and(|path| path != CORE_HASH_TABLE) {
+        refuse(&["hashbrown"], "Use a BTreeMap: no effect may depend on the order of hashes");
+    }
+    if !is_within(&["crates/tombolo-data/", STORE, ENCODING_TEST]) {
         refuse(&ENCODING, "Use the operations of tombolo-data, which hide the storage encoding");
     }
     violations
@@ -128,6 +140,14 @@ mod tests {
         assert_eq!(count(DATA, "use std::sync::Mutex; // Mutex"), 1);
         assert_eq!(count(CORE, "fn f(at: SystemTime) {}"), 1);
         assert_eq!(count("crates/tombolo/src/", "static AT: Mutex<Instant>;"), 0);
+    }
+
+    #[test]
+    fn only_one_file_of_the_core_may_use_a_hash_table() {
+        let text = "use hashbrown::HashTable;";
+        let file = File { path: format!("{CORE}{CORE_HASH_TABLE}"), text: text.to_owned() };
+        assert_eq!(check(&file, text), []);
+        assert_eq!(count(CORE, text), 1);
     }
 
     #[test]

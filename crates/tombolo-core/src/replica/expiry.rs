@@ -134,6 +134,7 @@ impl<S: Store> Replica<S> {
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
         self.index_leases(key, None);
+        self.regroup_key(key, values - 1, None);
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A direct transaction edits the store at once, and may still roll back. The store undoes its part
 //! with a journal. But a write also changes derived state: the live dots, the fingerprint, the
-//! counts of owners and `seen`. Undoing those would need the inverse of each, so they change only at
-//! the commit.
+//! counts of owners and `seen`. Undoing those would need the inverse of each, so they change only
+//! at the commit.
 //!
 //! For example, node A runs `HSET h f 1 g 2`, and `f` has the dot B.3. The two edits store the rows
 //! A.7 and A.8, and append "A.7 replaces B.3" and "A.8" to the pending list. The commit makes A.7
@@ -12,12 +12,10 @@
 //! Invariant: the dots of the pending writes follow [`Replica::last_written`] without a gap.
 
 use super::Replica;
-use super::delta::Removed;
-use super::write::Edit;
+use super::pending_list::{Edit, PendingWrite, PendingWrites};
 use crate::entry::{Change, EntryRef};
 use crate::store::Store;
 use crate::time::Millis;
-use alloc::vec::Vec;
 use core::mem;
 
 /// Number of writes for which the list keeps its memory after a transaction.
@@ -26,40 +24,10 @@ const KEPT_WRITES: usize = 64;
 /// Bytes of keys and values for which the list keeps its memory after a transaction.
 const KEPT_BYTES: usize = 16 << 10;
 
-/// The writes that are in the store, but not in the derived state yet.
-#[derive(Default, Debug)]
-pub(super) struct PendingWrites {
-    writes: Vec<PendingWrite>,
-    /// The key and the value of each write, one after the other.
-    bytes: Vec<u8>,
-    /// True while the writes are being counted. The store is then ahead of the derived state.
-    is_committing: bool,
-}
-
-#[derive(Debug)]
-struct PendingWrite {
-    /// The edit. Its value is empty, and stands for the one in `bytes`.
-    edit: Edit<'static>,
-    removed: Option<Removed>,
-    key_end: usize,
-    value_end: usize,
-}
-
 /// Error for a write that a direct transaction cannot make, because its effects cannot wait for the
 /// commit or cannot be undone. The caller must roll the transaction back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsStaging;
-
-impl PendingWrites {
-    #[inline]
-    pub(super) fn len(&self) -> usize {
-        self.writes.len()
-    }
-
-    pub(super) fn is_committing(&self) -> bool {
-        self.is_committing
-    }
-}
 
 impl<S: Store> Replica<S> {
     /// Returns true if no derived state has to see a key right before it changes, as the feed and

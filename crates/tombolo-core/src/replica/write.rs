@@ -1,5 +1,6 @@
 //! Local writes (rule 2) and the outcomes of conflicts (rule 8).
 
+use super::pending_list::Edit;
 use super::{Removed, Replica};
 use crate::atomic::RequestRef;
 use crate::clock::Dot;
@@ -56,17 +57,6 @@ fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation)
         _ => return false,
     };
     entry.value == change.value() && entry.owner() != owner
-}
-
-/// A local write that the store has, and that the derived state does not count yet. The replica's
-/// delta has the events that the write has removed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Edit<'c> {
-    pub(super) event: EntryRef<'c>,
-    /// False for a delete that leaves no tombstone.
-    pub(super) is_stored: bool,
-    /// Number of the key's values that stay beside the event.
-    pub(super) kept: usize,
 }
 
 impl<S: Store> Replica<S> {

@@ -2,7 +2,8 @@
 //!
 //! A staged transaction cannot edit the table (see `direct.rs`). It lists its changes instead, one
 //! for each record, and its commit makes them. A string is read back from the list. A collection is
-//! cloned when the transaction reads it again after a change, and the change is applied to the clone.
+//! cloned when the transaction reads it again after a change, and the change is applied to the
+//! clone.
 
 mod copies;
 #[cfg(test)]
@@ -77,8 +78,8 @@ impl Kind {
     }
 }
 
-/// Returns true if a write of `value` to `part` removes a member, or begins a collection in place of
-/// one that has expired. The key may then have records that no reader sees. `None` is a delete.
+/// Returns true if a write of `value` to `part` removes a member, or begins a collection in place
+/// of one that has expired. The key may then have records that no reader sees. `None` is a delete.
 #[inline]
 pub(crate) fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
     let Some(value) = value else { return true };

@@ -4,7 +4,8 @@
 //! copying them, and gives each to `dispatch`. That checks rights and pauses, and hands a command
 //! on data to `data`, which runs it here or on the leader. The commands about the server are in
 //! `commands`. Once per batch, the connection waits until the writes are acknowledged and sends all
-//! replies. Commands never access the socket, and reads of a table never wait.
+//! replies. Commands never access the socket, and a read of a table waits only for a
+//! transaction that is editing the same key.
 
 pub mod acl;
 mod activity;

@@ -113,13 +113,17 @@ impl World {
         let before = self.before_commit(process, None);
         let done = self.with_writer(process, self.database(), (Cause::Client, None), |writer| {
             let mut answer = None;
+            let mut is_restarted = false;
             let Ok(committed) = writer.transact(work.order(), |transaction| {
-                answer = Some(serve(transaction, &work.call()));
+                is_restarted = answer.replace(serve(transaction, &work.call())).is_some();
                 Ok::<_, Infallible>(())
             });
-            (answer.unwrap_or_default(), committed.map(|((), last)| last))
+            let mut sights = std::mem::take(&mut writer.table.store_mut().sights);
+            sights.extend(is_restarted.then_some(Sight::DirectRestart));
+            (answer.unwrap_or_default(), committed.map(|((), last)| last), sights)
         });
-        let ((answer, committed), packets) = done.expect("the process has the database");
+        let ((answer, committed, sights), packets) = done.expect("the process has the database");
+        sights.into_iter().for_each(|sight| self.sight(sight));
         let ending = match committed {
             Ok(last) => Ending::Executed { answer: &answer, has_written: last.is_some() },
             Err(Refusal::MemoryFull) => Ending::Full,

@@ -357,7 +357,9 @@ impl data::Collection for Collection {
     }
 
     fn may_have_sums(&self) -> bool {
-        self.lacks_hash || self.members().is_some_and(Members::may_have_sums)
+        use CollectionType::{Hash, SortedSet};
+        let may_have = matches!(self.first, Some((Hash | SortedSet, _)));
+        self.lacks_hash || may_have && self.members().is_some_and(Members::may_have_sums)
     }
 
     fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {

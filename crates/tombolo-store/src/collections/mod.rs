@@ -32,7 +32,6 @@ pub(crate) use stored::{Changed, Slot, Standing, Stored, events, growth};
 use crate::heap::Compaction;
 use crate::map::Map;
 use crate::record::{Gone, Record};
-use crate::store::adjust;
 use crate::walk;
 use deadlines::Deadlines;
 use parking_lot::RwLock;
@@ -204,4 +203,11 @@ pub(crate) fn hides_members(record: &Record, now: Millis) -> bool {
     let Some(found) = Collection::at(record.clone(), now) else { return false };
     let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
     found.has_hidden_members() || is_ahead && found.has_members()
+}
+
+/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
+/// addition.
+#[inline]
+pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
+    total.store(total.load(Ordering::Relaxed) + after - before, Ordering::Relaxed);
 }

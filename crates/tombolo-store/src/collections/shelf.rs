@@ -2,7 +2,8 @@
 //!
 //! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`Summary`], so that no read has
 //! to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the tree, which
-//! is sorted by the hashes of names, and moves `m` in the summary's index, which is sorted by score.
+//! is sorted by the hashes of names, and moves `m` in the summary's index, which is sorted by
+//! score.
 //!
 //! Invariant: the summary counts exactly the members in the tree. [`Shelf::put`] is the only change
 //! of either. It takes the old member out of the summary, and then adds the new one.
@@ -124,13 +125,17 @@ impl Summary {
         if before == after {
             return 0;
         }
-        let mut put = |order, new: &mut [Row<'_>]| {
-            self.index.put(&Address::in_index(Spot { order, name }), new, &mut |_| ())
-        };
-        let removed = before.map_or(0, |before| put(before.order, &mut []));
-        let Some(Indexed { order, expires, odd }) = after else { return removed };
-        let row = Row::in_index(Spot { order, name }, expires, odd.as_deref().unwrap_or_default());
-        removed + put(order, &mut [row])
+        let mut copied = 0;
+        if let Some(Indexed { order, .. }) = before {
+            copied +=
+                self.index.put(&Address::in_index(Spot { order, name }), &mut [], &mut |_| ());
+        }
+        if let Some(Indexed { order, expires, odd }) = &after {
+            let spot = Spot { order: *order, name };
+            let row = Row::in_index(spot, *expires, odd.as_deref().unwrap_or_default());
+            copied += self.index.put(&Address::in_index(spot), &mut [row], &mut |_| ());
+        }
+        copied
     }
 }
 
@@ -187,20 +192,12 @@ impl Shelf {
         is_derived: bool,
         see: &mut dyn FnMut(&EntryRef<'_>),
     ) -> usize {
-        let rows: &mut [Row<'_>] = match events {
-            [] => &mut [],
-            [only] => &mut [Row::new(address, only)],
-            _ => &mut events.iter().map(|event| Row::new(address, event)).collect::<Vec<_>>(),
-        };
-        if is_derived {
-            rows.iter_mut().for_each(Row::set_derived);
-        }
         let of = self.members_of();
         let name = address.spot.name;
         let Shelf { tree, summary, .. } = self;
         let mut before = None;
         let mut is_summed = address.is_increments();
-        let copied = tree.put(address, rows, &mut |member| {
+        let remove = &mut |member: &RowRef<'_, '_>| {
             is_summed |= has_increments(*member);
             if is_summed {
                 before = summary.remove_rows(of, address, member, see);
@@ -212,7 +209,12 @@ impl Shelf {
                 }
                 before = of.and_then(|of| summary.count(of, name, event, false));
             });
-        });
+        };
+        let copied = match events {
+            [] => tree.put(address, &mut [], remove),
+            [only] if !is_derived => tree.put_version(address, only, remove),
+            _ => tree.put(address, &mut rows_of(address, events, is_derived), remove),
+        };
         let Some(of) = of else { return copied };
         debug_assert!(events.len() <= 1, "readers see one row of a record");
         let after = match is_summed {
@@ -224,4 +226,13 @@ impl Shelf {
         }
         copied + summary.reindex(name, before, after)
     }
+}
+
+#[cold]
+fn rows_of<'r>(address: &Address<'r>, events: &[EntryRef<'r>], is_derived: bool) -> Vec<Row<'r>> {
+    let mut rows: Vec<_> = events.iter().map(|event| Row::new(address, event)).collect();
+    if is_derived {
+        rows.iter_mut().for_each(Row::set_derived);
+    }
+    rows
 }

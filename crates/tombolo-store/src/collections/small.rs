@@ -21,9 +21,12 @@ use super::cleared::Cleared;
 use super::large::{Large, is_member};
 use super::rows::Rows;
 use super::shelf::State;
-use crate::page::{Address, Anchor, Change, Content, Kind, Page, Row, RowRef, events_in};
+use crate::page::{
+    Address, Anchor, Change, Content, Found, Kind, Page, Row, RowRef, Splice, events_in,
+    lifetime_in,
+};
 use crate::record::{Edit, Gone, Record};
-use std::iter;
+use std::{iter, slice};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
@@ -159,14 +162,7 @@ impl<'a> Small<'a> {
     /// The lifetime that counts.
     #[inline(always)]
     pub(super) fn lifetime(&self) -> Option<Lifetime> {
-        if self.lifetimes.is_empty() { None } else { self.greatest_lifetime() }
-    }
-
-    #[inline(never)]
-    fn greatest_lifetime(&self) -> Option<Lifetime> {
-        let page = self.page(Kind::Lifetime);
-        let first = page.row(page.start());
-        if first.is_alone() { first.lifetime() } else { greatest_of_siblings(first) }
+        if self.lifetimes.is_empty() { None } else { lifetime_in(&self.anchor, self.lifetimes) }
     }
 
     /// Returns the number of members that were written before `cutoff`. `None` unless they are the
@@ -297,11 +293,6 @@ fn is_too_large(of: Option<CollectionType>, length: usize) -> bool {
     length > MOST && (of != Some(CollectionType::Set) || length > MOST_OF_SET)
 }
 
-#[cold]
-fn greatest_of_siblings(first: RowRef<'_, '_>) -> Option<Lifetime> {
-    first.rows().filter_map(|row| row.lifetime()).max()
-}
-
 /// Returns the number of odd events of a record that has `count`. `is_member` concerns the last.
 #[inline(always)]
 fn odd_events(count: usize, is_member: bool) -> usize {
@@ -339,43 +330,98 @@ pub(crate) fn edit(
     }
     let page = small.page(address.kind);
     let found = page.find(address.spot);
-    let mut kept = Vec::new();
-    // True if the last version that was seen, and the last one that is left, are members.
-    let mut was_member = true;
-    let mut ends_with_member = true;
-    let change = Change::new(&page, &address, &found, |row| {
-        row.with_entry(|event| {
-            was_member = small.odd() == 0 || is_member(part.role, event.value);
-            if !gone.takes(*event) {
-                ends_with_member = was_member;
-                kept.push(row.to_row());
-            }
-        });
-    });
-    *gone = if kept.is_empty() { Gone::ALL } else { all_but(&kept) };
-    let rows: &mut [Row<'_>] = match &new {
-        None if kept.len() == change.old_rows() => return Ok(()),
-        None => &mut kept,
-        Some(new) if kept.is_empty() => &mut [Row::new(&address, new)],
-        Some(new) => {
-            kept.push(Row::new(&address, new));
-            &mut kept
-        }
-    };
     let is_lifetime = part.role == Role::Lifetime;
-    let mut odd = small.odd();
-    if !is_lifetime {
-        let is_member = new.as_ref().map_or(ends_with_member, |it| is_member(part.role, it.value));
-        odd = odd + odd_events(rows.len(), is_member) - odd_events(change.old_rows(), was_member);
-    }
-    let splice = change.splice(rows);
-    let edits = splice.edits(rows, if is_lifetime { HEAD } else { HEAD + small.lifetimes.len() });
-    let lifetimes = small.lifetimes.len();
-    let lifetimes = if is_lifetime { Edit::length_after(lifetimes, &edits) } else { lifetimes };
-    let head = head(of, odd, lifetimes)?;
-    record.as_mut().expect("the collection has rows").splice(&edits);
+    let start = if is_lifetime { HEAD } else { HEAD + small.lifetimes.len() };
     let added = new.as_ref().filter(|_| !is_lifetime).map(|new| new.original().stamp.millis());
-    finish(record, head, added)
+    if let (Ok(row), Some(new)) = (&found, &new)
+        && small.odd() == 0
+        && is_member(part.role, new.value)
+        && let Some(overwrite) = row.overwrite(&address, new)
+    {
+        if row.with_entry(|old| gone.takes(*old)) {
+            *gone = Gone::ALL;
+            let head = [small.head | SHOWS, small.lifetimes.len() as u8];
+            let changed = record.as_mut().expect("the collection has rows");
+            overwrite.apply(&mut changed.value_mut()[start..]);
+            // Without a lifetime, nothing that the head tells of has changed.
+            if head[1] > 0 {
+                return finish(changed, head, added);
+            }
+            note_write(changed);
+            return Ok(());
+        }
+        *gone = Gone::These(&[]);
+    }
+    let mut splice = Splice::new();
+    let mut row = new.as_ref().map(|new| Row::new(&address, new));
+    let target = Target { small: &small, page: &page, address: &address, role: part.role };
+    let Some(odd) = target.splice(&found, gone, row.as_mut().zip(new.as_ref()), &mut splice) else {
+        return Ok(());
+    };
+    let edits = splice.edits(row.as_slice(), start);
+    let pages = Edit::length_after(small.lifetimes.len() + small.members.len(), &edits);
+    if pages == 0 {
+        *record = None;
+        return Ok(());
+    }
+    let lifetimes = if is_lifetime { pages - small.members.len() } else { small.lifetimes.len() };
+    let head = head(of, odd, lifetimes)?;
+    let changed = record.as_mut().expect("the collection has rows");
+    changed.splice(&edits);
+    finish(changed, head, added)
+}
+
+/// The record that a change of a small collection concerns.
+struct Target<'t, 'a> {
+    small: &'t Small<'a>,
+    page: &'t Page<'a>,
+    address: &'t Address<'t>,
+    role: Role,
+}
+
+impl<'t, 'a> Target<'t, 'a> {
+    /// Computes the `splice` that removes the versions `gone` and adds `new`. Returns the number of
+    /// odd events that the collection has then. `None` if nothing changes.
+    #[inline(never)]
+    fn splice(
+        &self,
+        found: &Found<'t, 'a>,
+        gone: &mut Gone<'_>,
+        new: Option<(&mut Row<'_>, &EntryRef<'_>)>,
+        splice: &mut Splice,
+    ) -> Option<usize> {
+        let odd = self.small.odd();
+        let mut kept = Vec::new();
+        // True if the last version that was seen, and the last one that is left, are members.
+        let mut was_member = true;
+        let mut ends_with_member = true;
+        let change = Change::new(self.page, self.address, found, |row| {
+            row.with_entry(|event| {
+                was_member = odd == 0 || is_member(self.role, event.value);
+                if !gone.takes(*event) {
+                    ends_with_member = was_member;
+                    kept.push(row.to_row());
+                }
+            });
+        });
+        *gone = if kept.is_empty() { Gone::ALL } else { all_but(&kept) };
+        let rows = kept.len() + usize::from(new.is_some());
+        if let Some((_, event)) = new {
+            ends_with_member = is_member(self.role, event.value);
+        }
+        match new {
+            None if rows == change.old_rows() => return None,
+            new if !kept.is_empty() => {
+                change.splice_siblings(kept, new.map(|(row, _)| &*row), splice)
+            }
+            Some((row, _)) => change.splice(slice::from_mut(row), splice),
+            None => change.splice(&mut [], splice),
+        }
+        if self.role == Role::Lifetime {
+            return Some(odd);
+        }
+        Some(odd + odd_events(rows, ends_with_member) - odd_events(change.old_rows(), was_member))
+    }
 }
 
 #[cold]
@@ -421,17 +467,9 @@ fn create(
 
 /// Gives a changed record its `head`, without [`SHOWS`] unless readers see a member. `added` is for
 /// [`Small::judge`].
-#[inline(always)]
-fn finish(
-    record: &mut Option<Record>,
-    mut head: [u8; HEAD],
-    added: Option<Millis>,
-) -> Result<(), Unfit> {
-    let changed = record.as_mut().expect("the collection had rows");
-    let Some((old_head, pages @ [_, ..])) = changed.value().split_first_chunk() else {
-        *record = None;
-        return Ok(());
-    };
+#[inline(never)]
+fn finish(changed: &mut Record, mut head: [u8; HEAD], added: Option<Millis>) -> Result<(), Unfit> {
+    let (old_head, pages) = changed.value().split_at(HEAD);
     let (lifetimes, members) = pages.split_at(head[1].into());
     let small = Small { anchor: Anchor::of(changed), head: head[0], lifetimes, members };
     let shows = small.judge(added);
@@ -439,16 +477,16 @@ fn finish(
         head[0] &= !SHOWS;
     }
     if head != *old_head {
-        set_head(changed, head);
+        changed.value_mut()[..HEAD].copy_from_slice(&head);
     }
-    // Eviction would otherwise prefer the keys that are written often.
-    changed.change_usage(|usage| usage.max(Usage::ONCE));
+    note_write(changed);
     shows.map(drop)
 }
 
-#[inline(never)]
-fn set_head(record: &mut Record, head: [u8; HEAD]) {
-    record.splice(&[Edit { old: 0..HEAD, new: [&head, &[]] }]);
+/// Counts a write as a use. Eviction would otherwise prefer the keys that are written often.
+#[inline(always)]
+fn note_write(record: &Record) {
+    record.change_usage(|usage| usage.max(Usage::ONCE));
 }
 
 #[cfg(test)]

@@ -18,11 +18,12 @@ mod shared;
 
 use crate::heap::Compaction;
 use crate::page::{
-    Address, Anchor, Change, Content, Kind, Page, Row, RowRef, Span, Spot, members_in,
+    Address, Anchor, Change, Content, Kind, Page, Row, RowRef, Span, Splice, Spot, members_in,
 };
 use crate::record::Record;
 use shared::Shared;
-use std::{iter, mem};
+use std::{iter, mem, slice};
+use tombolo_core::EntryRef;
 use tombolo_data::encoding::Bytes;
 
 /// Size in bytes beyond which a leaf with several members is split.
@@ -88,10 +89,17 @@ impl Bound {
     }
 }
 
+/// The new content of a record.
+enum New<'p, 'r> {
+    Rows(&'p mut [Row<'r>]),
+    /// One version, which is packed into a row only if it cannot overwrite the old one.
+    Version(&'p EntryRef<'r>),
+}
+
 /// One change of a tree on its way down and up again.
 struct Put<'p, 'r> {
-    address: &'p Address<'p>,
-    new: &'p mut [Row<'r>],
+    address: &'p Address<'r>,
+    new: New<'p, 'r>,
     see: &'p mut dyn FnMut(&RowRef<'_, '_>),
     /// The change of the number of members, wrapping.
     len: usize,
@@ -108,6 +116,16 @@ impl Tree {
     pub(super) fn of_page(anchor: Anchor, bytes: &[u8]) -> Tree {
         let version = (anchor.dot, anchor.stamp);
         Tree::of_leaf(Record::leaf(version, bytes.len(), |value| value.put(bytes)))
+    }
+
+    #[cold]
+    fn of_record(address: &Address<'_>, new: New<'_, '_>) -> Tree {
+        let of_rows = |rows: &mut [Row<'_>]| Content::of_record(address.kind, rows).to_leaf();
+        match new {
+            New::Rows([]) => Tree::default(),
+            New::Rows(rows) => Tree::of_leaf(of_rows(rows)),
+            New::Version(version) => Tree::of_leaf(of_rows(&mut [Row::new(address, version)])),
+        }
     }
 
     fn of_leaf(leaf: Record) -> Tree {
@@ -170,16 +188,36 @@ impl Tree {
     /// Replaces the rows of the record at `address` by `new`. Before that it calls `see` with the
     /// record's member, if the tree has it. Returns the bytes that stay allocated because a clone
     /// has them.
-    pub(super) fn put(
+    #[inline]
+    pub(super) fn put<'r>(
         &mut self,
-        address: &Address<'_>,
-        new: &mut [Row<'_>],
+        address: &Address<'r>,
+        new: &mut [Row<'r>],
         see: &mut dyn FnMut(&RowRef<'_, '_>),
     ) -> usize {
+        self.change(address, New::Rows(new), see)
+    }
+
+    /// Does the same as [`Tree::put`] for the row of one version.
+    #[inline]
+    pub(super) fn put_version(
+        &mut self,
+        address: &Address<'_>,
+        new: &EntryRef<'_>,
+        see: &mut dyn FnMut(&RowRef<'_, '_>),
+    ) -> usize {
+        self.change(address, New::Version(new), see)
+    }
+
+    #[inline(never)]
+    fn change<'p, 'r>(
+        &mut self,
+        address: &'p Address<'r>,
+        new: New<'p, 'r>,
+        see: &'p mut dyn FnMut(&RowRef<'_, '_>),
+    ) -> usize {
         let Some(root) = &mut self.root else {
-            if !new.is_empty() {
-                *self = Tree::of_leaf(Content::of_record(address.kind, new).to_leaf());
-            }
+            *self = Tree::of_record(address, new);
             return 0;
         };
         let mut put = Put { address, new, see, len: 0, bytes: 0, copied: 0, split: Vec::new() };
@@ -375,28 +413,43 @@ impl Put<'_, '_> {
             leaf.fetch();
         }
         let page = Page::of(self.address.kind, leaf);
-        let length = leaf.value().len();
         let found = page.find(spot);
-        match &found {
-            Ok(member) => (self.see)(member),
-            Err(_) if self.new.is_empty() => return,
-            Err(at) => {
-                let growth: usize = self.new.iter().map(|row| page.stride() + row.size()).sum();
-                if length + growth > LEAF && page.is_edge(*at) {
-                    let is_last = page.is_end(*at);
-                    return self.add_leaf(leaf, is_last);
-                }
-            }
+        if let Ok(member) = &found {
+            (self.see)(member);
         }
+        let kept = if leaf.is_shared() { size(leaf) } else { 0 };
+        let mut packed;
+        let new = match mem::replace(&mut self.new, New::Rows(&mut [])) {
+            New::Rows(rows) => rows,
+            New::Version(version) => {
+                if let Ok(member) = &found
+                    && let Some(overwrite) = member.overwrite(self.address, version)
+                {
+                    self.copied = kept;
+                    return overwrite.apply(leaf.value_mut());
+                }
+                packed = Row::new(self.address, version);
+                slice::from_mut(&mut packed)
+            }
+        };
+        let length = leaf.value().len();
         let change = Change::new(&page, self.address, &found, |_| ());
-        if change.old_rows() == 0 && self.new.is_empty() {
+        if change.old_rows() == 0 && new.is_empty() {
             return;
         }
-        let splice = change.splice(self.new);
+        if let Err(at) = found
+            && page.is_edge(at)
+            && length + new.iter().map(|row| page.stride() + row.size()).sum::<usize>() > LEAF
+        {
+            let is_last = page.is_end(at);
+            return self.add_leaf(leaf, new, is_last);
+        }
+        let mut splice = Splice::new();
+        change.splice(new, &mut splice);
         let len = page.len();
-        self.copied = if leaf.is_shared() { size(leaf) } else { 0 };
-        leaf.splice(&splice.edits(self.new, 0));
+        leaf.splice(&splice.edits(new, 0));
         let changed = leaf.value();
+        self.copied = kept;
         self.len = members_in(changed).wrapping_sub(len);
         self.bytes = changed.len().wrapping_sub(length);
         if changed.len() > length.max(LEAF) && members_in(changed) > 1 {
@@ -409,9 +462,9 @@ impl Put<'_, '_> {
     /// So a list that grows at one end leaves full leaves behind. The new leaf gets the whole gap,
     /// so that members which arrive in the opposite order fill it too.
     #[cold]
-    fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
+    fn add_leaf(&mut self, leaf: &mut Record, rows: &mut [Row<'_>], is_last: bool) {
         let order = self.address.spot.order;
-        let mut new = Content::of_record(self.address.kind, self.new).to_leaf();
+        let mut new = Content::of_record(self.address.kind, rows).to_leaf();
         self.len = 1;
         self.bytes = size(&new);
         let page = Page::of(self.address.kind, leaf);

@@ -248,11 +248,10 @@ impl<'p> Content<'p> {
     fn constant(&self, column: usize) -> Option<u64> {
         let mut found = None;
         for span in [&self.before, &self.after] {
-            if let Some(span) = span {
-                let number = span.number(span.from.row, column);
-                let is_constant = span.page.widths[column] == 0;
-                (is_constant && *found.get_or_insert(number) == number).then_some(())?;
-            }
+            let Some(span) = span else { continue };
+            let number = span.number(span.from.row, column);
+            let is_constant = span.page.widths[column] == 0;
+            (is_constant && *found.get_or_insert(number) == number).then_some(())?;
         }
         for row in self.new {
             (*found.get_or_insert(row.numbers[column]) == row.numbers[column]).then_some(())?;
@@ -484,8 +483,7 @@ impl Builder<'_, '_> {
     fn cells(&self) -> Vec<u8> {
         let stride: usize = columns(self.wide).map(|column| usize::from(self.widths[column])).sum();
         // Each number is written as a whole word, whose surplus bytes are 0.
-        let mut cells = Vec::with_capacity(self.rows * stride + 8);
-        cells.resize(self.rows * stride + 8, 0);
+        let mut cells = vec![0; self.rows * stride + 8];
         let mut offset = 0;
         for column in columns(self.wide) {
             let base = self.bases[column];

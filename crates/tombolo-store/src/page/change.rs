@@ -1,10 +1,10 @@
 //! Changing one record in a page.
 //!
 //! A write should cost the bytes of its row, and not those of its page. Suppose that `HSET h f 2`
-//! overwrites the value `1`. If the new dot and timestamp fit the frames of their columns, only the
-//! row's cell and payload change. A new or a deleted row also changes the counts, and moves the
-//! bytes behind it. If a number does not fit, all cells are [built](super::build) anew, and the
-//! payloads of the other rows still stay as they are.
+//! adds a field. If its dot and its timestamp fit the frames of their columns, the page gets new
+//! counts, one more cell and one more payload. The bytes between them only move, and are not
+//! decoded. If a number does not fit, all cells are [built](super::build) anew, and the payloads of
+//! the other rows still stay as they are.
 //!
 //! [`Change::new`] finds the rows of the record, and [`Change::splice`] computes the new bytes.
 //! The [`Splice`] does not borrow the page, so the caller can then apply it to the page's record.
@@ -46,6 +46,20 @@ pub(crate) struct Splice {
 }
 
 impl Splice {
+    /// Returns a splice that changes nothing.
+    #[inline(always)]
+    pub(crate) fn new() -> Splice {
+        Splice {
+            old_front: 0,
+            front: Front::default(),
+            old_cell: 0..0,
+            cell: [0; size_of::<Cell>()],
+            cell_length: 0,
+            old_payload: 0..0,
+            joined: None,
+        }
+    }
+
     /// Returns the edits for a page that begins at the offset `start`. `new` must be the rows that
     /// [`Change::splice`] was given.
     #[inline(always)]
@@ -100,22 +114,27 @@ impl<'p, 'a> Change<'p, 'a> {
         self.to.row - self.from.row
     }
 
-    /// Returns the splice that gives the record the `new` rows.
+    /// Makes a new `splice` the one that gives the record the `new` rows. It is too large to be
+    /// returned without a cost.
     #[inline(always)]
-    pub(crate) fn splice(&self, new: &mut [Row<'_>]) -> Splice {
-        let mut splice = Splice {
-            old_front: 0,
-            front: Front::default(),
-            old_cell: 0..0,
-            cell: [0; size_of::<Cell>()],
-            cell_length: 0,
-            old_payload: self.from.payload..self.to.payload,
-            joined: None,
-        };
-        if !self.patch(new, &mut splice) {
-            self.rebuild(new, &mut splice);
+    pub(crate) fn splice(&self, new: &mut [Row<'_>], splice: &mut Splice) {
+        if !self.patch(new, splice) {
+            self.rebuild(new, splice);
         }
-        splice
+    }
+
+    /// Does the same as [`Change::splice`] for a record that keeps some rows, and may gain `new`.
+    /// The splice then has all their payloads itself.
+    #[cold]
+    pub(crate) fn splice_siblings<'r>(
+        &self,
+        mut rows: Vec<Row<'r>>,
+        new: Option<&Row<'r>>,
+        splice: &mut Splice,
+    ) {
+        rows.extend(new.cloned());
+        self.splice(&mut rows, splice);
+        splice.joined = Some(joined_payloads(&rows));
     }
 
     /// Returns true if the member has rows before those of the record.
@@ -154,6 +173,7 @@ impl<'p, 'a> Change<'p, 'a> {
         }
         let cell_at = |at: At| page.cells + at.row * page.stride;
         splice.old_cell = cell_at(self.from)..cell_at(self.to);
+        splice.old_payload = self.from.payload..self.to.payload;
         splice.cell_length = new.len() * page.stride;
         if rows != page.rows {
             let is_member = is_continued || !new.is_empty();
@@ -185,7 +205,7 @@ impl<'p, 'a> Change<'p, 'a> {
         splice.old_cell = page.payloads..page.payloads;
         splice.old_payload = self.from.payload..self.to.payload;
         if new.len() > 1 {
-            splice.joined = Some(new.iter().flat_map(Row::payload).flatten().copied().collect());
+            splice.joined = Some(joined_payloads(new));
         }
     }
 
@@ -196,8 +216,12 @@ impl<'p, 'a> Change<'p, 'a> {
         let heir = rows.find(|row| row.at.row == self.to.row).expect("the member has more rows");
         let mut new = [heir.to_row()];
         Change { to: heir.end(), ..*self }.rebuild(&mut new, splice);
-        splice.joined = Some(new[0].payload().concat());
+        splice.joined = Some(joined_payloads(&new));
     }
+}
+
+fn joined_payloads(rows: &[Row<'_>]) -> Vec<u8> {
+    rows.iter().flat_map(Row::payload).collect::<Vec<_>>().concat()
 }
 
 impl Page<'_> {

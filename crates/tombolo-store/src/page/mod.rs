@@ -21,26 +21,27 @@
 //! The bases are stored as distances too: from the page's [`Anchor`], a version in the header of
 //! the record around the page. A column whose rows all have the anchor's number takes no bytes.
 //!
-//! [`Page::new`] reads the frames. [`search`] finds a member, [`row`] converts between rows and
-//! versions, and [`change`] computes the few bytes that a write replaces. Only if a number lies
-//! outside its frame does [`build`] choose new frames.
+//! [`Page::new`] reads the frames, [`search`] finds a member, and [`row`] converts between rows and
+//! versions. A write takes the first of three ways that is open to it: it stores over the old row
+//! ([`overwrite`]), it splices a row in or out ([`change`]), or it needs new frames ([`build`]).
 //!
 //! Invariant: members are in the order of their [`Spot`]. The rows of one member (its value, its
 //! counter shards and their siblings) are adjacent, and so are the rows of one record among them.
 
 mod build;
 mod change;
+mod overwrite;
 mod row;
 mod search;
 
 pub(crate) use build::{Content, Span};
-pub(crate) use change::Change;
+pub(crate) use change::{Change, Splice};
 pub(crate) use row::{Address, Row, RowRef};
 
 use crate::record::Record;
 use std::num::NonZeroU32;
 use tombolo_core::{Dot, Incarnation, Millis, Stamp};
-use tombolo_data::encoding::{CollectionType, take_number};
+use tombolo_data::encoding::{CollectionType, Lifetime, take_number};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Column: the bits that say which other columns a row uses, and how its bytes are packed.
@@ -209,6 +210,23 @@ fn has_any(mut bytes: &[u8], columns: u16) -> bool {
     u16::from_le_bytes([bytes[0], bytes[1]]) & columns != 0
 }
 
+/// Returns the greatest lifetime in the page of TTL records `bytes`, which must have rows.
+///
+/// Every access to a key with a TTL asks. Such a page mostly has one row with the usual flags, and
+/// then ends with its packed lifetime, so that no frame needs to be decoded.
+#[inline(never)]
+pub(crate) fn lifetime_in(anchor: &Anchor, bytes: &[u8]) -> Option<Lifetime> {
+    match bytes {
+        [1, 0, present, ..] if present & 1 << FLAGS == 0 => Some(Lifetime::unpack(bytes)),
+        _ => greatest_lifetime(*anchor, bytes),
+    }
+}
+
+#[cold]
+fn greatest_lifetime(anchor: Anchor, bytes: &[u8]) -> Option<Lifetime> {
+    Page::new(Kind::Lifetime, anchor, bytes).all().filter_map(|row| row.lifetime()).max()
+}
+
 /// Returns false if no row of the page `bytes` has an expiry.
 #[inline]
 pub(crate) fn may_expire(bytes: &[u8]) -> bool {
@@ -284,15 +302,21 @@ impl<'a> Page<'a> {
     /// A frame is one byte with the width and with the length of the base, and then the base.
     #[inline(never)]
     pub(crate) fn new(kind: Kind, anchor: Anchor, bytes: &'a [u8]) -> Page<'a> {
+        // A page without bytes reads like one whose counts and columns are all 0.
+        let mut rest = if bytes.is_empty() { &[0; 4] } else { bytes };
+        let length = rest.len();
+        let rows = take_number(&mut rest) as usize;
+        let continued = take_number(&mut rest) as usize;
+        let counts = length - rest.len();
         // `page` is never borrowed, so the compiler builds it where the caller wants it.
         let mut page = Page {
             kind,
             anchor,
             bytes,
-            rows: 0,
-            continued: 0,
-            counts: 0,
-            present: 0,
+            rows,
+            continued,
+            counts,
+            present: u16::from_le_bytes(*rest.first_chunk().expect("a page has columns")),
             shift: NO_HINTS,
             processes: &[],
             cells: 0,
@@ -302,15 +326,7 @@ impl<'a> Page<'a> {
             offsets: [0; COLUMNS],
             widths: [0; COLUMNS],
         };
-        if bytes.is_empty() {
-            return page;
-        }
-        let mut rest = bytes;
-        page.rows = take_number(&mut rest) as usize;
-        page.continued = take_number(&mut rest) as usize;
-        page.counts = bytes.len() - rest.len();
-        page.present = u16::from_le_bytes([rest[0], rest[1]]);
-        let mut at = page.counts + 2;
+        let mut at = bytes.len().min(counts + 2);
         if page.present & HAS_LIST != 0 {
             rest = &bytes[at..];
             let count = take_number(&mut rest) as usize;

@@ -172,7 +172,7 @@ impl<'a> Row<'a> {
             Some(number) => (INTEGER, packed_integer(number)),
             None => (0, if whole.is_some() { Bytes::default() } else { address.spot.name.into() }),
         };
-        let (value_form, value) = packed_value(address, value, stamp.0 >> 16, last);
+        let (value_form, value) = packed_value(address, value, || last);
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let mut numbers = [0; COLUMNS];
         numbers[FLAGS] = name_form
@@ -257,20 +257,19 @@ fn packed_integer(number: i64) -> Bytes<'static> {
     Bytes::copied(&number.to_le_bytes()[..bits as usize / 8])
 }
 
-/// Returns the form of a value and its payload, for a row with these [`MILLIS`] and [`LAST`].
+/// Returns the form of a value and its payload, for a row with this [`LAST`].
 #[inline(always)]
 fn packed_value<'a>(
     address: &Address<'_>,
     value: Option<&'a [u8]>,
-    millis: u64,
-    last: u64,
+    last: impl Fn() -> u64,
 ) -> (u64, Bytes<'a>) {
     let Some(value) = value else { return (TOMBSTONE, Bytes::default()) };
     let packed = match address.kind {
         Kind::Of(CollectionType::Set) if value == [0] => return (ZERO, Bytes::default()),
-        Kind::Lifetime => Lifetime::pack(value, millis),
-        Kind::Of(CollectionType::Counter) => Sum::pack(value, last),
-        _ if address.is_increments => Sum::pack(value, last),
+        Kind::Lifetime => Lifetime::pack(value),
+        Kind::Of(CollectionType::Counter) => Sum::pack(value, last()),
+        _ if address.is_increments => Sum::pack(value, last()),
         _ => return (0, value.into()),
     };
     packed.map_or((0, value.into()), |packed| (PACKED, packed))
@@ -298,7 +297,7 @@ impl Page<'_> {
 /// A row in a page.
 #[derive(Clone, Copy)]
 pub(crate) struct RowRef<'p, 'a> {
-    page: &'p Page<'a>,
+    pub(super) page: &'p Page<'a>,
     pub(super) at: At,
     flags: u64,
     /// The name in the payload of the member's first row.
@@ -470,11 +469,10 @@ impl<'p, 'a> RowRef<'p, 'a> {
     /// The value, if the payload has it as it is.
     #[inline(always)]
     pub(crate) fn plain_value(&self) -> Option<&'a [u8]> {
-        match self.flags & FORM {
-            0 => Some(self.value),
-            ZERO => Some(&[0]),
-            _ => None,
+        if !self.is(FORM) {
+            return Some(self.value);
         }
+        (self.flags & FORM == ZERO).then_some(&[0])
     }
 
     /// The value. `None` in a tombstone.
@@ -489,16 +487,16 @@ impl<'p, 'a> RowRef<'p, 'a> {
 
     /// The value of a row in a page of lifetimes, if it is a lifetime.
     #[inline(always)]
-    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
+    pub(super) fn lifetime(&self) -> Option<Lifetime> {
         match self.flags & FORM {
-            PACKED => Some(Lifetime::unpack(self.value, self.get(MILLIS))),
+            PACKED => Some(Lifetime::unpack(self.value)),
             _ => Lifetime::parse(self.plain_value()?),
         }
     }
 
     fn unpack_value(&self) -> Bytes<'a> {
         if self.page.kind == Kind::Lifetime {
-            return Bytes::copied(&Lifetime::unpack(self.value, self.get(MILLIS)).to_bytes());
+            return Bytes::copied(&Lifetime::unpack(self.value).to_bytes());
         }
         Sum::unpack(self.value, if self.is(NUMBERED) { self.get(LAST) } else { 0 })
     }
@@ -522,8 +520,15 @@ impl<'p, 'a> RowRef<'p, 'a> {
     /// The version, with `value` as its value.
     #[inline(always)]
     pub(crate) fn entry<'v>(&self, value: Option<&'v [u8]>) -> EntryRef<'v> {
-        let (mark, expires) = if self.is(MARKED) { self.marks() } else { Default::default() };
-        EntryRef { dot: self.dot(), stamp: self.stamp(), mark, expires, value }
+        let mark = Mark::default();
+        let mut entry =
+            EntryRef { dot: self.dot(), stamp: self.stamp(), mark, expires: None, value };
+        if self.is(MARKED) {
+            let (mark, expires) = self.marks();
+            entry.mark = mark;
+            entry.expires = expires;
+        }
+        entry
     }
 
     #[inline(never)]
@@ -538,22 +543,41 @@ impl<'p, 'a> RowRef<'p, 'a> {
         (mark, self.expires())
     }
 
+    /// Returns the payload for the value of `new`, if the row of that version would differ from
+    /// this one only in the number of its dot, its timestamp and the bytes of that payload.
+    #[inline(always)]
+    pub(super) fn value_in_place_of<'v>(
+        &self,
+        address: &Address<'_>,
+        new: &EntryRef<'v>,
+    ) -> Option<Bytes<'v>> {
+        let is_marked_alike = match new.mark {
+            _ if self.is(MARKED) => self.marks() == (new.mark, new.expires),
+            Mark { epoch: 0, outcome: false, owner: None, original: None } => new.expires.is_none(),
+            _ => false,
+        };
+        if !is_marked_alike || self.is(DERIVED) || self.process(ORIGIN) != new.dot.origin {
+            return None;
+        }
+        let last = || if self.is(NUMBERED) { self.get(LAST) } else { 0 };
+        let (form, value) = packed_value(address, new.value, last);
+        (form == self.flags & FORM && value.len() == self.value.len()).then_some(value)
+    }
+
     /// Calls `look` with the version.
     #[inline(always)]
     pub(crate) fn with_entry<R>(&self, look: impl FnOnce(&EntryRef<'_>) -> R) -> R {
         let unpacked;
-        let value = match self.flags & FORM {
-            PACKED => {
-                unpacked = self.unpack_value();
-                Some(&*unpacked)
-            }
-            _ => self.plain_value(),
-        };
+        let mut value = self.plain_value();
+        if value.is_none() && self.flags & FORM == PACKED {
+            unpacked = self.unpack_value();
+            value = Some(&*unpacked);
+        }
         look(&self.entry(value))
     }
 
     /// The record and the event, in the collection `key`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn part(&self, key: &'a [u8]) -> Part<'a> {
         let role = match self.page.kind {
             Kind::Of(of) if self.is(INCREMENTS) => Role::Increments(of),

@@ -93,23 +93,32 @@ impl<'a> Page<'a> {
 
     #[inline(never)]
     fn search_by_name(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
+        let Some(last) = self.rows.checked_sub(1) else { return Err(0) };
+        if let Some(numbers) = numbers_in(self.kind, spot.name, 0).filter(|_| self.continued == 0) {
+            match self.is_numbered(0).then(|| self.compare_numbers(0, numbers)) {
+                Some(Ordering::Greater) => return Err(0),
+                Some(Ordering::Equal) => return Ok(self.row(self.start())),
+                _ => {}
+            }
+            match self.is_numbered(last).then(|| self.compare_numbers(last, numbers)) {
+                Some(Ordering::Less) => return Err(self.rows),
+                Some(Ordering::Equal) => return Ok(self.row(self.previous(self.end()))),
+                _ => {}
+            }
+        }
+        self.bisect_by_name(spot)
+    }
+
+    #[inline(never)]
+    fn bisect_by_name(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
         let numbers = numbers_in(self.kind, spot.name, 0);
-        // A stream begins with its few records that are no entries, and grows at its end.
-        let is_stream = self.kind == Kind::Of(CollectionType::Stream);
-        let precedes_entries = is_stream && spot.name.first() < Some(&STREAM_ENTRY);
-        let mut from_start = if precedes_entries { 2 } else { usize::from(!is_stream) };
-        let mut from_end = !precedes_entries;
+        // A stream begins with its few records that are no entries.
+        let precedes_entries = self.kind == Kind::Of(CollectionType::Stream)
+            && matches!(spot.name, [] | [STREAM_ENTRY] | [..STREAM_ENTRY, ..]);
         let mut low = 0;
         let mut high = self.rows;
         while low < high {
-            let probe = if from_start > 0 {
-                from_start -= 1;
-                low
-            } else if std::mem::take(&mut from_end) {
-                high - 1
-            } else {
-                low.midpoint(high)
-            };
+            let probe = if precedes_entries && low < 2 { low } else { low.midpoint(high) };
             let first = self.first_of(probe);
             let order = match numbers {
                 _ if !self.is_numbered(first) => self.compare_name(first, spot),

@@ -62,9 +62,19 @@ fn changed(page: &Record, part: PartKey<'_>, event: Option<&Entry>) -> Record {
         return Content::of_record(address.kind, rows).to_leaf();
     }
     let old = Page::of(address.kind, page);
-    let splice = Change::new(&old, &address, &old.find(address.spot), |_| ()).splice(rows);
+    let found = old.find(address.spot);
+    let mut splice = Splice::new();
+    Change::new(&old, &address, &found, |_| ()).splice(rows, &mut splice);
     let mut changed = page.clone();
     changed.splice(&splice.edits(rows, 0));
+    let version = event.map(Entry::as_ref);
+    if let Some(overwrite) = found.ok().and_then(|row| row.overwrite(&address, version.as_ref()?)) {
+        let mut overwritten = page.clone();
+        overwrite.apply(overwritten.value_mut());
+        let read = |page| (Record::value(page).len(), versions(&Page::of(address.kind, page)));
+        assert_eq!(read(&overwritten), read(&changed));
+        return overwritten;
+    }
     changed
 }
 
@@ -91,14 +101,24 @@ proptest! {
         let increments = Role::ALL[8..].iter().find(|it| Kind::from(**it) == kind);
         let mut model = std::collections::BTreeMap::new();
         let mut page = empty();
-        for (name, sum, event) in steps {
+        for (name, sum, mut event) in steps {
+            let repeats = (name >> 8) as u64 % 5;
             let name = &names[name % names.len()];
             let (role, name) = match increments.filter(|_| sum > 0) {
                 Some(role) if sum == 1 => (*role, name.clone()),
                 Some(role) => (*role, Sum::name(name, 1, Incarnation(2), 3).to_vec()),
                 None => (Role::ALL[role], name.clone()),
             };
-            page = changed(&page, PartKey { role, key: b"", name: &name }, event.as_ref());
+            let part = PartKey { role, key: b"", name: &name };
+            page = changed(&page, part, event.as_ref());
+            // Later versions that differ little take the way of overwrites.
+            for step in 0..repeats {
+                let Some(event) = &mut event else { break };
+                event.dot.seq = event.dot.seq.wrapping_add(1);
+                event.stamp.0 = event.stamp.0.wrapping_add(step << 16 | 1);
+                event.mark.outcome ^= step == 3;
+                page = changed(&page, part, Some(event));
+            }
             match event {
                 Some(event) => model.insert((role, name), event),
                 None => model.remove(&(role, name)),

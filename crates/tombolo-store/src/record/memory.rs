@@ -13,10 +13,11 @@
 
 mod entry;
 mod pages;
+mod rare;
 
 pub(crate) use pages::{Edit, Filler};
+pub(crate) use rare::{Attachment, Pending, Rare};
 
-use super::Rare;
 use crate::block;
 use crate::heap::Compaction;
 use crate::map::Keyed;

@@ -3,5 +3,5 @@
 mod content;
 mod memory;
 
-pub(crate) use content::{Attachment, Gone, Rare};
-pub(crate) use memory::{Edit, Filler, Record};
+pub(crate) use content::Gone;
+pub(crate) use memory::{Attachment, Edit, Filler, Rare, Record};

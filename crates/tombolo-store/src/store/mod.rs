@@ -4,10 +4,11 @@ mod bags;
 mod batch;
 mod compacting;
 mod editing;
+mod open_keys;
 mod parts;
 mod totals;
 
-pub(crate) use totals::{KeyTotals, adjust};
+pub(crate) use totals::KeyTotals;
 
 use crate::capture::{Capture, Captures, Grain};
 use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, Slot, Standing};
@@ -20,7 +21,7 @@ use crate::uses::{self, Uses};
 use crate::view::Lens;
 use batch::Batch;
 use compacting::Moving;
-use editing::Edits;
+use open_keys::Edits;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -189,6 +190,18 @@ impl Default for ConcurrentStore {
     /// An unordered store without a read handle, with a fixed seed for reproducible runs.
     fn default() -> Self {
         Records::open(Order::Hashed, 0).0
+    }
+}
+
+impl ConcurrentStore {
+    /// Updates the table's totals for a change of `key`. Does not read the map.
+    ///
+    /// Readers skip the lookup of a collection while the table counts none. So if the key gains a
+    /// collection record, call this function before the change, or any other change of its
+    /// transaction, becomes visible.
+    #[inline]
+    pub(crate) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
+        self.records.account(key, before, after);
     }
 }
 

@@ -2,16 +2,14 @@
 //!
 //! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. Whoever
 //! changes a key passes its totals from before and after the change to
-//! [`ConcurrentStore::account`].
+//! `ConcurrentStore::account`.
 //!
 //! A key counts once, whatever its entry holds. For example, after `SET hits 10` and `INCR hits`,
 //! the key counts as a string. If the string is then removed, the key counts as a collection.
 
-use super::ConcurrentStore;
-use crate::collections::Standing;
+use crate::collections::{Standing, adjust};
 use crate::record::Record;
 use crate::records::Records;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tombolo_data::encoding::RESERVED;
 
 /// The contribution of one key to the totals of its table. The default is that of a missing key.
@@ -59,20 +57,8 @@ impl KeyTotals {
     }
 }
 
-impl ConcurrentStore {
-    /// Updates the table's totals for a change of `key`. Does not read the map.
-    ///
-    /// Readers skip the lookup of a collection while the table counts none. So if the key gains a
-    /// collection record, call this function before the change, or any other change of its
-    /// transaction, becomes visible.
-    #[inline]
-    pub(crate) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
-        self.records.account(key, before, after);
-    }
-}
-
 impl Records {
-    /// Does [`ConcurrentStore::account`], for a caller that has borrowed the map's writer.
+    /// Does `ConcurrentStore::account`, for a caller that has borrowed the map's writer.
     #[inline]
     pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
         adjust(&self.bytes, before.bytes, after.bytes);
@@ -92,11 +78,4 @@ impl Records {
             self.collections.account(key, standings, [before.has_string, after.has_string]);
         }
     }
-}
-
-/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
-/// addition.
-#[inline]
-pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
-    total.store(total.load(Relaxed) + after - before, Relaxed);
 }

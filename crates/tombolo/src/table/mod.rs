@@ -129,8 +129,9 @@ impl Common {
 
 /// A table whose keys and values are bytes.
 ///
-/// Reads are local and take no lock. A write is applied here at once and sent to every linked node.
-/// [`RawTable::acknowledged`] waits until other nodes have it.
+/// Reads are local, and do not take the table's lock. A read may wait while the same key is edited
+/// in place, which only Redis commands and writes to collections do. A write is applied here at
+/// once and sent to every linked node. [`RawTable::acknowledged`] waits until other nodes have it.
 ///
 /// A [typed](RawTable::is_typed) table takes only the bytes of keys and values, as
 /// [`RawTable::parse_key`] and [`RawTable::parse_value`] return them. It refuses the transactions

@@ -1,8 +1,11 @@
 //! Reads of a table. They use this node's copy, and usually take no lock.
 //!
 //! The store lets readers find one record while a writer changes others, so [`RawTable::get`] and
-//! [`RawTable::read`] never wait. A read of several records must also see one consistent state:
-//! if a transaction moves a value from key `a` to key `b`, no reader may find it under both.
+//! [`RawTable::read`] wait only while their own key is edited in place. Redis commands and writes
+//! to collections do that, but the writes of plain strings from Rust never do.
+//!
+//! A read of several records must also see one consistent state: if a transaction moves a value
+//! from key `a` to key `b`, no reader may find it under both.
 //! [`RawTable::look`] therefore runs optimistically, checks afterwards that no writer interfered,
 //! and takes the table's lock only after several failed attempts.
 //!

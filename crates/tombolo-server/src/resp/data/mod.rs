@@ -1,6 +1,7 @@
 //! The way of a command on data to the table. Its row says which way it takes.
 //!
-//! - A read runs here, and takes no lock (`here`). In a strict table it passes a barrier first.
+//! - A read runs here, without the table's lock (`here`). In a strict table it passes a barrier
+//!   first.
 //! - A write runs here too, if this node may make it. Otherwise it travels to the leader as a call,
 //!   together with the commands behind it (`calls`), where the same code runs it.
 //! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a

@@ -1,7 +1,7 @@
 use super::*;
 use crate::collections::{Collection, Slot};
 use proptest::prelude::*;
-use tombolo_core::{Dot, Entry, Incarnation, Mark, Stamp};
+use tombolo_core::{Dot, Entry, Incarnation, Mark, Original, Stamp};
 use tombolo_data::Collection as _;
 use tombolo_data::Part;
 use tombolo_data::encoding::{Sum, Total};
@@ -25,7 +25,17 @@ fn write() -> impl Strategy<Value = Write> {
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
     let stamp = Stamp(time << 16);
-    Entry { dot, stamp, mark: Mark::default(), expires: None, value: value.map(Into::into) }
+    // A TTL record mostly has an original, and its page is then read in a quicker way.
+    let is_lifetime = value.as_deref().and_then(Lifetime::parse).is_some();
+    let original = Original { stamp: Stamp(1), origin: dot.origin };
+    let original = (is_lifetime && !time.is_multiple_of(5)).then_some(original);
+    Entry {
+        dot,
+        stamp,
+        mark: Mark { original, ..Mark::default() },
+        expires: None,
+        value: value.map(Into::into),
+    }
 }
 
 /// Returns the role, the name and the new version of the record that `write` changes at `time`.
@@ -97,7 +107,8 @@ proptest! {
                 prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);
             }
             let small = record.as_ref().map_or(Small::EMPTY, Small::of);
-            prop_assert_eq!(small.shows(), small.to_large().in_state(State::Shown).next().is_some());
+            let shows = small.to_large().in_state(State::Shown).next().is_some();
+            prop_assert_eq!(small.shows(), shows);
         }
     }
 }

@@ -14,8 +14,8 @@
 //!
 //! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
 //! The reader then looks the key up again, because the writer may have outgrown the record and
-//! stored another one. A record that was replaced stays busy for ever, so nobody sees the unfinished
-//! edits in it.
+//! stored another one. A record that was replaced stays busy for ever, so nobody sees the
+//! unfinished edits in it.
 //!
 //! The same mark makes the keys of one transaction visible together: the writer stores all new
 //! entries as busy, and only then clears their marks.

@@ -6,6 +6,7 @@ use crate::fetch::{LINE, fetch};
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::ptr::NonNull;
+use std::slice;
 use std::sync::atomic::Ordering;
 use tombolo_core::{Dot, Incarnation, Stamp};
 
@@ -134,7 +135,7 @@ impl Record {
 
     /// Returns a copy of a record of [`Record::packed`] or [`Record::leaf`] with `edits`, which
     /// ascend and do not overlap.
-    #[inline(never)]
+    #[inline]
     fn spliced(&self, edits: &[Edit<'_>]) -> Record {
         let value = self.value();
         let length = Edit::length_after(value.len(), edits);
@@ -149,6 +150,26 @@ impl Record {
             }
             filler.put(&value[end..]);
         })
+    }
+
+    /// The value, for changes that keep its length. A record with another owner is copied first.
+    #[inline(always)]
+    pub(crate) fn value_mut(&mut self) -> &mut [u8] {
+        if self.is_shared() {
+            self.replace_by_spliced(&[]);
+        }
+        let length = self.value().len();
+        let start = self.length() - length;
+        // SAFETY: This is the span of the value. No other reference to the record exists, as in
+        // `splice`, and none can be made while it is borrowed exclusively.
+        unsafe { slice::from_raw_parts_mut(self.0.cast::<u8>().add(start).as_ptr(), length) }
+    }
+
+    #[inline(never)]
+    fn replace_by_spliced(&mut self, edits: &[Edit<'_>]) {
+        let copy = self.spliced(edits);
+        copy.continue_use(self);
+        *self = copy;
     }
 
     /// Does the same as [`Record::spliced`], and in place if the record has no other owner and its
@@ -172,10 +193,7 @@ impl Record {
         let block = |length: usize| block_length(self.header().flags, start + length);
         if self.is_shared() || shift != 0 && !block::is_same_size(block(old_length), block(length))
         {
-            let copy = self.spliced(edits);
-            copy.continue_use(self);
-            *self = copy;
-            return;
+            return self.replace_by_spliced(edits);
         }
         // SAFETY: No other reference to the record exists: a map counts as an owner until its
         // readers have left. The loop above has checked that the edits lie within the value, and
@@ -188,8 +206,8 @@ impl Record {
                 from.offset(shifts[at]).copy_from(from, ends[at] - edits[at].old.end);
             };
             // In this order no bytes are overwritten before they have moved.
-            for at in 0..N {
-                if shifts[at] < 0 {
+            for (at, shift) in shifts.iter().enumerate() {
+                if *shift < 0 {
                     slide(at);
                 }
             }

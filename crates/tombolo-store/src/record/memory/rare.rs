@@ -1,0 +1,63 @@
+//! What a record owns in place of a single event: siblings, a pending change, or an attachment.
+
+use super::Record;
+use crate::map::Keyed;
+use std::any::Any;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The content of a key that does not hold exactly one event.
+#[derive(Clone)]
+pub(crate) enum Rare {
+    /// Siblings. Each record has one event.
+    Siblings(Box<[Record]>),
+    /// A change that belongs to a batch.
+    Pending(Pending),
+    /// No event, but an object that belongs to the key: a large collection.
+    Attached(Arc<dyn Attachment>),
+}
+
+/// An object that a record owns in place of a value.
+pub(crate) trait Attachment: Any + Send + Sync {
+    /// Bytes of memory that the object keeps allocated, including any that it shares with others.
+    fn bytes(&self) -> usize;
+}
+
+/// The content of a key before and after a batch. Neither of the two is pending itself.
+#[derive(Clone)]
+pub(crate) struct Pending {
+    pub(in crate::record) before: Option<Record>,
+    pub(in crate::record) after: Option<Record>,
+    /// True once the batch is committed. All keys of a batch share this flag.
+    committed: Arc<AtomicBool>,
+}
+
+impl Pending {
+    /// The content that readers see.
+    pub(crate) fn shown(&self) -> Option<&Record> {
+        // `Acquire` pairs with the `Release` of the commit: a reader that sees the flag also sees
+        // the new content of all other keys of the batch.
+        let committed = self.committed.load(Ordering::Acquire);
+        if committed { self.after.as_ref() } else { self.before.as_ref() }
+    }
+}
+
+impl Rare {
+    pub(crate) fn pending(
+        before: Option<Record>,
+        after: Option<Record>,
+        committed: &Arc<AtomicBool>,
+    ) -> Rare {
+        Rare::Pending(Pending { before, after, committed: Arc::clone(committed) })
+    }
+
+    /// An upper estimate of the bytes that dropping this content frees.
+    pub(in crate::record) fn owned_bytes(&self) -> usize {
+        match self {
+            Rare::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
+            // `after` does not count, because it takes the place of the pending record in the map.
+            Rare::Pending(pending) => pending.before.as_ref().map_or(0, Record::owned_bytes),
+            Rare::Attached(attachment) => attachment.bytes(),
+        }
+    }
+}
