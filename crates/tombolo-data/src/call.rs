@@ -199,7 +199,8 @@ impl<'a> Call<'a> {
         let answer = procedure(transaction, self.argument)?;
         // A proposal has changed the time to that of its reads.
         let times = [transaction.start.now, now];
-        if self.condition.has_expiring_member(transaction.records, times) {
+        let may_read = transaction.start.now == now || transaction.stage();
+        if !may_read || self.condition.has_expiring_member(transaction.records, times) {
             return Err(Refused::Changed);
         }
         Ok(answer)
@@ -231,6 +232,10 @@ fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, 
 fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
     let (began, writes): (u64, Vec<Proposed<'_>>) =
         postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
+    // The time of a direct transaction must not change.
+    if !transaction.stage() {
+        return Err(Refused::Changed);
+    }
     // The writes were decided at the asker's time. A deadline among them may have passed since.
     transaction.start.now = Millis(began);
     for write in writes {

@@ -67,6 +67,9 @@ impl Victim {
         &self,
         transaction: &mut Transaction<'_>,
     ) -> Result<bool, TransactionError> {
+        if !transaction.stage() {
+            return Err(TransactionError::Halted);
+        }
         let policy = transaction.start.rules.evict;
         let usage = || transaction.records.usage(&self.key);
         let is_used = policy.goes_by_use() && usage().is_some_and(|usage| usage > self.usage);
@@ -143,6 +146,9 @@ impl Evictor {
         bytes: usize,
         is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Evicted, TransactionError> {
+        if !transaction.stage() {
+            return Err(TransactionError::Halted);
+        }
         let mut evicted = Evicted::default();
         let mut freed = 0;
         // The table does not change before the commit, so a second search could find the same keys.

@@ -1,15 +1,27 @@
 //! Looks at the stored collections for statistics, browsers and notifications. Unlike a read, such
 //! a look counts as no use of a key, sees no write of the transaction, and is never validated.
+//!
+//! A direct transaction becomes a staged one first, or it would wait here for its own commit.
 
 use crate::encoding::{CollectionType, Lifetime};
 use crate::members::Members;
+use crate::records::Collection;
 use crate::transaction::Transaction;
+use std::sync::Arc;
 
 impl Transaction<'_> {
     /// Continues a scan of the collections at `cursor`, or starts one at 0.
     /// Passes about `count` keys with their members to `see`. Returns the next cursor, which is 0
     /// at the end.
-    pub fn survey(&self, cursor: u64, count: usize, mut see: impl FnMut(&[u8], Members)) -> u64 {
+    pub fn survey(
+        &mut self,
+        cursor: u64,
+        count: usize,
+        mut see: impl FnMut(&[u8], Members),
+    ) -> u64 {
+        if !self.stage() {
+            return 0;
+        }
         let now = self.start.now;
         self.records.scan_collections(cursor, count, &mut |found| {
             let current = self.records.collection(found.key(), now);
@@ -21,25 +33,29 @@ impl Transaction<'_> {
     }
 
     /// Returns true if `key` has records besides its string: members, increments or an expiry.
-    pub fn has_parts(&self, key: &[u8]) -> bool {
-        self.records.collection(key, self.start.now).is_some()
+    pub fn has_parts(&mut self, key: &[u8]) -> bool {
+        self.stored_collection(key).is_some()
     }
 
     /// Returns true if `key` has the record of a collection's expiry, with or without members.
-    pub fn has_lifetime(&self, key: &[u8]) -> bool {
-        self.records.collection(key, self.start.now).is_some_and(|found| found.lifetime().is_some())
+    pub fn has_lifetime(&mut self, key: &[u8]) -> bool {
+        self.stored_collection(key).is_some_and(|found| found.lifetime().is_some())
     }
 
     /// Returns true if `lifetime` is a value of that record whose deadline has passed, and nothing
     /// is left of `key` that it has ended.
-    pub fn is_outlived(&self, key: &[u8], lifetime: &[u8]) -> bool {
+    pub fn is_outlived(&mut self, key: &[u8], lifetime: &[u8]) -> bool {
         Lifetime::parse(lifetime).is_some_and(|it| it.deadline <= self.start.now)
             && !self.has_remains(key)
     }
 
     /// Returns true if `key` has expired members or increments that are not removed yet.
-    pub fn has_remains(&self, key: &[u8]) -> bool {
-        let found = self.records.collection(key, self.start.now);
+    pub fn has_remains(&mut self, key: &[u8]) -> bool {
+        let found = self.stored_collection(key);
         found.is_some_and(|found| found.lifetime().is_some() && found.remains().next().is_some())
+    }
+
+    fn stored_collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        self.stage().then(|| self.records.collection(key, self.start.now))?
     }
 }

@@ -27,7 +27,7 @@ pub use id::StreamId;
 pub use lifetime::Lifetime;
 pub use objects::{Objects, SecondKey};
 pub use place::Place;
-pub use reach::{Reach, Tally};
+pub use reach::{Reach, Tally, TallySavepoint};
 pub use stream::{STREAM_ENTRY, stream_filing};
 pub use sum::{SUM_NAME, Sum, Total};
 

@@ -106,6 +106,10 @@ pub struct Tally {
     shared_sums: u32,
 }
 
+/// The part of a [`Tally`] that removing an event does not restore; from [`Tally::savepoint`].
+#[derive(Clone, Copy, Debug)]
+pub struct TallySavepoint(Option<Latest>);
+
 #[derive(Clone, Copy, Debug)]
 struct Counted {
     latest: Latest,
@@ -192,6 +196,21 @@ impl Tally {
         self.origins.reserve_exact(1);
         self.origins.push(Counted { latest: Latest::none(origin), events: 0, sums: 0 });
         self.origins.last_mut().expect("it was just added")
+    }
+
+    /// Returns what [`Tally::roll_back`] needs to undo an edit that adds the event `new`.
+    #[inline]
+    pub fn savepoint(&self, new: Option<&EntryRef<'_>>) -> TallySavepoint {
+        let mut all = self.origins.iter().map(|it| it.latest);
+        TallySavepoint(new.and_then(|new| all.find(|it| it.origin == new.dot.origin)))
+    }
+
+    /// Lowers the reach to what it was at `savepoint`. The tally must count the same events again
+    /// as it did then.
+    pub fn roll_back(&mut self, savepoint: TallySavepoint) {
+        if let Some(latest) = savepoint.0 {
+            self.of(latest.origin).latest = latest;
+        }
     }
 
     /// Returns a reach that covers all events.

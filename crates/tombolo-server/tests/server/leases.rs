@@ -85,7 +85,7 @@ fn a_revocation_just_before_exec_breaks_the_watch_of_a_leased_key() {
             client.ask(&format!("tombolo with {id} set ada here"), "+OK|");
             client.ask("watch ada", "+OK|");
             let pipeline = format!("tombolo lease revoke {id}\r\nmulti\r\nset out 1\r\nexec");
-            client.ask(&pipeline, ":1|+OK|+QUEUED|*-1|");
+            client.ask(&pipeline, ":1|+OK|+QUEUED|_|");
             client.ask("exists out", ":0|");
         }
     }

@@ -1,11 +1,25 @@
 //! Commands that arrive together, and run on their own node under one hold of the table's lock.
 
 use serde_json::{Value, json};
+use tombolo::WriteError;
 use tombolo::raw::{LocalOutcome, Order, RawTable, Transaction, TransactionBatch};
-use tombolo::{Node, WriteError};
-use tombolo_server::resp::Settings;
 
 use crate::support::{Client, Server, encode, pair, server, until};
+
+fn default_table(server: &Server) -> RawTable {
+    server.node.raw_table("default").unwrap()
+}
+
+/// Starts a server, and waits until its writes run locally. Before the election they wait for a
+/// leader and travel to it as a pipeline, so they would not run as a batch.
+fn leader() -> (Server, Client) {
+    let (server, mut client) = server();
+    client.ask("del nothing", ":0|");
+    let table = default_table(&server);
+    let write_nothing = || table.try_transaction(Order::Leader, |_| Ok::<_, WriteError>(()));
+    until("writes run locally", || write_nothing().is_ok());
+    (server, client)
+}
 
 /// Sends commands that each end with `;` in one packet.
 fn send_together(client: &mut Client, commands: &str) {
@@ -19,14 +33,14 @@ fn together(client: &mut Client, commands: &str) -> Vec<Value> {
 }
 
 fn one_by_one(client: &mut Client, commands: &str) -> Vec<Value> {
-    commands.split_terminator(';').map(|line| client.call(line)).collect()
+    commands.split_inclusive(';').flat_map(|command| together(client, command)).collect()
 }
 
 /// Checks that two fresh servers reply alike to `commands` in one packet, and one by one.
 #[track_caller]
 fn assert_same_replies(preparation: &str, commands: &str) {
     let replies = [together, one_by_one].map(|send| {
-        let (_server, mut client) = server();
+        let (_server, mut client) = leader();
         one_by_one(&mut client, preparation);
         send(&mut client, commands)
     });
@@ -44,10 +58,32 @@ fn a_batch_replies_as_its_commands_do_one_by_one() {
 }
 
 #[test]
+fn commands_about_the_connection_take_effect_inside_a_packet() {
+    let commands = "incr a;multi;incr a;get a;exec;incr a;select 1;incr a;reset;incr a;\
+        acl setuser ada on >secret ~* +@all;auth ada secret;incr a;acl setuser ada -incr;incr a;";
+    assert_same_replies("", commands);
+
+    let (_server, mut client) = leader();
+    send_together(&mut client, "incr a;client reply skip;incr a;incr a;quit;incr a;");
+    assert_eq!([(); 3].map(|()| client.reply()), [json!(1), json!(3), json!("OK")]);
+    client.expect_end();
+}
+
+#[test]
+fn a_protocol_error_follows_the_replies_of_the_commands_before_it() {
+    let (server, mut client) = leader();
+    client.send("incr a\r\nincr a\r\n*1\r\n+x\r\nincr a\r\n");
+    assert_eq!([client.reply(), client.reply()], [1, 2]);
+    assert!(client.line().starts_with("-ERR Protocol error"));
+    client.expect_end();
+    assert_eq!(server.connect().call("get a"), "2");
+}
+
+#[test]
 fn each_command_of_a_batch_needs_its_permissions() {
     let user = "acl setuser ada on >secret ~a* +@all -decr;auth ada secret;";
     assert_same_replies(user, "incr a;incr b;incr a;decr a;mset a 5 b 5;get a;get b;");
-    let (_server, mut client) = server();
+    let (_server, mut client) = leader();
     one_by_one(&mut client, "acl setuser ada on >secret ~a* +@all;");
     let replies = together(&mut client, "incr b;auth ada secret;incr b;incr a;");
     assert!(replies[2]["error"].as_str().unwrap().starts_with("NOPERM"), "{replies:?}");
@@ -67,7 +103,7 @@ fn a_failed_command_leaves_the_other_writes_of_its_batch_on_all_nodes() {
 
 #[test]
 fn a_batch_that_blocks_releases_the_lock_and_sends_its_earlier_replies() {
-    let (server, mut worker) = server();
+    let (server, mut worker) = leader();
     send_together(&mut worker, "incr n;blpop jobs 0;incr n;");
     assert_eq!(worker.reply(), 1);
     assert_eq!(together(&mut server.connect(), "incr n;rpush jobs a;"), [2, 1]);
@@ -76,7 +112,7 @@ fn a_batch_that_blocks_releases_the_lock_and_sends_its_earlier_replies() {
 
 #[test]
 fn a_pause_of_writes_stops_a_batch_at_its_first_write() {
-    let (server, mut client) = server();
+    let (server, mut client) = leader();
     let mut operator = server.connect();
     operator.ask("client pause 100000 write", "+OK|");
     send_together(&mut client, "get n;incr n;get n;");
@@ -88,7 +124,7 @@ fn a_pause_of_writes_stops_a_batch_at_its_first_write() {
 
 #[test]
 fn monitors_and_the_slow_log_see_each_command_of_a_batch() {
-    let (server, mut client) = server();
+    let (server, mut client) = leader();
     client.ask("config set slowlog-log-slower-than 0", "+OK|");
     together(&mut client, "set a 1;get a;incr a;");
     let logged = client.call("slowlog get 3");
@@ -104,7 +140,7 @@ fn monitors_and_the_slow_log_see_each_command_of_a_batch() {
 #[test]
 fn invalidations_keep_their_places_among_the_replies_of_a_batch() {
     let invalidation = |key| json!(["invalidate", [key]]);
-    let (server, mut client) = server();
+    let (server, mut client) = leader();
     one_by_one(&mut client, "hello 3;client tracking on;get a;");
     send_together(&mut client, "incr x;incr y;incr a;incr x;get a;incr y;incr a;incr x;");
     let expected = json!([1, 1, 1, invalidation("a"), 2, "1", 2, 2, invalidation("a"), 3]);
@@ -127,7 +163,7 @@ fn invalidations_keep_their_places_among_the_replies_of_a_batch() {
 
 #[test]
 fn batches_of_caching_clients_run_beside_other_writers() {
-    let server = Server::start(Settings::default());
+    let (server, _client) = leader();
     std::thread::scope(|scope| {
         for tracking in ["on", "on noloop", "on bcast prefix a"] {
             let mut client = server.connect();
@@ -152,33 +188,28 @@ fn put(batch: &mut TransactionBatch<'_>, key: &[u8], fails: bool) -> bool {
     matches!(outcome, Ok(LocalOutcome::Committed(Some(_), ())))
 }
 
-fn default_table(node: &Node) -> RawTable {
-    until("the table is open", || node.raw_table("default").is_some_and(|it| it.is_writable()));
-    node.raw_table("default").unwrap()
-}
-
 #[test]
 fn a_transaction_batch_locks_at_its_first_write_and_commits_each_alone() {
-    let server = Server::start(Settings::default());
-    let table = default_table(&server.node);
+    let (server, _client) = leader();
+    let table = default_table(&server);
     let mut batch = table.transactions();
     assert!(!batch.read(|at| at.exists(b"a")) && !batch.is_locked());
     assert!(put(&mut batch, b"a", false) && !put(&mut batch, b"b", true) && batch.is_locked());
     assert!(batch.read(|at| at.exists(b"a") && !at.exists(b"b")) && batch.is_locked());
     assert!(table.get(b"a").is_some(), "readers see a commit before the batch has ended");
     drop(batch);
-    table.insert(b"c", b"1", None).unwrap();
+    assert!(put(&mut table.transactions(), b"c", false), "the lock is free again");
 }
 
 #[test]
 fn a_transaction_batch_reads_the_clock_again_only_after_a_foreign_write() {
-    let server = Server::start(Settings::default());
-    let table = default_table(&server.node);
+    let (server, _client) = leader();
+    let table = default_table(&server);
     let now = |transaction: &mut Transaction<'_>| transaction.now();
     let mut batch = table.transactions();
     let first = batch.read(now);
     until("the clock has moved", || table.look(now) > first);
     assert_eq!(batch.read(now), first);
-    table.insert(b"a", b"1", None).unwrap();
+    assert!(put(&mut table.transactions(), b"a", false));
     assert!(batch.read(now) > first);
 }

@@ -24,7 +24,7 @@ use crate::page::{Address, Anchor, Kind, RowRef};
 use crate::record::Gone;
 use std::slice;
 use tombolo_core::{Entry, EntryRef, Millis};
-use tombolo_data::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
+use tombolo_data::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally, TallySavepoint};
 
 /// Memory of a large collection beside its shelves and its key, in bytes.
 const OVERHEAD: usize = 400;
@@ -47,6 +47,20 @@ pub(crate) struct Large {
     reach: Option<Box<Reach>>,
     /// Bytes of the leaves that were replaced while a clone had them, since they were last taken.
     copied: usize,
+}
+
+/// The bounds of a large collection before an edit. An edit only widens them, so writing the old
+/// versions back does not restore them.
+///
+/// For example, node A undoes its write A.8 to a hash, and then deletes the hash. If the tally
+/// still reached A.8, the range tombstone would name a write that nobody has made, and the commit
+/// would have to visit every field to narrow it. Likewise, the time of an undone write would make
+/// [`Large::settle`] visit every member of a collection that has expired.
+#[derive(Clone, Copy)]
+pub(crate) struct Bounds {
+    oldest: Millis,
+    newest: Millis,
+    tally: TallySavepoint,
 }
 
 impl Default for Large {
@@ -125,6 +139,31 @@ impl Large {
 
     pub(super) fn tally(&self) -> &Tally {
         &self.tally
+    }
+
+    /// Returns the bounds before an edit that adds `new`.
+    #[inline]
+    pub(super) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Bounds {
+        Bounds { oldest: self.oldest, newest: self.newest, tally: self.tally.savepoint(new) }
+    }
+
+    /// Restores the bounds from before an edit, after that edit and all later ones were undone.
+    pub(super) fn restore(&mut self, bounds: Bounds) {
+        self.oldest = bounds.oldest;
+        self.newest = bounds.newest;
+        self.tally.roll_back(bounds.tally);
+    }
+
+    /// Builds the tally anew from the events. Takes time in proportion to their number.
+    pub(super) fn recount(&mut self) {
+        let mut tally = Tally::default();
+        let mut count = |member: RowRef<'_, '_>| {
+            for row in member.rows().filter(|row| !row.is_derived()) {
+                with_event(row, |part, event| tally.add(part, event));
+            }
+        };
+        self.shelves.iter().for_each(|shelf| shelf.rows().all(&mut count).for_each(drop));
+        self.tally = tally;
     }
 
     /// Memory of the collection without its key, in bytes.

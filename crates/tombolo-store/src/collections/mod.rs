@@ -24,6 +24,7 @@ pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
 pub(crate) use bag_view::BagView;
 pub(crate) use cleared::Cleared;
 pub use collection::Collection;
+pub(crate) use large::Bounds;
 pub(crate) use open::{Closed, OpenCollection};
 pub(crate) use small::edit as edit_small;
 pub use stored::Parts;

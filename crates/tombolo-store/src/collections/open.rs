@@ -9,7 +9,7 @@
 
 use super::cleared::Cleared;
 use super::collection::Collection;
-use super::large::Large;
+use super::large::{Bounds, Large};
 use super::small::{self, Small};
 use super::stored::{Changed, Slot, Standing};
 use crate::page::Address;
@@ -108,6 +108,23 @@ impl OpenCollection {
             Some((record, None)) => Small::of(record).rows(address.kind).events(&address, see),
             None => {}
         }
+    }
+
+    /// Returns the bounds before an edit that adds `new`. A small collection has none.
+    #[inline]
+    pub(crate) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Option<Bounds> {
+        Some(self.parts()?.1?.bounds(new))
+    }
+
+    /// Restores the bounds from before an edit that was just undone.
+    pub(crate) fn restore(&mut self, bounds: Bounds) {
+        self.large.iter_mut().for_each(|large| Arc::make_mut(large).restore(bounds));
+    }
+
+    /// Does the work of [`OpenCollection::restore`] after edits of a small collection were undone.
+    /// The collection may have become large since, but has only the rows of a small one again.
+    pub(crate) fn recount(&mut self) {
+        self.large.iter_mut().for_each(|large| Arc::make_mut(large).recount());
     }
 
     /// Removes the versions `gone` of the record `part`, and adds `new`.

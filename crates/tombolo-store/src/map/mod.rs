@@ -115,10 +115,14 @@ impl<T> Deref for Ref<'_, T> {
 fn near<'a, T: Keyed + 'a>(
     mut items: impl Iterator<Item = Ref<'a, T>>,
 ) -> impl Iterator<Item = Ref<'a, T>> {
-    let mut near = Vec::with_capacity(TOUCHED);
+    let mut near = Vec::new();
     iter::from_fn(move || {
         if near.is_empty() {
-            near.extend(items.by_ref().take(TOUCHED));
+            // Most steps of a walk over a small map are empty, and must not allocate.
+            let first = items.next()?;
+            near.reserve(TOUCHED);
+            near.push(first);
+            near.extend(items.by_ref().take(TOUCHED - 1));
             std::hint::black_box(near.iter().fold(0, |all, item| all ^ item.key().len()));
         }
         near.pop()
@@ -226,8 +230,9 @@ impl<T: Keyed> Map<T> {
             if !may_go_on(passed) {
                 return None;
             }
-            next = step.next.or((!wrapped).then_some(0));
-            wrapped |= step.next.is_none();
+            let following = step.next.filter(|next| *next < POSITIONS);
+            next = following.or((!wrapped).then_some(0));
+            wrapped |= following.is_none();
         }
         None
     }

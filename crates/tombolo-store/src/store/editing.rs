@@ -21,6 +21,7 @@ use super::open_keys::{Before, Journal, OpenKey, Undo, append};
 use super::totals::KeyTotals;
 use crate::collections::{Closed, OpenCollection};
 use crate::record::{Gone, Rare, Record};
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::atomic::Ordering;
 use tombolo_core::{EntryRef, Millis, Takes};
@@ -83,13 +84,14 @@ impl ConcurrentStore {
         let record_bytes = append(bytes, record);
         let before = if let Some(part) = part {
             let first = versions.len();
+            let bounds = open.collection.bounds(new.as_ref());
             let mut save = |old: EntryRef<'_>| {
                 let value = old.value.map(|value| append(bytes, value));
                 versions.push((EntryRef { value: None, ..old }, value));
                 takes(old)
             };
             open.collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
-            Before::Versions(first..versions.len())
+            Before::Versions(first..versions.len(), bounds)
         } else {
             let after =
                 Record::replaced(record, open.string.as_ref(), &mut Gone::Chosen(takes), new);
@@ -124,11 +126,12 @@ impl ConcurrentStore {
     /// Does [`Store::roll_back`](tombolo_core::Store::roll_back).
     pub(super) fn undo_edits(&mut self, savepoint: usize) {
         let Journal { edits, versions, bytes } = &mut self.edits.journal;
+        let mut small_keys = BTreeSet::new();
         for Undo { key, record, before, .. } in edits.drain(savepoint..).rev() {
             let open = &mut self.edits.keys[key];
             match before {
                 Before::String(string) => open.string = string,
-                Before::Versions(saved) => {
+                Before::Versions(saved, bounds) => {
                     let part =
                         PartKey::parse(&bytes[record.clone()]).expect("it was parsed before");
                     let mut restored = versions.drain(saved).map(|(version, value)| EntryRef {
@@ -140,10 +143,15 @@ impl ConcurrentStore {
                     for sibling in restored {
                         open.collection.edit(part, &mut Gone::These(&[]), Some(sibling), cleared);
                     }
+                    match bounds {
+                        Some(bounds) => open.collection.restore(bounds),
+                        None => _ = small_keys.insert(key),
+                    }
                 }
             }
             bytes.truncate(record.start);
         }
+        small_keys.into_iter().for_each(|key| self.edits.keys[key].collection.recount());
     }
 
     /// Does [`Store::commit`](tombolo_core::Store::commit) for a direct transaction.

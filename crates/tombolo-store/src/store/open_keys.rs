@@ -3,7 +3,7 @@
 //! `editing.rs` explains how they are used. A key that was only read is closed when the next one is
 //! opened, so only changed keys make their readers wait until the commit.
 
-use crate::collections::OpenCollection;
+use crate::collections::{Bounds, OpenCollection};
 use crate::map::Writer;
 use crate::record::Record;
 use hashbrown::HashTable;
@@ -65,8 +65,8 @@ pub(super) struct Undo {
 
 pub(super) enum Before {
     String(Option<Record>),
-    /// The versions of a collection's record.
-    Versions(Range<usize>),
+    /// The versions of a collection's record, and the bounds of the collection if it was large.
+    Versions(Range<usize>, Option<Bounds>),
 }
 
 /// Appends `piece` to `bytes`, and returns its range there.

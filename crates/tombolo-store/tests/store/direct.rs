@@ -63,21 +63,24 @@ impl Database {
         database
     }
 
-    /// Runs a transaction, which must stay direct.
-    fn try_write(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> Done) -> Done {
+    fn writer<'w>(&'w mut self, outbox: &'w mut NoPeers) -> Writer<'w, 'w, ConcurrentStore> {
         self.now = Millis(self.now.0 + 1);
-        let mut writer = Writer {
+        Writer {
             table: &mut self.table,
             keyspace: &mut self.keyspace,
             records: &self.reader,
             neighbours: &(),
-            outbox: &mut NoPeers,
+            outbox,
             now: self.now,
             pressure: Pressure::None,
             room: usize::MAX,
             has_stalled: false,
-        };
-        let done = writer.transact(Order::Table, |at| {
+        }
+    }
+
+    /// Runs a transaction, which must stay direct.
+    fn try_write(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> Done) -> Done {
+        let done = self.writer(&mut NoPeers).transact(Order::Table, |at| {
             let done = run(at);
             assert!(at.is_direct());
             done
@@ -158,6 +161,42 @@ fn check_rollback(fields: usize) {
         at.delete(b"text").map(drop)
     });
     assert_eq!((database.reader.keys(), database.reader.bytes()), (0, 0));
+}
+
+/// Undoes writes to a hash, one of which makes it large. The range tombstone that would delete the
+/// hash must not name them.
+fn check_reach_after_rollback(fields: usize) {
+    let mut database = Database::new();
+    database.write(|at| put_fields(at, b"hash", fields, &[1; 64]));
+    let undone = database.try_write(|at| {
+        at.put(b"text", b"new", None)?;
+        put_fields(at, b"hash", 2, b"new")?;
+        put_fields(at, b"hash", 1, &LONG)?;
+        Err(TransactionError::Halted)
+    });
+    assert!(undone.is_err());
+    let hash = database.reader.collection(b"hash", NOW).unwrap();
+    let reach = hash.tally().expect("the hash is large").reach();
+    let last: Vec<u64> = reach.dots().map(|dot| dot.seq).collect();
+    assert_eq!(last, [database.table.last_written()]);
+}
+
+#[test]
+fn a_rollback_restores_the_reach_of_a_collection() {
+    // The first hash is small, but has too many bytes to become small again.
+    check_reach_after_rollback(20);
+    check_reach_after_rollback(LARGE);
+}
+
+#[test]
+fn a_survey_does_not_wait_for_its_own_transaction() {
+    let mut database = Database::filled(LARGE);
+    let mut outbox = NoPeers;
+    let done = database.writer(&mut outbox).transact(Order::Table, |at| {
+        put_fields(at, b"hash", 1, b"new")?;
+        Ok::<_, TransactionError>(at.has_parts(b"hash"))
+    });
+    assert!(done.unwrap().unwrap().0);
 }
 
 fn check_snapshot(fields: usize) {

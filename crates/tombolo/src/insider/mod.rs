@@ -133,6 +133,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         ),
         ("topics", Lane::Topics, message(Message::Ack { table: TableId::of("t"), seq: 1 })),
     ];
+    let insiders = nonsense.len();
     for (name, lane, frame) in nonsense {
         let mut insider = Insider::link(&a, name).await.unwrap();
         insider.send(lane, |out| out.extend_from_slice(&frame)).await;
@@ -146,7 +147,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
-    assert_eq!(a.status().nodes.len(), 2 + 8, "nobody was made up");
+    assert_eq!(a.status().nodes.len(), 2 + insiders, "nobody was made up");
     let receipt = table.insert(b"key", b"value", None).unwrap();
     let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
