@@ -254,14 +254,14 @@ impl<S: Store> Content<S> {
         }
     }
 
-    /// Completes the pending writes of a direct transaction, and passes each to `wrote`.
+    /// Completes the pending writes of a direct transaction, and passes their ops to `wrote`.
     #[inline]
-    pub fn commit_pending(&mut self, mut wrote: impl FnMut(&[u8], Option<&[u8]>, &Written<'_>)) {
+    pub fn commit_pending(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
         // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
         let Content { replica, renewals, .. } = self;
-        replica.commit_pending(|replica, key, event| {
-            renewals.on_event(key, event, replica);
-            wrote(key, event.value, &replica.written(event));
+        replica.commit_pending(|replica, op| {
+            renewals.on_event(op.key, &op.entry, replica);
+            wrote(op);
         });
     }
 

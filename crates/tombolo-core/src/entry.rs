@@ -55,11 +55,13 @@ pub struct EntryRef<'a> {
 
 impl EntryRef<'_> {
     /// The process that the record belongs to (rule 10).
+    #[inline]
     pub fn owner(&self) -> Incarnation {
         self.mark.owner.unwrap_or(self.dot.origin)
     }
 
     /// Returns true if the entry has a value that has not expired at `now`.
+    #[inline]
     pub fn is_visible(&self, now: Millis) -> bool {
         self.value.is_some() && self.expires.is_none_or(|at| now < at)
     }
@@ -72,6 +74,7 @@ impl EntryRef<'_> {
     }
 
     /// The write that created the value: this event itself, unless the event is a renewal.
+    #[inline]
     pub fn original(&self) -> Original {
         self.mark.original.unwrap_or(Original { stamp: self.stamp, origin: self.dot.origin })
     }
@@ -194,6 +197,7 @@ pub enum Change<'a> {
 
 impl<'a> Change<'a> {
     /// The value that the key holds after the change.
+    #[inline]
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
             Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),

@@ -68,6 +68,7 @@ fn hash_of(name: &str) -> u64 {
 }
 
 /// Spreads the bits of `x` over the whole word (the finaliser of SplitMix64).
+#[inline]
 pub(crate) fn mix(x: u64) -> u64 {
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

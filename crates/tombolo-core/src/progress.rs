@@ -138,6 +138,7 @@ impl Peers {
     }
 
     /// Returns true while a linked peer may have another leader.
+    #[inline]
     pub(crate) fn has_merging_peers(&self) -> bool {
         self.has_merging_peers
     }
@@ -148,6 +149,7 @@ impl Peers {
     }
 
     /// The peers in other sites of a zonal table.
+    #[inline]
     pub fn far(&self) -> &BTreeSet<Incarnation> {
         &self.far
     }
@@ -158,6 +160,7 @@ impl Peers {
     }
 
     /// The writes that a peer may get only by a sync, behind later ops.
+    #[inline]
     pub fn gap(&self) -> &VersionVector {
         &self.gap
     }

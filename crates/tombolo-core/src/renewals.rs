@@ -79,6 +79,18 @@ impl Renewals {
     #[inline]
     pub fn on_event<S: Store>(&mut self, key: &[u8], event: &EntryRef<'_>, replica: &Replica<S>) {
         let Some(original) = event.mark.original.filter(|_| !self.is_held) else { return };
+        self.on_event_with_original(key, event, original, replica);
+    }
+
+    /// Notes a renewal or a delete of the value that the write `original` has made.
+    #[inline(never)]
+    fn on_event_with_original<S: Store>(
+        &mut self,
+        key: &[u8],
+        event: &EntryRef<'_>,
+        original: Original,
+        replica: &Replica<S>,
+    ) {
         // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
         if replica.store().may_hide_others(key) {
             return;

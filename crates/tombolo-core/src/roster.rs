@@ -18,6 +18,7 @@ pub struct Roster {
 
 impl Roster {
     /// Returns true if a process was forgotten, which may be running on another island.
+    #[inline]
     pub fn has_forgotten(&self) -> bool {
         self.may_run.len() >= usize::from(self.members)
     }

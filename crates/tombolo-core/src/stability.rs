@@ -81,6 +81,7 @@ impl Stability {
     }
 
     /// The other members of the cluster.
+    #[inline]
     pub fn members(&self) -> &BTreeSet<Incarnation> {
         &self.members
     }

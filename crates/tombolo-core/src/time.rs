@@ -11,6 +11,7 @@ impl Millis {
     }
 
     /// Returns true if this time is so far after `now` that it must come from a wrong clock.
+    #[inline]
     pub fn is_far_after(self, now: Millis) -> bool {
         self.since(now) > 60_000
     }
@@ -30,6 +31,7 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// The wall-clock part of the stamp.
+    #[inline]
     pub fn millis(self) -> Millis {
         Millis(self.0 >> 16)
     }

@@ -102,7 +102,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     }
 
     /// Returns the conditions for a transaction that begins now.
-    #[inline]
+    #[inline(always)]
     pub fn start(&mut self) -> Start {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);

@@ -11,8 +11,8 @@
 //!   staged, because they lack the lock or the dots.
 //!
 //! The code of the data types is the same for both. For example, `INCR hits` reads the key through
-//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::write`]. These
-//! two pass the call on to [`Direct`] or to the change list.
+//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::put_part`].
+//! These two pass the call on to [`Direct`] or to the change list.
 //!
 //! `transact.rs` begins and commits direct transactions, and falls back to staging.
 //!
@@ -23,7 +23,7 @@ use crate::encoding::{Lifetime, PartKey, Role};
 use crate::lifetimes;
 use crate::records::Collection;
 use crate::slots::{Reusable, Slots};
-use crate::transaction::Transaction;
+use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{self, Writes};
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
 
@@ -37,6 +37,9 @@ pub trait OpenKeys: Store {
     /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
     /// commit. Asking for the same key again needs no lookup.
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+
+    /// Returns only the collection of [`OpenKeys::open`].
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
 
     /// Notes that a client has read the string under `key`, for eviction.
     fn note_use_of_string(&mut self, key: &[u8]);
@@ -56,6 +59,7 @@ pub struct KeyView<'a> {
 /// A table during a direct transaction, without the type of its store.
 trait DirectTable {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
     fn write(&mut self, now: Millis, record: &[u8], change: Change<'_>)
@@ -76,6 +80,10 @@ pub(crate) struct OpenTable<'t, S: Store> {
 impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
         self.table.store_mut().open(key, now)
+    }
+
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        self.table.store_mut().open_collection(key, now)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -107,10 +115,15 @@ impl<S: Store> OpenTable<'_, S> {
     #[inline]
     fn abort_if_open(&mut self) {
         if std::mem::take(&mut self.is_open) {
-            self.table.roll_back(Savepoint::default());
-            self.table.commit_direct(|_, _, _| ());
+            abort(self.table);
         }
     }
+}
+
+#[cold]
+fn abort<S: Store>(table: &mut Table<S>) {
+    table.roll_back(Savepoint::default());
+    table.commit_direct(|_| ());
 }
 
 impl<S: Store> Drop for OpenTable<'_, S> {
@@ -182,6 +195,13 @@ impl<'a> Direct<'a> {
         self.table.open(key, now)
     }
 
+    /// Returns only the collection of [`Direct::open`].
+    #[inline]
+    pub(crate) fn collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        self.has_opened = true;
+        self.table.open_collection(key, now)
+    }
+
     /// Notes that a client has read the string under `key`, for eviction.
     pub(crate) fn note_use_of_string(&mut self, key: &[u8]) {
         self.table.note_use_of_string(key);
@@ -208,7 +228,7 @@ impl<'a> Direct<'a> {
             view.string.into_iter().for_each(see);
             return if view.has_siblings { Err(NeedsStaging) } else { Ok(()) };
         };
-        self.open(part.key, now);
+        self.collection(part.key, now);
         let store = self.table.store();
         let has_markers = !store.clear_markers().is_empty();
         let mut versions = 0;
@@ -222,55 +242,84 @@ impl<'a> Direct<'a> {
         Ok(())
     }
 
-    /// Writes `record`, which is `part` if it belongs to a collection.
+    /// Writes the string under `key`.
     ///
     /// # Errors
     ///
     /// [`NeedsStaging`]. The caller must call [`Transaction::stage`].
     #[inline]
-    pub(crate) fn write(
+    pub(crate) fn write_string(
         &mut self,
         now: Millis,
-        (record, part): (&[u8], Option<PartKey<'_>>),
+        key: &[u8],
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        self.admit(key.len(), change.value())?;
+        self.table.write(now, key, change)
+    }
+
+    /// Writes a record of a collection.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`]. The caller must call [`Transaction::stage`].
+    #[inline]
+    pub(crate) fn write_part(
+        &mut self,
+        now: Millis,
+        part: PartKey<'_>,
         mut change: Change<'_>,
     ) -> Result<(), NeedsStaging> {
         let value = change.value();
-        let size = writes::OVERHEAD + record.len() + value.map_or(0, <[u8]>::len);
-        self.free_bytes = self.free_bytes.checked_sub(size).ok_or(NeedsStaging)?;
-        self.has_opened = true;
-        if let Some(part) = part {
-            match part.role {
-                Role::Cleared => return Err(NeedsStaging),
-                Role::Lifetime => change = self.dated(now, (record, part.key), change),
-                _ if self.repeats_lifetimes && value.is_some() && self.expires(part.key, now) => {
-                    return Err(NeedsStaging);
-                }
-                _ => {}
+        self.admit(part.encoded_length(), value)?;
+        part.encode(&mut self.buffers.record);
+        match part.role {
+            Role::Cleared => return Err(NeedsStaging),
+            Role::Lifetime => change = self.dated(now, part.key, change),
+            _ if self.repeats_lifetimes && value.is_some() && self.expires(part.key, now) => {
+                return Err(NeedsStaging);
             }
-            if writes::may_leave_garbage(part, value)
-                && self.buffers.shrunk.find(part.key).is_none()
-            {
-                self.buffers.shrunk.push(part.key);
-            }
+            _ => {}
         }
-        self.table.write(now, record, change)
+        if writes::may_leave_garbage(part, value) {
+            self.note_shrunk(part.key);
+        }
+        self.table.write(now, &self.buffers.record, change)
     }
 
+    /// Checks that the transaction may write `value` to a record whose key has this length.
+    #[inline]
+    fn admit(&mut self, key_length: usize, value: Option<&[u8]>) -> Result<(), NeedsStaging> {
+        if self.must_restart() {
+            return Err(NeedsStaging);
+        }
+        let size = writes::OVERHEAD + key_length + value.map_or(0, <[u8]>::len);
+        self.free_bytes = self.free_bytes.checked_sub(size).ok_or(NeedsStaging)?;
+        self.has_opened = true;
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn note_shrunk(&mut self, key: &[u8]) {
+        if self.buffers.shrunk.find(key).is_none() {
+            self.buffers.shrunk.push(key);
+        }
+    }
+
+    #[inline(never)]
     fn expires(&mut self, key: &[u8], now: Millis) -> bool {
-        let lifetime = self.open(key, now).collection.and_then(Collection::lifetime);
+        let lifetime = self.collection(key, now).and_then(Collection::lifetime);
         lifetime.and_then(Lifetime::expires).is_some()
     }
 
     /// Gives a new lifetime its birth, as [`lifetimes::date`] does at the commit of staged writes.
-    fn dated<'c>(
-        &mut self,
-        now: Millis,
-        (record, key): (&[u8], &[u8]),
-        change: Change<'c>,
-    ) -> Change<'c> {
+    /// The buffer must have the key of the lifetime's record.
+    #[inline(never)]
+    fn dated<'c>(&mut self, now: Millis, key: &[u8], change: Change<'c>) -> Change<'c> {
         let Change::Put { value, expires, .. } = change else { return change };
-        let oldest = self.open(key, now).collection.and_then(Collection::oldest);
+        let oldest = self.collection(key, now).and_then(Collection::oldest);
         let me = self.me;
+        let record = &self.buffers.record;
         let original = Some(lifetimes::birth(self.table.store(), record, oldest, now, me));
         Change::Renew { value, expires, owner: me, original }
     }
@@ -326,6 +375,13 @@ impl Transaction<'_> {
         if let Some(spent) = self.direct.as_ref().and_then(|direct| direct.restart) {
             self.meter.iter().for_each(|meter| meter.rewind(spent));
         }
+    }
+
+    /// Does [`Transaction::finish`] without moving the transaction.
+    #[cold]
+    pub(crate) fn take_draft(&mut self) -> Box<Draft> {
+        let spent = Transaction::new(self.records, Start { room: None, ..self.start });
+        Box::new(std::mem::replace(self, spent).finish())
     }
 
     #[cold]

@@ -66,7 +66,7 @@ impl Facts {
 }
 
 /// Charges `meter` for the visit of a member, and returns the member.
-#[inline]
+#[inline(always)]
 pub(crate) fn charge_visit<'m>(
     member: Option<Member<'m>>,
     meter: Option<&Meter>,
@@ -121,7 +121,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         let is_written = self.transaction.writes.as_ref().is_some_and(|it| it.concern(key));
         let mut facts = Ok(Facts::default());
         let mut snapshot = None;
-        let mut see = |string: Option<EntryRef<'_>>, found: Option<Found<'_>>| {
+        let mut see = |string: Option<&EntryRef<'_>>, found: Option<Found<'_>>| {
             facts = Facts::of(of, string.is_some(), found.as_ref().map(Found::get));
             if let Some(Found::Shared(found)) = found {
                 snapshot = Some(found);
@@ -129,7 +129,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         };
         if is_written {
             let found = self.transaction.collection_lagging(key, lagging);
-            let see = &mut |string: Option<EntryRef<'_>>, found: Option<_>, _: Option<&Meter>| {
+            let see = &mut |string: Option<&EntryRef<'_>>, found: Option<_>, _: Option<&Meter>| {
                 see(string, found.map(Found::Shared));
             };
             self.transaction.read_string_beside(key, found, see);
@@ -158,7 +158,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
         let Transaction { direct, start, meter, .. } = &mut *self.transaction;
         let found = match direct {
-            Some(direct) => direct.open(self.key, start.now).collection,
+            Some(direct) => direct.collection(self.key, start.now),
             None => self.snapshot.as_ref().and_then(Option::as_deref),
         };
         (found, meter.as_ref())
@@ -208,27 +208,53 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// The member with this name, with all writes so far.
     pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
-        self.read_if(State::Stale)?;
-        self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
-        let part = self.part(name);
         let offset = self.transaction.offset();
         let now = self.transaction.start.now;
-        let writes = self.transaction.writes.as_mut().filter(|_| self.state == State::Written);
-        let is_pending = writes.is_some_and(|writes| {
+        let member = self.find(name)?.filter(|member| member.is_visible(now));
+        Ok(member.map(|member| member.with_offset(offset)))
+    }
+
+    /// Returns the position of the member with this name, if [`Editor::get`] would return it.
+    #[inline]
+    fn position_of(&mut self, name: &[u8]) -> Done<Option<u64>> {
+        let now = self.transaction.start.now;
+        let member = self.find(name)?;
+        Ok(member.as_ref().filter(|member| member.is_visible(now)).map(|member| member.position))
+    }
+
+    /// Does [`Editor::get`], but also returns a member that has expired.
+    // Inlined, because a member is large, and most callers need only one of its fields.
+    #[inline(always)]
+    fn find<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
+        self.read_if(State::Stale)?;
+        self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
+        if self.state == State::Written
+            && self.transaction.writes.is_some()
+            && self.is_pending(name)
+        {
+            return Ok(self.pending(name));
+        }
+        let (found, meter) = self.found();
+        charge_visit(found.and_then(|found| found.get(name)), meter)
+    }
+
+    /// Returns true if the change list has a write of the member that the snapshot lacks. Leaves
+    /// the key of the member's record in the list's buffer.
+    #[inline(never)]
+    fn is_pending(&mut self, name: &[u8]) -> bool {
+        let part = self.part(name);
+        self.transaction.writes.as_mut().is_some_and(|writes| {
             part.encode(&mut writes.scratch);
             writes.pending(&writes.scratch).is_some()
-        });
-        let member = if is_pending {
-            let written =
-                self.transaction.writes.as_ref().and_then(|it| it.pending(&it.scratch)?);
-            written.map(|EntryRef { value, expires, .. }| {
-                Member::new(self.of, name.into(), value.unwrap_or_default().into(), expires)
-            })
-        } else {
-            let (found, meter) = self.found();
-            charge_visit(found.and_then(|found| found.get(name)), meter)?
-        };
-        Ok(member.filter(|member| member.is_visible(now)).map(|it| it.with_offset(offset)))
+        })
+    }
+
+    /// Returns the member for which [`Editor::is_pending`] has just returned true.
+    #[inline(never)]
+    fn pending<'e>(&'e self, name: &'e [u8]) -> Option<Member<'e>> {
+        let writes = self.transaction.writes.as_ref()?;
+        let EntryRef { value, expires, .. } = writes.pending(&writes.scratch)??;
+        Some(Member::new(self.of, name.into(), value.unwrap_or_default().into(), expires))
     }
 
     /// Returns the position for a new member.
@@ -256,7 +282,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Done<bool> {
-        let known = self.get(name)?.map(|member| member.position);
+        let known = self.position_of(name)?;
         let position = known.unwrap_or_else(|| self.next_position(name));
         self.put(name, &self.of.stored(position, value), expires)?;
         Ok(known.is_none())
@@ -277,7 +303,7 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Removes a member. Returns true if it was there.
     pub(crate) fn remove(&mut self, name: &[u8]) -> Done<bool> {
-        let was_there = self.get(name)?.is_some();
+        let was_there = self.position_of(name)?.is_some();
         if was_there {
             self.remove_known(name)?;
         }
@@ -478,23 +504,36 @@ impl Increment {
         (writer, members): (Incarnation, u16),
         unique: &mut u64,
     ) -> Option<Bytes<'c>> {
-        let Increment { by, before, after, own } = self;
         let base = found.and_then(|found| {
             found.sums(name, &mut |stored| {
-                let name = stored.key().name;
-                let mut sum = stored.entry().value.and_then(Sum::parse).unwrap_or_default();
-                debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
-                *before = Some(before.unwrap_or_default() + sum.total().unwrap_or_default());
-                if own.is_none() && Sum::writer(name) == writer {
-                    sum = sum.increased(*by, unique_above(unique, sum.version()), members);
-                    *own = Some((Bytes::copied(name), sum.to_bytes()));
-                }
-                *after = *after + sum.total().unwrap_or_default();
+                Sum::with_parsed_or_empty(
+                    stored.entry().value,
+                    #[inline(always)]
+                    |sum| self.add_sum(stored.key().name, sum, (writer, members), unique),
+                );
             })
         });
-        if own.is_none() {
-            *after = *after + *by;
+        if self.own.is_none() {
+            self.after = self.after + self.by;
         }
         base
+    }
+
+    /// Does [`Increment::add_to`] for the sum with this name.
+    #[inline(always)]
+    fn add_sum(
+        &mut self,
+        name: &[u8],
+        mut sum: Sum,
+        (writer, members): (Incarnation, u16),
+        unique: &mut u64,
+    ) {
+        debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
+        self.before = Some(self.before.unwrap_or_default() + sum.total().unwrap_or_default());
+        if self.own.is_none() && Sum::writer(name) == writer {
+            sum = sum.increased(self.by, unique_above(unique, sum.version()), members);
+            self.own = Some((Bytes::copied(name), sum.to_bytes()));
+        }
+        self.after = self.after + sum.total().unwrap_or_default();
     }
 }

@@ -37,7 +37,7 @@ pub fn fold(
     }
     // An entry has the table's time, so the offset does not matter.
     show(
-        part.is_none().then_some(entry),
+        part.is_none().then_some(&entry),
         found.map(Found::Shared),
         now,
         ClockOffset::NONE,
@@ -93,5 +93,5 @@ pub fn value<R>(
     offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    show(string, collection.map(Found::Shared), now, offset, look)
+    show(string.as_ref(), collection.map(Found::Shared), now, offset, look)
 }

@@ -18,7 +18,7 @@ enum Ending<R> {
     /// The transaction has stayed direct, and is committed. It has the number of its last write.
     Committed(R, Option<u64>),
     /// The transaction has become a staged one, and waits for its commit.
-    Staged(R, Draft),
+    Staged(R, Box<Draft>),
     /// The transaction has to run again, as a staged one.
     Restart,
 }
@@ -44,15 +44,28 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         if let Err(refusal) = self.may_write(order) {
             return Ok(Err(refusal));
         }
-        let (result, draft) = match self.run_direct(&mut run)? {
-            Ending::Committed(result, last) => return Ok(Ok((result, last))),
-            Ending::Staged(result, draft) => (result, draft),
-            Ending::Restart => {
-                let mut transaction = self.begin();
-                (run(&mut transaction)?, transaction.finish())
-            }
-        };
-        Ok(self.commit_for(draft, None).map(|last| (result, last)))
+        match self.run_direct(&mut run)? {
+            Ending::Committed(result, last) => Ok(Ok((result, last))),
+            Ending::Staged(result, draft) => Ok(self.commit_staged(draft).map(|it| (result, it))),
+            Ending::Restart => self.run_staged(&mut run),
+        }
+    }
+
+    // The staged ways are out of line, to keep their drafts off the stack of direct transactions.
+    #[inline(never)]
+    fn run_staged<R, E>(
+        &mut self,
+        run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
+        let mut transaction = self.begin();
+        let result = run(&mut transaction)?;
+        Ok(self.commit_for(transaction.finish(), None).map(|last| (result, last)))
+    }
+
+    #[inline(never)]
+    #[allow(clippy::boxed_local, reason = "moving the draft out is the work to keep out of line")]
+    fn commit_staged(&mut self, draft: Box<Draft>) -> Result<Option<u64>, Refusal> {
+        self.commit_for(*draft, None)
     }
 
     /// Returns true if no write has to ask for memory, or for the decision of a conflict function.
@@ -72,47 +85,57 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return Ok(Ending::Restart);
         }
         let start = self.start();
+        let now = start.now;
         let repeats_lifetimes = !start.leads_all || self.table.may_overtake_any();
         self.keyspace.buffers.shrunk.truncate(0);
         let mut table = OpenTable { table: self.table, is_open: true };
         let buffers = &mut self.keyspace.buffers;
         let direct = Direct::new(&mut table, buffers, start.writer, self.room, repeats_lifetimes);
-        let mut transaction = Transaction::direct(self.records, start, direct);
-        let result = run(&mut transaction);
-        match transaction.direct.as_ref().map(Direct::must_restart) {
-            None => return Ok(Ending::Staged(result?, transaction.finish())),
-            Some(true) => {
-                transaction.rewind_meter();
-                return Ok(Ending::Restart);
+        // The transaction is large, so it is dropped where it lies, and never moved.
+        let (result, unique) = {
+            let mut transaction = Transaction::direct(self.records, start, direct);
+            let result = run(&mut transaction);
+            match transaction.direct.as_ref().map(Direct::must_restart) {
+                None => return Ok(Ending::Staged(result?, transaction.take_draft())),
+                Some(true) => {
+                    transaction.rewind_meter();
+                    return Ok(Ending::Restart);
+                }
+                Some(false) => (result?, transaction.start.unique),
             }
-            Some(false) => {}
-        }
-        let result = result?;
-        let unique = transaction.start.unique;
-        drop(transaction);
+        };
         table.is_open = false;
         drop(table);
         self.keyspace.unique = unique;
-        Ok(Ending::Committed(result, self.commit_direct(start.now)))
+        Ok(Ending::Committed(result, self.commit_direct(now)))
     }
 
     /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
     #[inline(never)]
     fn commit_direct(&mut self, now: Millis) -> Option<u64> {
-        let Writer { table, keyspace, outbox, .. } = self;
-        for (key, ()) in keyspace.buffers.shrunk.iter() {
-            keyspace.cleaner.note(key, table.store_mut().open(key, now).collection, now);
+        if self.keyspace.buffers.shrunk.len() > 0 {
+            self.note_garbage(now);
         }
+        let Writer { table, keyspace, outbox, .. } = self;
         keyspace.buffers.record.reset();
         let mut last = None;
         let mut count = 0;
-        table.commit_direct(|record, value, written| {
-            keyspace.note_write(record, value, written.dot.seq);
-            outbox.add(&written.op(record, value, None));
-            last = Some(written.dot.seq);
+        table.commit_direct(|op| {
+            keyspace.note_write(op.key, op.entry.value, op.entry.dot.seq);
+            outbox.add(op);
+            last = Some(op.entry.dot.seq);
             count += 1;
         });
         outbox.send(last?, count > 1);
         last
+    }
+
+    /// Tells the garbage collector of the keys in which the transaction may have left garbage.
+    #[inline(never)]
+    fn note_garbage(&mut self, now: Millis) {
+        let Writer { table, keyspace, .. } = self;
+        for (key, ()) in keyspace.buffers.shrunk.iter() {
+            keyspace.cleaner.note(key, table.store_mut().open_collection(key, now), now);
+        }
     }
 }

@@ -191,12 +191,12 @@ impl<'a> Transaction<'a> {
         Transaction { writes, ..Transaction::without_writes(records, start) }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn direct(records: &'a dyn Records, start: Start, direct: Direct<'a>) -> Self {
         Transaction { direct: Some(direct), ..Transaction::without_writes(records, start) }
     }
 
-    #[inline]
+    #[inline(always)]
     fn without_writes(records: &'a dyn Records, start: Start) -> Self {
         Transaction {
             records,
@@ -456,7 +456,7 @@ impl<'a> Transaction<'a> {
     pub(crate) fn read_key<R>(
         &mut self,
         key: &[u8],
-        look: impl FnOnce(Option<EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> R,
+        look: impl FnOnce(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> R,
     ) -> R {
         let now = self.start.now;
         if let Some(direct) = &mut self.direct {
@@ -467,7 +467,8 @@ impl<'a> Transaction<'a> {
             let view = direct.open(key, now);
             if !view.has_siblings {
                 view.collection.filter(|_| notes_use).inspect(|it| self.records.note_use(*it));
-                return look(view.string, view.collection.map(Found::Open), self.meter.as_ref());
+                let found = view.collection.map(Found::Open);
+                return look(view.string.as_ref(), found, self.meter.as_ref());
             }
             if !self.stage() {
                 return look(None, None, self.meter.as_ref());
@@ -501,7 +502,7 @@ impl<'a> Transaction<'a> {
             }
             let Transaction { start, reads, version, latest, .. } = self;
             let found = note_found((records, start), (reads, version), latest, key, found);
-            see(string, found, self.meter.as_ref());
+            see(string.as_ref(), found, self.meter.as_ref());
         });
     }
 
@@ -515,7 +516,7 @@ impl<'a> Transaction<'a> {
         self.earn_for(key, found.as_deref());
         // The lookup borrows the whole transaction.
         let meter = self.meter.take();
-        self.record(key, |string| see(string, found, meter.as_ref()));
+        self.record(key, |string| see(string.as_ref(), found, meter.as_ref()));
         self.meter = meter;
     }
 
@@ -575,7 +576,7 @@ impl<'a> Transaction<'a> {
         look: impl FnOnce(Option<&dyn Collection>) -> R,
     ) -> R {
         match &mut self.direct {
-            Some(direct) => look(direct.open(key, self.start.now).collection),
+            Some(direct) => look(direct.collection(key, self.start.now)),
             None => look(self.collection(key).as_deref()),
         }
     }
@@ -596,7 +597,7 @@ impl<'a> Transaction<'a> {
     ) -> Option<Arc<dyn Collection>> {
         let Transaction { records, start, reads, version, writes, direct, latest, .. } = self;
         if let Some(direct) = direct {
-            return direct.open(key, start.now).collection.map(Collection::snapshot);
+            return direct.collection(key, start.now).map(Collection::snapshot);
         }
         let mut stored = || {
             if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
@@ -630,31 +631,76 @@ impl<'a> Transaction<'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let is_part = self.is_reserved(record);
         if record.starts_with(&LeaseId::RECORDS) {
             return Err(TransactionError::Reserved);
         }
-        let size = record.len() + value.len();
+        if let Some(part) = PartKey::parse(record).filter(|_| self.takes_collections()) {
+            return self.write_part(part, kind, value, expires);
+        }
+        let expires = self.prepare_write(record.len() + value.len(), kind, expires)?;
+        if let Some(direct) = &mut self.direct
+            && direct
+                .write_string(self.start.now, record, kind.change(None, value, expires))
+                .is_ok()
+        {
+            return Ok(());
+        }
+        self.write_staged(record, kind, value, expires)
+    }
+
+    /// Does [`Transaction::write`] for a record of a collection.
+    #[inline(never)]
+    fn write_part(
+        &mut self,
+        part: PartKey<'_>,
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let expires = self.prepare_write(part.encoded_length() + value.len(), kind, expires)?;
+        if let Some(direct) = &mut self.direct {
+            let change = kind.change(Some(part.role), value, expires);
+            if direct.write_part(self.start.now, part, change).is_ok() {
+                return Ok(());
+            }
+        }
+        self.with_record(part, |this, record| this.write_staged(record, kind, value, expires))
+    }
+
+    /// Checks and charges the write of a record with `size` bytes. Returns its expiry, which is
+    /// `expires` unless the table's time to live applies.
+    #[inline]
+    fn prepare_write(
+        &self,
+        size: usize,
+        kind: Kind,
+        expires: Option<Millis>,
+    ) -> Result<Option<Millis>, TransactionError> {
         if size > MAX_RECORD {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
         }
         self.charge(WRITE, size)?;
+        let is_put = kind != Kind::Delete;
+        Ok(if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires })
+    }
+
+    /// Adds a write to the change list. A direct transaction becomes a staged one first.
+    #[inline(never)]
+    fn write_staged(
+        &mut self,
+        record: &[u8],
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        if !self.stage() {
+            return Err(TransactionError::Halted);
+        }
         if self.is_sparing() && !self.may_write(record, kind, value)? {
             return Ok(());
         }
+        let is_part = self.is_reserved(record);
         let is_put = kind != Kind::Delete;
-        let now = self.start.now;
-        let expires = if is_put { self.start.rules.expiry(expires, now) } else { expires };
-        if let Some(direct) = &mut self.direct {
-            let part = is_part.then(|| PartKey::parse(record)).flatten();
-            let change = kind.change(record, value, expires);
-            if !direct.must_restart() && direct.write(now, (record, part), change).is_ok() {
-                return Ok(());
-            }
-            if !self.stage() {
-                return Err(TransactionError::Halted);
-            }
-        }
         let (writes, room) =
             self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         if is_put && writes.bytes() > room {
@@ -668,6 +714,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Calls `then` with the key of the record `part`, which is built in a buffer that is reused.
+    #[inline(never)]
     pub(crate) fn with_record<R>(
         &mut self,
         part: PartKey<'_>,
@@ -689,6 +736,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Writes a record of a collection.
+    #[inline]
     pub(crate) fn put_part(
         &mut self,
         part: PartKey<'_>,
@@ -700,7 +748,7 @@ impl<'a> Transaction<'a> {
             Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
             Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }
-        self.with_record(part, |this, record| this.write(record, Kind::Put(None), value, expires))
+        self.write_part(part, Kind::Put(None), value, expires)
     }
 
     /// Counts gaps of a stream that did not fit into the mark of a group.
@@ -711,22 +759,25 @@ impl<'a> Transaction<'a> {
     }
 
     /// Deletes a record of a collection.
+    #[inline]
     pub(crate) fn delete_part(&mut self, part: PartKey<'_>) -> Result<(), TransactionError> {
         self.free_part(part, None)
     }
 
     /// Reclaims a record of a collection that `expired` then (rule 18), or else deletes it.
+    #[inline]
     pub(crate) fn free_part(
         &mut self,
         part: PartKey<'_>,
         expired: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], expired))
+        self.write_part(part, Kind::Delete, &[], expired)
     }
 }
 
 /// A function that gets the string and the collection of a key, and the meter.
-type SeeKey<'s> = dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>, Option<&Meter>) + 's;
+type SeeKey<'s> =
+    dyn FnMut(Option<&EntryRef<'_>>, Option<Arc<dyn Collection>>, Option<&Meter>) + 's;
 
 /// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
 #[inline]
@@ -737,7 +788,7 @@ pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
 
 /// Notes that a transaction has found this stored collection under `key`: for eviction, for the
 /// validation of its reads, and as the `latest` one. Returns the collection, if the table has any.
-#[inline]
+#[inline(always)]
 fn note_found(
     (records, start): (&dyn Records, &Start),
     (reads, version): (&mut Option<Reads>, &mut Option<u64>),

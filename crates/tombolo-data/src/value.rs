@@ -36,7 +36,7 @@ pub enum Value<'a> {
 /// A string with its expiry.
 #[derive(Clone, Copy, Debug)]
 pub struct Text<'a> {
-    entry: EntryRef<'a>,
+    entry: &'a EntryRef<'a>,
     offset: ClockOffset,
 }
 
@@ -58,7 +58,7 @@ impl<'a> From<Text<'a>> for EntryRef<'a> {
     /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
     #[inline]
     fn from(text: Text<'a>) -> EntryRef<'a> {
-        text.entry
+        *text.entry
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<Col
 /// Calls `look` with the value that these records make at `now`.
 #[inline]
 pub(crate) fn show<R>(
-    string: Option<EntryRef<'_>>,
+    string: Option<&EntryRef<'_>>,
     found: Option<Found<'_>>,
     now: Millis,
     offset: ClockOffset,
@@ -143,14 +143,14 @@ pub(crate) fn show<R>(
 
 /// Calls `look` with the value that was set last, plus all increments since.
 fn show_counter<R>(
-    base: Option<EntryRef<'_>>,
+    base: Option<&EntryRef<'_>>,
     found: &dyn Collection,
     now: Millis,
     offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
     let mut total = Total::default();
-    let mut newest = base;
+    let mut newest = base.copied();
     found.sums(&[], &mut |sum| {
         total = total + Sum::total_in(sum.entry().value);
         let entry = sum.version();
@@ -160,7 +160,7 @@ fn show_counter<R>(
     let digits = total.added_to(base.and_then(|base| base.value));
     let deadline = || found.lifetime()?.expires().filter(|at| now < *at);
     let expires = base.map_or_else(deadline, |base| base.expires);
-    let entry = EntryRef { value: Some(&digits), expires, ..newest };
+    let entry = &EntryRef { value: Some(&digits), expires, ..newest };
     look(Value::String(Text { entry, offset }))
 }
 

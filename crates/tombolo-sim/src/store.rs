@@ -7,7 +7,7 @@ use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_core::{Replacement, Takes, VisibleOwners};
-use tombolo_data::{Arrivals, KeyView, OpenKeys, Subject};
+use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// A store that writes to both the shipping store and the reference store.
@@ -65,6 +65,10 @@ impl BorrowMut<ConcurrentStore> for SimStore {
 impl OpenKeys for SimStore {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
         self.shipped.open(key, now)
+    }
+
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        self.shipped.open_collection(key, now)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {

@@ -11,6 +11,7 @@ pub struct Clock {
 impl Clock {
     /// A stamp higher than every stamp given out or observed before, near `now` if the wall clock
     /// allows. Stamps keep growing even if the wall clock jumps back.
+    #[inline]
     pub fn next(&mut self, now: Millis) -> Stamp {
         // The lowest 16 bits count the writes of one millisecond. If they overflow, the stamp runs
         // into the next millisecond, and the order still holds.
@@ -19,6 +20,7 @@ impl Clock {
     }
 
     /// Forgets all stamps if the highest one comes from a clock that was far ahead.
+    #[inline]
     pub fn rewind_to(&mut self, now: Millis) {
         if self.last.millis().is_far_after(now) {
             self.last = Stamp::default();
@@ -26,11 +28,13 @@ impl Clock {
     }
 
     /// The highest stamp given out or observed.
+    #[inline]
     pub fn last(&self) -> Stamp {
         self.last
     }
 
     /// Makes every later stamp higher than `stamp`.
+    #[inline]
     pub fn observe(&mut self, stamp: Stamp) {
         self.last = self.last.max(stamp);
     }

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 use core::iter;
-use roaring::RoaringTreemap;
+use roaring::{RoaringBitmap, RoaringTreemap};
 
 /// A set of sequence numbers of one origin, compressed.
 pub type DotSet = RoaringTreemap;
@@ -24,6 +24,7 @@ pub(super) struct LiveDots {
     set: DotSet,
     /// Numbers that were removed, and may still be in `set`.
     removed: Vec<u64>,
+    /// Invariant: `first` is a multiple of [`RECENT`].
     first: u64,
     /// A bit for each number from `first` on.
     recent: Vec<u64>,
@@ -46,13 +47,25 @@ impl LiveDots {
             return self.removed.retain(|removed| *removed != seq);
         }
         if seq - self.first >= RECENT {
-            let older = numbers(self.first, &self.recent);
-            self.set.append(older).expect("the recent numbers are the highest");
-            self.recent.clear();
-            self.first = seq / 64 * 64;
+            self.move_recent_to_set();
+            self.first = seq / RECENT * RECENT;
         }
         self.recent.resize(((seq - self.first) / 64) as usize, 0);
         self.recent.push(bit(seq));
+    }
+
+    /// Adds the recent numbers to `set` in bulk. Appending them one by one takes ten times as long.
+    fn move_recent_to_set(&mut self) {
+        let bytes: Vec<u8> = self.recent.drain(..).flat_map(u64::to_le_bytes).collect();
+        // For exactly 4,096 numbers, `from_lsb0_bytes` builds a container that is not equal to the
+        // usual one. Half of the recent numbers are always fewer.
+        let step = RECENT as usize / 2;
+        for (half, offset) in bytes.chunks(step / 8).zip((0..RECENT as u32).step_by(step)) {
+            let bitmap = RoaringBitmap::from_lsb0_bytes(self.first as u32 + offset, half);
+            if !bitmap.is_empty() {
+                self.set |= &DotSet::from_bitmaps([((self.first >> 32) as u32, bitmap)]);
+            }
+        }
     }
 
     /// Returns the index of the word of `recent` that has the bit of `seq`.
@@ -179,6 +192,18 @@ mod tests {
         live.shrink();
         assert!(!live.is_wasteful());
         assert_eq!(live.len(), 3);
+    }
+
+    #[test]
+    fn full_runs_of_recent_numbers_equal_the_plain_set() {
+        for first in [1, RECENT, 1 << 16, (1 << 32) - RECENT - 1] {
+            for length in [RECENT, RECENT + 1, 3 * RECENT] {
+                let mut live = LiveDots::default();
+                let numbers = (first..first + length).chain([1 << 40]);
+                numbers.clone().for_each(|seq| live.insert(seq));
+                assert_eq!(live.to_set(), numbers.collect::<DotSet>());
+            }
+        }
     }
 
     proptest! {

@@ -50,6 +50,8 @@ pub struct Origins {
     /// The origins that are not settled, sorted. Each op needs several lookups here, and most
     /// clusters have few origins: a binary search in a vector takes half as long as a tree lookup.
     known: Vec<(Incarnation, Known)>,
+    /// A guess at the position in `known` that the next lookup wants: that of the last change.
+    latest: usize,
     /// The components of `seen` for origins that are gone, and that have nothing live or removed
     /// ahead. A table keeps thousands of them for ever (rule 5), so each takes as little memory as
     /// possible.
@@ -71,8 +73,13 @@ impl Origins {
     pub fn seen(&self, origin: Incarnation) -> u64 {
         match self.known(origin) {
             Some(known) => known.seen,
-            None => self.settled.get(&origin).copied().unwrap_or(0),
+            None => self.seen_of_settled(origin),
         }
+    }
+
+    #[cold]
+    fn seen_of_settled(&self, origin: Incarnation) -> u64 {
+        self.settled.get(&origin).copied().unwrap_or(0)
     }
 
     #[inline]
@@ -85,6 +92,14 @@ impl Origins {
     /// where it would be inserted.
     #[inline]
     fn place(&self, origin: Incarnation) -> Result<usize, usize> {
+        match self.known.get(self.latest) {
+            Some((known, _)) if *known == origin => Ok(self.latest),
+            _ => self.search(origin),
+        }
+    }
+
+    #[inline(never)]
+    fn search(&self, origin: Incarnation) -> Result<usize, usize> {
         self.known.binary_search_by_key(&origin, |(known, _)| *known)
     }
 
@@ -134,6 +149,7 @@ impl Origins {
     #[inline]
     fn unsettle(&mut self, origin: Incarnation) -> &mut Known {
         let at = self.place(origin).unwrap_or_else(|at| self.add_at(at, origin));
+        self.latest = at;
         &mut self.known[at].1
     }
 

@@ -90,6 +90,7 @@ impl VersionVector {
     }
 
     /// Returns true if the vector covers no dot.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

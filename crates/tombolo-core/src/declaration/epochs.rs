@@ -53,6 +53,7 @@ impl Epochs {
     }
 
     /// The number of the current epoch.
+    #[inline]
     pub fn current(&self) -> u8 {
         // `from_past` accepts at most 255 declarations, so the number fits.
         self.past.len() as u8

@@ -163,6 +163,7 @@ pub enum Evict {
 
 impl Evict {
     /// Returns true if the policy needs to track accesses to records (LRU or LFU).
+    #[inline]
     pub fn goes_by_use(self) -> bool {
         use Evict::{AllKeysLfu, AllKeysLru, VolatileLfu, VolatileLru};
         matches!(self, AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu)

@@ -31,15 +31,22 @@ impl Basis {
     #[inline]
     pub(super) fn on_write(&mut self, me: Incarnation, origins: &Origins) {
         self.after.clear();
-        if core::mem::take(&mut self.is_due) {
-            let seen = origins.seen_vector();
-            let news = seen.beyond(&self.named);
-            let others = news.iter().filter(|(origin, _)| *origin != me);
-            self.after.extend(others.map(|(origin, seq)| Dot { origin, seq }));
-            self.named = seen;
+        if self.is_due {
+            self.name_news(me, origins);
         }
     }
 
+    #[cold]
+    fn name_news(&mut self, me: Incarnation, origins: &Origins) {
+        self.is_due = false;
+        let seen = origins.seen_vector();
+        let news = seen.beyond(&self.named);
+        let others = news.iter().filter(|(origin, _)| *origin != me);
+        self.after.extend(others.map(|(origin, seq)| Dot { origin, seq }));
+        self.named = seen;
+    }
+
+    #[inline]
     pub(super) fn after(&self) -> &[Dot] {
         &self.after
     }

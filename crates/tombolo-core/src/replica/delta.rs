@@ -45,6 +45,12 @@ impl Removed {
             expires: entry.expires,
         }
     }
+
+    /// Returns the owner of the event, unless the event is a tombstone.
+    #[inline]
+    pub(super) fn owner_of_value(&self) -> Option<Incarnation> {
+        self.print.map(|_| self.owner.unwrap_or(self.dot.origin))
+    }
 }
 
 /// Events that a change removed in a conflict: the writer had not seen them, or the change is an
@@ -152,16 +158,24 @@ impl Delta {
         &self.events
     }
 
+    /// Swaps the removed events with `other`, for a caller that cannot borrow the delta.
+    #[inline]
+    pub(super) fn swap_removed_events(&mut self, other: &mut Vec<Removed>) {
+        core::mem::swap(&mut self.events, other);
+    }
+
     /// Sets all dots that an outcome supersedes, including those that this replica does not hold.
     pub(super) fn supersede(&mut self, dots: Vec<Dot>) {
         self.removed = dots;
     }
 
+    #[inline]
     pub(super) fn count_values(&mut self, before: usize, after: usize) {
         self.values_before = before;
         self.values_after = after;
     }
 
+    #[inline]
     pub(super) fn is_recording(&self) -> bool {
         self.recorded.is_some()
     }

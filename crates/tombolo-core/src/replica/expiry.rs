@@ -51,6 +51,7 @@ pub(super) struct Expiring {
 
 impl Expiring {
     /// Notes an entry that is added, or that a sweep leaves behind.
+    #[inline]
     pub(super) fn note(&mut self, entry: &EntryRef<'_>) {
         let Some(at) = entry.expires.filter(|_| entry.value.is_some()) else { return };
         for earliest in [&mut self.earliest, &mut self.met] {
@@ -133,8 +134,10 @@ impl<S: Store> Replica<S> {
         self.tombstones.insert(dot, key, true);
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
-        self.index_leases(key, None);
-        self.regroup_key(key, values - 1, None);
+        self.with_removed_events(|this, removed| {
+            this.owners.leases.note_change(key, removed, None);
+            this.regroup_key(key, values - 1, removed, None);
+        });
     }
 }
 

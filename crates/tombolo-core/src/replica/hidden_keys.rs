@@ -14,7 +14,7 @@
 //! group, which is always hidden. When a lease ends or returns, `leases/visibility.rs` moves its
 //! keys one by one.
 
-use super::Replica;
+use super::{Removed, Replica};
 use crate::client_lease::LeaseId;
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
@@ -36,23 +36,34 @@ pub(super) fn is_counted(key: &[u8]) -> bool {
 }
 
 impl<S: Store> Replica<S> {
-    /// Moves the settled `key` to its new group, after the store has removed the events of the
-    /// delta and has added `new`. `kept` is the number of the key's values that have stayed.
-    #[inline]
-    pub(super) fn regroup_key(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
+    /// Moves the settled `key` to its new group, after the store has replaced the events `removed`
+    /// by `new`. `kept` is the number of the key's values that have stayed.
+    #[inline(always)]
+    pub(super) fn regroup_key(
+        &mut self,
+        key: &[u8],
+        kept: usize,
+        removed: &[Removed],
+        new: Option<&EntryRef<'_>>,
+    ) {
         if !is_counted(key) {
             return;
         }
         let added = new.filter(|entry| entry.value.is_some());
-        let values = self.delta.removed_events().iter().filter(|event| event.print.is_some());
-        let mut removed = values.map(|event| event.owner.unwrap_or(event.dot.origin));
-        // Most keys have one value, and need neither a lookup nor an allocation.
-        if kept == 0 && removed.clone().count() <= 1 {
-            let before = removed.next();
-            let after = added.map(|entry| entry.owner());
-            return self.move_key(before.as_slice(), after.as_slice());
+        if kept > 0 || removed.len() > 1 {
+            return self.regroup_siblings(key, removed, added);
         }
-        let mut before: Vec<Incarnation> = removed.collect();
+        // Most keys have one value, and need neither a lookup nor an allocation.
+        let before = removed.first().and_then(Removed::owner_of_value);
+        let after = added.map(EntryRef::owner);
+        if before != after {
+            self.move_key(before.as_slice(), after.as_slice());
+        }
+    }
+
+    #[cold]
+    fn regroup_siblings(&mut self, key: &[u8], removed: &[Removed], added: Option<&EntryRef<'_>>) {
+        let mut before: Vec<_> = removed.iter().filter_map(Removed::owner_of_value).collect();
         let mut after = Vec::new();
         self.store.entries(key, &mut |entry| {
             if entry.value.is_some() {

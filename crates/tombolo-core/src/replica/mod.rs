@@ -31,7 +31,7 @@ pub use expiry::{End, Sweep};
 use horizon::Horizon;
 use key_groups::KeyGroups;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
-pub use pending::NeedsStaging;
+pub use pending_list::NeedsStaging;
 use pending_list::PendingWrites;
 pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
@@ -484,9 +484,37 @@ impl<S: Store> Replica<S> {
 
     /// Does the same as [`Replica::substitute`] for a store that has changed already.
     fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
+        self.with_removed_events(|this, gone| this.count_change(key, kept, gone, new.as_ref()));
+        debug_assert_eq!(
+            self.count_values(key),
+            self.delta.values_after(),
+            "the store holds what was counted"
+        );
+    }
+
+    /// Calls `then` with the events that the delta has as removed. The delta lacks them meanwhile.
+    #[inline]
+    fn with_removed_events(&mut self, then: impl FnOnce(&mut Self, &[Removed])) {
+        let mut removed = Vec::new();
+        self.delta.swap_removed_events(&mut removed);
+        then(self, &removed);
+        self.delta.swap_removed_events(&mut removed);
+    }
+
+    /// Updates the derived state for a change of `key` that has replaced the events `removed` by
+    /// `new`, and has left `kept` values.
+    // Inlined, because a direct write replaces one event at most, and so needs little of this.
+    #[inline(always)]
+    fn count_change(
+        &mut self,
+        key: &[u8],
+        kept: usize,
+        removed: &[Removed],
+        new: Option<&EntryRef<'_>>,
+    ) {
         self.stirred = true;
         let mut before = kept;
-        for &Removed { dot, print, owner, .. } in self.delta.removed_events() {
+        for &Removed { dot, print, owner, .. } in removed {
             self.owners.count(dot, owner, -1);
             // A hostile peer can forge a dot of this process, which then stands for two events.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
@@ -503,24 +531,20 @@ impl<S: Store> Replica<S> {
                 entry.dot.origin == self.me || !self.origins.is_live(entry.dot),
                 "a dot is stored once"
             );
-            self.origins.insert(entry.dot, fingerprint_of(key, &entry));
+            self.origins.insert(entry.dot, fingerprint_of(key, entry));
             self.owners.count(entry.dot, entry.mark.owner, 1);
             // The next local write must win over this event.
             self.clock.observe(entry.stamp);
             if entry.value.is_some() {
                 after += 1;
-                self.expiring.note(&entry);
+                self.expiring.note(entry);
             } else {
                 self.tombstones.insert(entry.dot, key, entry.expires.is_some());
             }
         }
         self.recount(before, after);
-        self.index_leases(key, new);
-        self.regroup_key(key, kept, new);
-        debug_assert!(
-            self.pending.is_committing() || self.count_values(key) == after,
-            "the store holds what was counted"
-        );
+        self.owners.leases.note_change(key, removed, new);
+        self.regroup_key(key, kept, removed, new);
     }
 
     fn count_values(&self, key: &[u8]) -> usize {
@@ -530,6 +554,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Updates the key count after a key went from `before` to `after` values.
+    #[inline]
     fn recount(&mut self, before: usize, after: usize) {
         debug_assert!(before == 0 || self.keys > 0, "a key with a value was counted");
         self.keys = self.keys + usize::from(after > 0) - usize::from(before > 0);

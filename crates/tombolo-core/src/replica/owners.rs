@@ -32,6 +32,7 @@ pub(super) struct Owners {
 
 impl Owners {
     /// Returns true if the table hides the records of owners that are down.
+    #[inline]
     pub(super) fn are_watched(&self) -> bool {
         self.up.is_some()
     }
@@ -66,7 +67,13 @@ impl Owners {
     /// Counts the event `dot` as added or removed. `owner` is that of its mark.
     #[inline]
     pub(super) fn count(&mut self, dot: Dot, owner: Option<Incarnation>, by: i64) {
-        let Some(owner) = owner else { return };
+        if let Some(owner) = owner {
+            self.count_lent(dot, owner, by);
+        }
+    }
+
+    /// Does [`Owners::count`] for a record whose owner is not its origin.
+    fn count_lent(&mut self, dot: Dot, owner: Incarnation, by: i64) {
         debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to

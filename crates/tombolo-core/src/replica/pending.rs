@@ -12,22 +12,19 @@
 //! Invariant: the dots of the pending writes follow [`Replica::last_written`] without a gap.
 
 use super::Replica;
-use super::pending_list::{Edit, PendingWrite, PendingWrites};
+use super::delta::Removed;
+use super::pending_list::{NeedsStaging, PendingWrite, PendingWrites};
 use crate::entry::{Change, EntryRef};
+use crate::message::OpRef;
 use crate::store::Store;
 use crate::time::Millis;
-use core::mem;
+use core::{mem, slice};
 
 /// Number of writes for which the list keeps its memory after a transaction.
 const KEPT_WRITES: usize = 64;
 
 /// Bytes of keys and values for which the list keeps its memory after a transaction.
 const KEPT_BYTES: usize = 16 << 10;
-
-/// Error for a write that a direct transaction cannot make, because its effects cannot wait for the
-/// commit or cannot be undone. The caller must roll the transaction back.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NeedsStaging;
 
 impl<S: Store> Replica<S> {
     /// Returns true if no derived state has to see a key right before it changes, as the feed and
@@ -59,55 +56,79 @@ impl<S: Store> Replica<S> {
         key: &[u8],
         change: Change<'_>,
     ) -> Result<(), NeedsStaging> {
-        let Some(edit) = self.edit(now, key, change) else { return Ok(()) };
-        let removed = self.delta.removed_events();
-        // With a later timestamp, an element could escape a deadline that has not passed at `now`.
-        if edit.kept > 0 || removed.len() > 1 || edit.event.stamp.millis() > now {
+        debug_assert!(self.allows_pending_writes(), "no entry outlasts a put, or is recorded");
+        let Change::Put { value, expires, owner } = change else {
+            return self.write_pending_over_entries(now, key, change);
+        };
+        self.time = now;
+        let event = self.new_value(now, value, expires, owner);
+        let mut removed = None;
+        let mut has_siblings = false;
+        let mut takes = |entry: EntryRef<'_>| {
+            has_siblings = removed.replace(Removed::of(key, &entry)).is_some();
+            true
+        };
+        self.store.exchange(key, &mut takes, Some(event));
+        if has_siblings {
             return Err(NeedsStaging);
         }
-        let PendingWrites { writes, bytes, .. } = &mut self.pending;
-        bytes.extend_from_slice(key);
-        let key_end = bytes.len();
-        bytes.extend_from_slice(edit.event.value.unwrap_or_default());
-        let event = EntryRef { value: edit.event.value.map(|_| &[][..]), ..edit.event };
-        writes.push(PendingWrite {
-            edit: Edit { event, is_stored: edit.is_stored, kept: 0 },
-            removed: removed.first().copied(),
-            key_end,
-            value_end: bytes.len(),
-        });
-        Ok(())
+        self.pending.push(now, key, (event, true), removed)
+    }
+
+    /// Does [`Replica::write_pending`] for a change that depends on the entries of `key`.
+    #[inline(never)]
+    fn write_pending_over_entries(
+        &mut self,
+        now: Millis,
+        key: &[u8],
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        let Some(edit) = self.edit(now, key, change) else { return Ok(()) };
+        let removed = self.delta.removed_events();
+        if edit.kept > 0 || removed.len() > 1 {
+            return Err(NeedsStaging);
+        }
+        self.pending.push(now, key, (edit.event, edit.is_stored), removed.first().copied())
     }
 
     /// Drops all pending writes but the first `count`. The caller must roll the store back too.
     pub fn truncate_pending(&mut self, count: usize) {
-        let PendingWrites { writes, bytes, .. } = &mut self.pending;
+        let PendingWrites { writes, bytes } = &mut self.pending;
         writes.truncate(count);
         bytes.truncate(writes.last().map_or(0, |last| last.value_end));
+        // A commit without writes leaves the list as it is.
+        if count == 0 {
+            writes.shrink_to(KEPT_WRITES);
+            bytes.shrink_to(KEPT_BYTES);
+        }
     }
 
-    /// Counts each pending write in the derived state, and then passes its key and its event to
-    /// `follow`. The replica's delta describes that write meanwhile.
+    /// Counts each pending write in the derived state, and then passes its op to `follow`. Of the
+    /// replica's delta, only the numbers of values describe that write meanwhile.
     #[inline]
-    pub fn commit_pending(&mut self, mut follow: impl FnMut(&mut Self, &[u8], &EntryRef<'_>)) {
-        let mut writes = mem::take(&mut self.pending.writes);
-        let mut bytes = mem::take(&mut self.pending.bytes);
-        self.pending.is_committing = true;
-        let mut start = 0;
-        for PendingWrite { edit, removed, key_end, value_end } in &writes {
-            let key = &bytes[start..*key_end];
-            let value = edit.event.value.map(|_| &bytes[*key_end..*value_end]);
-            let edit = Edit { event: EntryRef { value, ..edit.event }, ..*edit };
-            start = *value_end;
-            self.delta.clear();
-            removed.iter().for_each(|removed| self.delta.remove(*removed));
-            self.account(key, &edit);
-            follow(self, key, &edit.event);
+    pub fn commit_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
+        if self.pending.writes.is_empty() {
+            return;
         }
-        writes.clear();
-        writes.shrink_to(KEPT_WRITES);
-        bytes.clear();
-        bytes.shrink_to(KEPT_BYTES);
-        self.pending = PendingWrites { writes, bytes, is_committing: false };
+        let PendingWrites { mut writes, mut bytes } = mem::take(&mut self.pending);
+        let mut start = 0;
+        for PendingWrite { event, is_stored, removed, key_end, value_end } in &writes {
+            let key = &bytes[start..*key_end];
+            let value = event.value.map(|_| &bytes[*key_end..*value_end]);
+            let replaces = removed.as_ref().map_or(&[][..], |old| slice::from_ref(&old.dot));
+            let entry = EntryRef { value, ..*event };
+            let mut op = OpRef { key, entry, replaces, after: &[], request: None };
+            start = *value_end;
+            self.basis.on_write(self.me, &self.origins);
+            self.count_change(key, 0, removed.as_slice(), is_stored.then_some(&op.entry));
+            self.cover_own(event.dot);
+            op.after = self.basis.after();
+            follow(self, &op);
+        }
+        if writes.capacity() <= KEPT_WRITES && bytes.capacity() <= KEPT_BYTES {
+            writes.clear();
+            bytes.clear();
+            self.pending = PendingWrites { writes, bytes };
+        }
     }
 }

@@ -17,8 +17,15 @@ impl Precedence {
     }
 
     /// The epoch that events written now belong to.
+    #[inline]
     pub(super) fn epoch(&self) -> u8 {
         self.epochs.current()
+    }
+
+    /// Returns true if the last writer wins in the current epoch.
+    #[inline]
+    pub(super) fn last_writer_wins(&self) -> bool {
+        self.last_writer_wins
     }
 
     /// Returns true if `one` removes `other`.

@@ -68,9 +68,14 @@ impl<S: Store> Replica<S> {
         key: &[u8],
         change: Change<'c>,
     ) -> Option<EntryRef<'c>> {
-        let edit = self.edit(now, key, change)?;
-        self.account(key, &edit);
-        Some(edit.event)
+        let Edit { event, is_stored, kept } = self.edit(now, key, change)?;
+        self.basis.on_write(self.me, &self.origins);
+        self.count(key, kept, is_stored.then_some(event));
+        if event.value.is_none() && event.expires.is_some() {
+            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
+        }
+        self.cover_own(event.dot);
+        Some(event)
     }
 
     /// Does the first half of a write: changes the store, and describes the change in the delta.
@@ -87,8 +92,7 @@ impl<S: Store> Replica<S> {
         let is_plain = !self.owners.are_watched() && !self.delta.is_recording();
         match change {
             Change::Put { value, expires, owner } if is_plain => {
-                let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
-                let event = self.new_event(now, Some(value), expires, mark);
+                let event = self.new_value(now, value, expires, owner);
                 self.take(key, |_| true, Some(event));
                 Some(Edit { event, is_stored: true, kept: 0 })
             }
@@ -99,17 +103,12 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Does the second half of a write: brings the derived state in line with the store.
+    /// Advances `seen` to a write of this process. That must come after the write was counted,
+    /// because a dot that is covered and not live counts as dead.
     #[inline]
-    pub(super) fn account(&mut self, key: &[u8], &Edit { event, is_stored, kept }: &Edit<'_>) {
-        self.basis.on_write(self.me, &self.origins);
-        self.count(key, kept, is_stored.then_some(event));
-        if event.value.is_none() && event.expires.is_some() {
-            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
-        }
-        // `seen` advances last, because a dot that is covered and not live counts as dead.
-        self.origins.advance(self.me, event.dot.seq);
-        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
+    pub(super) fn cover_own(&mut self, dot: Dot) {
+        self.origins.advance(self.me, dot.seq);
+        debug_assert_eq!(self.last_written(), dot.seq, "own dots have no gap");
     }
 
     /// Moves the entries of `key` that `takes` chooses from the store to the delta, and adds `new`.
@@ -266,8 +265,21 @@ impl<S: Store> Replica<S> {
         self.basis.on_claim();
     }
 
+    /// Creates the event of a [`Change::Put`].
+    #[inline(always)]
+    pub(super) fn new_value<'v>(
+        &mut self,
+        now: Millis,
+        value: &'v [u8],
+        expires: Option<Millis>,
+        owner: Option<Incarnation>,
+    ) -> EntryRef<'v> {
+        let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
+        self.new_event(now, Some(value), expires, mark)
+    }
+
     /// Creates the next event of this process.
-    #[inline]
+    #[inline(always)]
     fn new_event<'v>(
         &mut self,
         now: Millis,
@@ -277,7 +289,7 @@ impl<S: Store> Replica<S> {
     ) -> EntryRef<'v> {
         // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
         // after a stamp from the far future.
-        if !self.precedence.removes_unseen(self.precedence.epoch()) {
+        if !self.precedence.last_writer_wins() {
             self.clock.rewind_to(now);
         }
         // Omit the owner if it is this process, which the dot names already.

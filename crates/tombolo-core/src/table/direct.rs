@@ -13,7 +13,8 @@
 
 use super::Table;
 use crate::entry::Change;
-use crate::replica::{NeedsStaging, Written};
+use crate::message::OpRef;
+use crate::replica::NeedsStaging;
 use crate::store::Store;
 use crate::time::Millis;
 
@@ -72,12 +73,12 @@ impl<S: Store> Table<S> {
         replica.store_mut().roll_back(savepoint.journal);
     }
 
-    /// Ends the direct transaction, and shows its writes to readers at once. Calls `wrote` for each
-    /// write, with its key and its value.
+    /// Ends the direct transaction, and shows its writes to readers at once. Calls `wrote` with the
+    /// op of each write.
     ///
     /// The ops must be sent to every attached peer together, as those of [`Table::write_batch`].
     #[inline]
-    pub fn commit_direct(&mut self, wrote: impl FnMut(&[u8], Option<&[u8]>, &Written<'_>)) {
+    pub fn commit_direct(&mut self, wrote: impl FnMut(&OpRef<'_>)) {
         self.content.replica_mut().commit();
         self.content.commit_pending(wrote);
     }

@@ -31,6 +31,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns false if [`Table::may_overtake`] is false for every write.
+    #[inline]
     pub fn may_overtake_any(&self) -> bool {
         self.has_far_peers() || !self.peers.gap().is_empty()
     }
@@ -194,6 +195,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true if a member of the cluster may be on another side of a network partition: it
     /// has no link to this node, or their merge has not ended.
+    #[inline]
     pub fn lacks_members(&self) -> bool {
         self.peers.has_merging_peers() || self.absent().next().is_some()
     }

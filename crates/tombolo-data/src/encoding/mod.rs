@@ -228,14 +228,16 @@ impl<'a> PartKey<'a> {
 
     /// Encodes the key of the record.
     pub fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.room());
+        let mut bytes = Vec::with_capacity(self.encoded_length());
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Returns an upper bound of the length of the record's key.
-    fn room(self) -> usize {
-        RESERVED.len() + 6 + self.key.len() + self.name.len()
+    /// Returns the length of the record's key.
+    #[inline]
+    pub(crate) fn encoded_length(self) -> usize {
+        let of_length = if self.key.len() < usize::from(LONG) { 1 } else { 5 };
+        RESERVED.len() + 1 + of_length + self.key.len() + self.name.len()
     }
 
     /// Replaces the content of `bytes` by the key of the record.
@@ -243,15 +245,12 @@ impl<'a> PartKey<'a> {
     pub fn encode(self, bytes: &mut Vec<u8>) {
         let PartKey { role, key, name } = self;
         bytes.clear();
-        bytes.reserve(self.room());
-        bytes.extend_from_slice(&RESERVED);
-        bytes.push(role.tag());
-        match u8::try_from(key.len()) {
-            Ok(short) if short < LONG => bytes.push(short),
-            _ => {
-                bytes.push(LONG);
-                bytes.extend_from_slice(&(key.len() as u32).to_be_bytes());
-            }
+        let [first, second, third] = RESERVED;
+        let length = u8::try_from(key.len()).unwrap_or(LONG);
+        bytes.reserve(self.encoded_length());
+        bytes.extend_from_slice(&[first, second, third, role.tag(), length]);
+        if length == LONG {
+            bytes.extend_from_slice(&(key.len() as u32).to_be_bytes());
         }
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(name);

@@ -197,6 +197,15 @@ impl Sum {
         }
     }
 
+    /// Does [`Sum::with_parsed`], and passes an empty sum for a value that is missing or no sum.
+    #[inline(always)]
+    pub(crate) fn with_parsed_or_empty<R>(value: Option<&[u8]>, look: impl FnOnce(Sum) -> R) -> R {
+        match value.and_then(plain) {
+            Some((members, latest)) => look(Sum { latest, members, ..Sum::default() }),
+            None => look(value.and_then(Sum::parse_any).unwrap_or_default()),
+        }
+    }
+
     #[inline(never)]
     fn parse_any(value: &[u8]) -> Option<Sum> {
         let (value, fractions) = split_fractions(value)?;
@@ -279,7 +288,7 @@ impl Sum {
     }
 
     /// Encodes the sum as the value of its record.
-    #[inline]
+    #[inline(always)]
     pub fn to_bytes(self) -> Bytes<'static> {
         if self.has_only_latest() && self.latest.total.exact.fraction == 0 {
             return self.latest.after(self.members);
@@ -433,7 +442,7 @@ impl Sum {
     /// The sum after another increment by its own writer, in a cluster of `members` members.
     /// `version` is higher than any before.
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn increased(self, by: Total, version: u64, members: u16) -> Sum {
         debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
         let total = self.latest.total + by;

@@ -55,11 +55,11 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns the change that a write of this kind makes to `record`.
+    /// Returns the change that a write of this kind makes. The `role` of a string is `None`.
     #[inline]
     pub(crate) fn change<'c>(
         self,
-        record: &[u8],
+        role: Option<Role>,
         value: &'c [u8],
         expires: Option<Millis>,
     ) -> Change<'c> {
@@ -69,9 +69,8 @@ impl Kind {
             Kind::Renew(owner, original) => {
                 // The newest sibling of a sum may be a reset, from after the deadline of its key.
                 // The original of a lifetime is its birth.
-                let is_given =
-                    |part: PartKey<'_>| part.role.is_sum() || part.role == Role::Lifetime;
-                let original = PartKey::parse(record).is_some_and(is_given).then_some(original);
+                let is_given = role.is_some_and(|role| role.is_sum() || role == Role::Lifetime);
+                let original = is_given.then_some(original);
                 Change::Renew { value, expires, owner, original }
             }
         }
@@ -101,10 +100,11 @@ impl Write {
     /// The change to make to `record`. A new value belongs to `owner`.
     #[inline]
     pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
+        let role = PartKey::parse(record).map(|part| part.role);
         match (self.kind, self.only_of) {
             (Kind::Delete, Some(owner)) => Change::Withdraw { owner },
-            (Kind::Put(None), _) => Kind::Put(owner).change(record, &self.value, self.expires),
-            (kind, _) => kind.change(record, &self.value, self.expires),
+            (Kind::Put(None), _) => Kind::Put(owner).change(role, &self.value, self.expires),
+            (kind, _) => kind.change(role, &self.value, self.expires),
         }
     }
 

@@ -59,7 +59,7 @@ impl Collection {
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = Slot::of(&record).map(|slot| slot.at(now));
-        Collection::of(record, large, |_| now).without_expired_hash(now).unless_bare()
+        Collection::settled(record, large, now).unless_bare()
     }
 
     /// The collection in `record` as it is before its deadline, or as the last reader has left it.
@@ -83,6 +83,19 @@ impl Collection {
     ) -> Collection {
         if let Some(unsettled) = large.as_mut().filter(|large| !large.is_settled(now)) {
             Arc::make_mut(unsettled).settle(now);
+        }
+        Collection::settled(record, large, now)
+    }
+
+    /// Does [`Collection::from_parts`] for a `large` that is settled at `now`.
+    #[inline]
+    fn settled(record: Record, large: Option<Arc<Large>>, now: Millis) -> Collection {
+        if large.is_none()
+            && let Some(of) = Small::of(&record).plain_members()
+        {
+            let form = Form::Packed { hidden: 0 };
+            let first = Some((of, 0));
+            return Collection { record, form, lifetime: None, lacks_hash: false, first };
         }
         Collection::of(record, large, |_| now).without_expired_hash(now)
     }
@@ -372,8 +385,13 @@ impl data::Collection for Collection {
 
     fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
         let key = self.record.key();
+        let has_remains = |large: &Large| {
+            large.shelves().iter().any(|shelf| matches!(shelf.state, State::Hidden | State::Reset))
+        };
         match &self.form {
+            // Every removal of a member asks, and an empty iterator needs no allocation.
             Form::Packed { hidden: 0 } => Box::new(iter::empty()),
+            Form::Large(large) if !has_remains(large) => Box::new(iter::empty()),
             Form::Packed { hidden } => {
                 let small = Small::of(&self.record);
                 let rows = small.members_of().map(|of| small.rows_of(of));

@@ -11,7 +11,7 @@ use super::cleared::Cleared;
 use super::collection::Collection;
 use super::large::{Bounds, Large};
 use super::small::{self, Small};
-use super::stored::{Changed, Slot, Standing};
+use super::stored::{Changed, Slot, Standing, standing};
 use crate::page::Address;
 use crate::record::{Gone, Record};
 use std::sync::Arc;
@@ -52,17 +52,24 @@ enum Loan {
 }
 
 impl OpenCollection {
-    /// Opens the collection of a key's entry in the map.
+    /// Opens the collection of a key's entry in the map. `self` must be the default.
     #[inline]
-    pub(crate) fn open(entry: &Record) -> OpenCollection {
-        if let Some(slot) = Slot::of(entry) {
-            let (large, counted) = slot.take();
-            let record = Some(entry.clone());
-            let counted = Some(counted);
-            return OpenCollection { record, large: Some(large), counted, ..Default::default() };
-        }
-        let record = entry.is_collection().then(|| entry.lend().unwrap_or_else(|| entry.clone()));
-        OpenCollection { record, ..Default::default() }
+    pub(crate) fn open(&mut self, entry: &Record) {
+        debug_assert!(self.is_absent() && entry.is_collection());
+        let Some(slot) = Slot::of(entry) else {
+            self.record = Some(entry.lend().unwrap_or_else(|| entry.clone()));
+            return;
+        };
+        let (large, counted) = slot.take();
+        self.record = Some(entry.clone());
+        self.large = Some(large);
+        self.counted = Some(counted);
+    }
+
+    /// Returns true if the key had no collection when it was opened, and has not got one since.
+    #[inline]
+    pub(crate) fn is_absent(&self) -> bool {
+        !self.is_edited && self.record.is_none() && self.view.is_none()
     }
 
     /// Returns true once [`OpenCollection::edit`] was called.
@@ -75,13 +82,19 @@ impl OpenCollection {
     /// key has neither members nor a lifetime.
     #[inline]
     pub(crate) fn view(&mut self, now: Millis) -> Option<&Collection> {
-        if let Some(record) = self.record.take() {
-            self.view = Some(Collection::from_parts(record, self.large.take(), now));
+        if self.record.is_some() {
+            self.build_view(now);
         }
         self.view.as_ref().filter(|view| !view.is_bare())
     }
 
-    #[inline]
+    #[inline(never)]
+    fn build_view(&mut self, now: Millis) {
+        let Some(record) = self.record.take() else { return };
+        self.view = Some(Collection::from_parts(record, self.large.take(), now));
+    }
+
+    #[inline(always)]
     fn drop_view(&mut self) {
         if let Some(view) = self.view.take() {
             let (record, large) = view.into_parts();
@@ -143,6 +156,17 @@ impl OpenCollection {
         if self.large.is_none() && small::edit(&mut self.record, part, gone, new).is_ok() {
             return;
         }
+        self.edit_large(part, gone, new, cleared);
+    }
+
+    #[inline(never)]
+    fn edit_large(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: Option<EntryRef<'_>>,
+        cleared: &mut Cleared,
+    ) {
         self.is_enlarged |= self.large.is_none();
         let large = self.large.get_or_insert_with(|| Self::enlarge(part.key, &mut self.record));
         Arc::make_mut(large).replace(part, gone, new.as_slice(), cleared);
@@ -154,6 +178,30 @@ impl OpenCollection {
         let copy = Slot::copy(key, record.as_ref());
         let large = record.insert(copy);
         Slot::of(large).expect("the copy is large").take().0
+    }
+
+    /// Accepts the edits if they were made in place, and have changed no total of the table but its
+    /// bytes. Returns the collection's bytes before and after them. The collection then counts as
+    /// unchanged. After `None`, the caller must [close](OpenCollection::close) it.
+    #[inline]
+    pub(crate) fn accept_resizing(&mut self) -> Option<[usize; 2]> {
+        self.drop_view();
+        let record = self.record.as_ref()?;
+        let before = self.counted?;
+        let after = match self.large.as_deref() {
+            None if record.is_busy() => Standing::of_small(record),
+            Some(large) if !self.is_enlarged && !large.has_copied() => {
+                Small::of_large(record.key(), large).err()?;
+                standing(record.key(), large)
+            }
+            _ => return None,
+        };
+        if after != (Standing { bytes: after.bytes, ..before }) {
+            return None;
+        }
+        self.counted = Some(after);
+        self.is_edited = false;
+        Some([before.bytes, after.bytes])
     }
 
     /// Ends the edits.
@@ -188,7 +236,7 @@ impl OpenCollection {
         closed
     }
 
-    /// Gives a collection that was only read back to readers.
+    /// Gives a collection back to readers that was only read, or whose edits were accepted.
     #[inline]
     pub(crate) fn release_unchanged(&mut self) {
         debug_assert!(!self.is_edited, "the table must count the edits");

@@ -114,6 +114,14 @@ impl<'a> Small<'a> {
         self.head & SHOWS != 0
     }
 
+    /// Returns the type of the members if readers see all of them at any time, as they lie.
+    #[inline(always)]
+    pub(super) fn plain_members(self) -> Option<CollectionType> {
+        let is_plain = self.lifetimes.is_empty() && self.odd() == 0;
+        let may_expire = |of| of == CollectionType::Hash && self.rows_of(of).may_expire();
+        self.members_of().filter(|of| is_plain && !may_expire(*of))
+    }
+
     /// Returns true if both have the same lifetime for sure.
     pub(super) fn has_lifetime_of(self, other: Small<'_>) -> bool {
         self.lifetimes == other.lifetimes

@@ -69,9 +69,12 @@ impl Standing {
     }
 
     pub(crate) fn of_record(record: &Record) -> Standing {
-        if let Some(slot) = Slot::of(record) {
-            return slot.0.read().counted;
-        }
+        Slot::of(record).map_or_else(|| Standing::of_small(record), |slot| slot.0.read().counted)
+    }
+
+    /// Returns the standing of a small collection.
+    #[inline]
+    pub(super) fn of_small(record: &Record) -> Standing {
         let small = Small::of(record);
         let deadline = small.lifetime().and_then(Lifetime::expires);
         let bytes = record.collection_length();
@@ -176,7 +179,8 @@ impl Attachment for Slot {
     }
 }
 
-fn standing(key: &[u8], large: &Large) -> Standing {
+#[inline]
+pub(super) fn standing(key: &[u8], large: &Large) -> Standing {
     let deadline = large.lifetime().and_then(Lifetime::expires);
     Standing {
         shows: large.in_state(State::Shown).next().is_some(),

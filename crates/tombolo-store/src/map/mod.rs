@@ -551,6 +551,7 @@ impl<T: Keyed> Writer<T> {
         unsafe { self.retired.flush(&self.map.collector) };
     }
 
+    #[inline]
     fn retire(&mut self, item: NonNull<T::Target>) {
         // SAFETY: The item was just removed, so that new readers cannot find it, and only the map
         // owned it.
@@ -589,6 +590,7 @@ impl<T: Keyed> Place<'_, T> {
     }
 
     /// Stores an item, which must have the key of this entry.
+    #[inline]
     pub(crate) fn put(self, item: T) {
         let shard = self.writer.map.shard_of(self.hash);
         let item = item.into_raw();

@@ -71,6 +71,7 @@ impl Record {
 
     /// The content after removing the events `gone` from `old` and adding `new`. `None` if nothing
     /// is left.
+    #[inline]
     pub(crate) fn replaced(
         key: &[u8],
         old: Option<&Record>,
@@ -82,12 +83,24 @@ impl Record {
             // Eviction would otherwise prefer the keys that are written often.
             new.continue_use(old);
         }
-        let old = old.map_or(&[][..], Record::events);
-        let mut kept = old.iter().filter(|event| !gone.takes(event.entry())).peekable();
-        if kept.peek().is_none() {
-            return new;
+        let mut events = old.map_or(&[][..], Record::events).iter();
+        match events.find(|event| !gone.takes(event.entry())) {
+            None => new,
+            Some(kept) => Record::with_siblings(key, new, kept, events.as_slice(), gone),
         }
-        let mut left: Vec<Record> = new.into_iter().chain(kept.cloned()).collect();
+    }
+
+    /// Returns the content with `new`, `kept`, and those of `others` that are not `gone`.
+    #[cold]
+    fn with_siblings(
+        key: &[u8],
+        new: Option<Record>,
+        kept: &Record,
+        others: &[Record],
+        gone: &mut Gone<'_>,
+    ) -> Option<Record> {
+        let others = others.iter().filter(|event| !gone.takes(event.entry())).cloned();
+        let mut left: Vec<Record> = new.into_iter().chain([kept.clone()]).chain(others).collect();
         match left.len() {
             1 => left.pop(),
             _ => Some(Record::rare(key, Rare::Siblings(left.into()))),

@@ -186,11 +186,15 @@ impl Record {
             let extra_at = record.add(HEADER);
             match extra {
                 Extra::Event { expires, owner, original } => {
-                    let stamp = original.map(|original| original.stamp.0);
-                    let origin = original.map(|original| original.origin.0);
-                    let numbers = [expires, owner, stamp, origin].into_iter().flatten();
-                    for (place, number) in numbers.enumerate() {
-                        extra_at.cast::<u64>().add(place).write_unaligned(number);
+                    if let Some(expires) = expires {
+                        extra_at.cast::<u64>().write_unaligned(expires);
+                    }
+                    if let Some(owner) = owner {
+                        record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
+                    }
+                    if let Some(Original { stamp, origin }) = original {
+                        let place = record.add(original_at(flags)).cast::<[u64; 2]>();
+                        place.write_unaligned([stamp.0, origin.0]);
                     }
                 }
                 Extra::Rare(rare) => extra_at.cast::<*mut Rare>().write_unaligned(rare),
@@ -365,6 +369,7 @@ impl Record {
 
     /// Takes over the level of use from the record that this one overwrites. Overwriting counts as
     /// a use.
+    #[inline]
     pub(crate) fn continue_use(&self, old: &Record) {
         let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
         // Nobody else has this record yet, so that it needs no atomic addition.
@@ -412,6 +417,7 @@ fn string_at(flags: u8) -> usize {
 }
 
 impl Clone for Record {
+    #[inline]
     fn clone(&self) -> Record {
         let before = self.header().count.fetch_add(1, Ordering::Relaxed);
         if before & REFERENCES > REFERENCES / 2 {

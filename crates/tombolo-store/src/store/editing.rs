@@ -17,16 +17,17 @@
 //! change. A single change that cannot roll back is made in place in every table.
 
 use super::ConcurrentStore;
-use super::open_keys::{Before, Journal, OpenKey, Undo, append};
+use super::open_keys::{Before, Edits, Journal, OpenKey, Undo, append};
 use super::totals::KeyTotals;
-use crate::collections::{Closed, OpenCollection};
+use crate::collections::{Closed, OpenCollection, adjust};
+use crate::map::Place;
 use crate::record::{Gone, Rare, Record};
 use std::collections::BTreeSet;
 use std::mem;
 use std::sync::atomic::Ordering;
 use tombolo_core::{EntryRef, Millis, Takes};
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{KeyView, OpenKeys};
+use tombolo_data::{Collection, KeyView, OpenKeys};
 
 impl OpenKeys for ConcurrentStore {
     #[inline]
@@ -40,6 +41,13 @@ impl OpenKeys for ConcurrentStore {
             has_siblings,
             collection: collection.view(now).map(|collection| collection as _),
         }
+    }
+
+    #[inline]
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        assert!(self.edits.is_open, "only a direct transaction opens keys");
+        let number = self.edits.open(&self.writer, key);
+        self.edits.keys[number].collection.view(now).map(|collection| collection as _)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -77,30 +85,48 @@ impl ConcurrentStore {
     /// Does [`Store::exchange`](tombolo_core::Store::exchange) in a direct transaction.
     #[inline]
     pub(super) fn edit(&mut self, record: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let part = PartKey::parse(record);
-        let key = self.edits.open(&self.writer, part.map_or(record, |part| part.key));
+        match PartKey::parse(record) {
+            Some(part) => self.edit_part(record, part, takes, new),
+            None => self.edit_string(record, takes, new),
+        }
+    }
+
+    #[inline(never)]
+    fn edit_string(&mut self, record: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        let key = self.edits.open(&self.writer, record);
         let open = &mut self.edits.keys[key];
-        let Journal { edits, versions, bytes } = &mut self.edits.journal;
-        let record_bytes = append(bytes, record);
-        let before = if let Some(part) = part {
-            let first = versions.len();
-            let bounds = open.collection.bounds(new.as_ref());
-            let mut save = |old: EntryRef<'_>| {
-                let value = old.value.map(|value| append(bytes, value));
-                versions.push((EntryRef { value: None, ..old }, value));
-                takes(old)
-            };
-            open.collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
-            Before::Versions(first..versions.len(), bounds)
-        } else {
-            let after =
-                Record::replaced(record, open.string.as_ref(), &mut Gone::Chosen(takes), new);
-            open.is_string_changed = true;
-            Before::String(mem::replace(&mut open.string, after))
+        let journal = &mut self.edits.journal;
+        let start = journal.bytes.len();
+        let arrived = journal.save_arrival(&self.arrivals, new.as_ref());
+        let after = Record::replaced(record, open.string.as_ref(), &mut Gone::Chosen(takes), new);
+        open.is_string_changed = true;
+        let before = Before::String(mem::replace(&mut open.string, after));
+        journal.edits.push(Undo { key, record: start..start, before, arrived });
+    }
+
+    #[inline(never)]
+    fn edit_part(
+        &mut self,
+        record: &[u8],
+        part: PartKey<'_>,
+        takes: &mut Takes<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let key = self.edits.open(&self.writer, part.key);
+        let journal = &mut self.edits.journal;
+        let record = append(&mut journal.bytes, record);
+        let arrived = journal.save_arrival(&self.arrivals, new.as_ref());
+        let first = journal.versions.len();
+        let mut save = |old: EntryRef<'_>| {
+            let value = old.value.map(|value| append(&mut journal.bytes, value));
+            journal.versions.push((EntryRef { value: None, ..old }, value));
+            takes(old)
         };
-        let watched = new.and_then(|new| new.value).filter(|_| !self.arrivals.is_empty());
-        let arrived = watched.map(|value| append(bytes, value));
-        edits.push(Undo { key, record: record_bytes, before, arrived });
+        let collection = &mut self.edits.keys[key].collection;
+        let bounds = collection.bounds(new.as_ref());
+        collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
+        let before = Before::Versions(first..journal.versions.len(), bounds);
+        journal.edits.push(Undo { key, record, before, arrived });
     }
 
     /// Changes one record of a collection outside of any batch, as a peer's op does. Such a change
@@ -160,24 +186,70 @@ impl ConcurrentStore {
         self.edits.is_open = false;
         self.edits.close_unchanged();
         if !self.arrivals.is_empty() {
-            let Journal { edits, bytes, .. } = &self.edits.journal;
-            for Undo { record, arrived, .. } in edits {
-                self.arrivals.note(&bytes[record.clone()], arrived.clone().map(|it| &bytes[it]));
-            }
+            self.note_arrivals();
         }
         match &self.edits.keys[..] {
             [] => {}
-            [only] if !(only.is_string_changed && only.collection.is_edited()) => {
-                self.records.count_change(false);
-                let copied = self.store_entry(0).release();
-                self.records.count_change(false);
-                if copied > 0 {
-                    self.captures.pin(copied);
-                }
-            }
+            [only] if only.collection.is_absent() => self.publish_string(),
+            [only] if !only.is_string_changed => self.publish_collection(),
+            [only] if !only.collection.is_edited() => self.publish_entry(),
             _ => self.publish_together(),
         }
         self.edits.clear();
+    }
+
+    /// Reports the edits to the clients that watch keys.
+    #[inline(never)]
+    fn note_arrivals(&mut self) {
+        let Edits { keys, key_bytes, journal: Journal { edits, bytes, .. }, .. } = &self.edits;
+        for Undo { key, record, before, arrived } in edits {
+            let record = match before {
+                Before::String(_) => &key_bytes[keys[*key].bytes.clone()],
+                Before::Versions(..) => &bytes[record.clone()],
+            };
+            self.arrivals.note(record, arrived.clone().map(|value| &bytes[value]));
+        }
+    }
+
+    /// Shows the change of the only open key, which has no collection.
+    #[inline(never)]
+    fn publish_string(&mut self) {
+        let open = &mut self.edits.keys[0];
+        let key = &self.edits.key_bytes[open.bytes.clone()];
+        let place = self.writer.place_hashed(open.hash, key);
+        let before = KeyTotals::new(place.get().as_deref(), None);
+        let after = KeyTotals::new(open.string.as_ref(), None);
+        self.records.count_change(false);
+        match open.string.take() {
+            Some(string) => place.put(string),
+            None => place.remove(),
+        }
+        self.records.account(key, before, after);
+        self.records.count_change(false);
+    }
+
+    /// Shows the edits of the only open key, whose string is unchanged.
+    #[inline(never)]
+    fn publish_collection(&mut self) {
+        let collection = &mut self.edits.keys[0].collection;
+        let Some([before, after]) = collection.accept_resizing() else {
+            return self.publish_entry();
+        };
+        self.records.count_change(false);
+        adjust(&self.records.bytes, before, after);
+        collection.release_unchanged();
+        self.records.count_change(false);
+    }
+
+    /// Shows the change of the only open key: of its collection, or of the string beside that.
+    #[inline(never)]
+    fn publish_entry(&mut self) {
+        self.records.count_change(false);
+        let copied = self.store_entry(0).release();
+        self.records.count_change(false);
+        if copied > 0 {
+            self.captures.pin(copied);
+        }
     }
 
     /// Shows the changes of several keys at once.
@@ -185,28 +257,29 @@ impl ConcurrentStore {
     fn publish_together(&mut self) {
         self.records.commits.fetch_add(1, Ordering::AcqRel);
         // A key that loses its collection must be busy before the table stops counting it.
-        let mut stored: Vec<_> =
+        let stored: Vec<_> =
             (0..self.edits.keys.len()).map(|number| self.store_busy_entry(number)).collect();
         // Readers skip the lookup while the table counts no collection. So the gains come first, or
         // a reader could miss both keys of a `RENAME`.
         for has_collection in [true, false] {
-            for (open, (_, [before, after], _)) in self.edits.keys.iter().zip(&stored) {
+            for (open, busy) in self.edits.keys.iter().zip(&stored) {
+                let [before, after] = &busy.totals;
                 if after.has_collection() == has_collection {
                     let key = &self.edits.key_bytes[open.bytes.clone()];
                     self.records.account(key, *before, *after);
                 }
             }
         }
-        for (open, (closed, _, busy)) in self.edits.keys.iter().zip(stored.drain(..)) {
+        for (open, BusyKey { closed, item, .. }) in self.edits.keys.iter().zip(stored) {
             let key = &self.edits.key_bytes[open.bytes.clone()];
-            match busy {
-                Some(Busy::Entry) => {
-                    self.writer.get_hashed(open.hash, key).expect(BUSY).clear_busy()
-                }
+            match item {
+                Some(Busy::Entry(entry)) => entry.clear_busy(),
                 Some(Busy::Placeholder) => self.writer.place_hashed(open.hash, key).remove(),
                 None => {}
             }
-            closed.release();
+            if let Some(closed) = closed {
+                closed.release();
+            }
         }
         self.records.commits.fetch_add(1, Ordering::Release);
     }
@@ -253,24 +326,50 @@ impl ConcurrentStore {
     }
 
     /// Makes readers of one of several changed keys wait, if they do not wait for its collection.
-    fn store_busy_entry(&mut self, number: usize) -> (Closed, [KeyTotals; 2], Option<Busy>) {
+    fn store_busy_entry(&mut self, number: usize) -> BusyKey {
+        let open = &mut self.edits.keys[number];
+        if open.collection.is_absent() {
+            let key = &self.edits.key_bytes[open.bytes.clone()];
+            let place = self.writer.place_hashed(open.hash, key);
+            let before = KeyTotals::new(place.get().as_deref(), None);
+            let after = KeyTotals::new(open.string.as_ref(), None);
+            let item = Some(Busy::store(place, key, open.string.take()));
+            return BusyKey { closed: None, totals: [before, after], item };
+        }
         let (closed, totals, entry) = self.close_key(number);
-        let Some(entry) = entry else { return (closed, totals, None) };
         let open = &self.edits.keys[number];
         let key = &self.edits.key_bytes[open.bytes.clone()];
-        let busy = if entry.is_some() { Busy::Entry } else { Busy::Placeholder };
-        let entry = entry.unwrap_or_else(|| Record::rare(key, Rare::Siblings(Box::default())));
-        self.writer.place_hashed(open.hash, key).put(entry.into_busy());
-        (closed, totals, Some(busy))
+        let item = entry.map(|it| Busy::store(self.writer.place_hashed(open.hash, key), key, it));
+        BusyKey { closed: Some(Box::new(closed)), totals, item }
     }
 }
 
-const BUSY: &str = "the commit has stored a busy entry for the key";
+/// One of several changed keys, whose readers wait.
+struct BusyKey {
+    /// The loan of the key's collection. Boxed, because it is large and strings have none.
+    closed: Option<Box<Closed>>,
+    /// The key's totals before and after the transaction.
+    totals: [KeyTotals; 2],
+    /// `None` if the map keeps its item, whose collection was edited in place.
+    item: Option<Busy>,
+}
 
 /// The busy item that the map has for a key while several keys are being published.
 enum Busy {
     /// The key's new entry.
-    Entry,
+    Entry(Record),
     /// An entry without records, for a key that was deleted.
     Placeholder,
+}
+
+impl Busy {
+    /// Stores the new `entry` of `key` as a busy one. `None` stands for a key that was deleted.
+    fn store(place: Place<'_, Record>, key: &[u8], entry: Option<Record>) -> Busy {
+        let Some(entry) = entry.map(Record::into_busy) else {
+            place.put(Record::rare(key, Rare::Siblings(Box::default())).into_busy());
+            return Busy::Placeholder;
+        };
+        place.put(entry.clone());
+        Busy::Entry(entry)
+    }
 }

@@ -131,6 +131,20 @@ impl ConcurrentStore {
         self.writer.free_removed();
     }
 
+    /// Does [`Store::exchange`] outside of a direct transaction.
+    #[inline(never)]
+    fn exchange_without_journal(
+        &mut self,
+        key: &[u8],
+        takes: &mut Takes<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        match self.is_object(key) {
+            true => self.exchange_object(key, takes, new),
+            false => self.exchange_record(key, takes, new),
+        }
+    }
+
     /// Does [`Store::exchange`], except for the index of a bag.
     #[inline]
     fn exchange_record(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
@@ -219,14 +233,12 @@ impl Store for ConcurrentStore {
         }
     }
 
+    #[inline]
     fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
         if self.edits.is_open {
             return self.edit(key, takes, new);
         }
-        match self.is_object(key) {
-            true => self.exchange_object(key, takes, new),
-            false => self.exchange_record(key, takes, new),
-        }
+        self.exchange_without_journal(key, takes, new);
     }
 
     fn begin(&mut self) {

@@ -9,6 +9,7 @@ use crate::record::Record;
 use hashbrown::HashTable;
 use std::ops::Range;
 use tombolo_core::EntryRef;
+use tombolo_data::Arrivals;
 
 /// Number of open keys up to which a search compares them all, which is faster than an index.
 const UNINDEXED_KEYS: usize = 8;
@@ -56,7 +57,7 @@ pub(super) struct Journal {
 pub(super) struct Undo {
     /// The number of the open key.
     pub(super) key: usize,
-    /// The key of the record.
+    /// The key of the record. It is empty for a string, which has that of the open key.
     pub(super) record: Range<usize>,
     pub(super) before: Before,
     /// The new value, if the record has one and a client watches any key.
@@ -74,6 +75,19 @@ pub(super) enum Before {
 pub(super) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
     bytes.extend_from_slice(piece);
     bytes.len() - piece.len()..bytes.len()
+}
+
+impl Journal {
+    /// Saves the value of `new` for [`Undo::arrived`], if a client watches any key.
+    #[inline]
+    pub(super) fn save_arrival(
+        &mut self,
+        arrivals: &Arrivals,
+        new: Option<&EntryRef<'_>>,
+    ) -> Option<Range<usize>> {
+        let watched = new.filter(|_| !arrivals.is_empty())?;
+        Some(append(&mut self.bytes, watched.value?))
+    }
 }
 
 impl OpenKey {
@@ -94,6 +108,7 @@ impl Edits {
         self.current
     }
 
+    #[inline(never)]
     fn open_other(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
         let hash = map.hash(key);
         if !self.keys.is_empty() {
@@ -102,18 +117,18 @@ impl Edits {
                 return number;
             }
         }
-        let entry = map.get_hashed(hash, key);
-        self.keys.push(OpenKey {
-            bytes: append(&mut self.key_bytes, key),
-            hash,
-            string: entry.as_deref().and_then(Record::string).cloned(),
-            is_string_changed: false,
-            collection: entry.as_deref().map(OpenCollection::open).unwrap_or_default(),
-        });
+        let bytes = append(&mut self.key_bytes, key);
+        let collection = OpenCollection::default();
+        self.keys.push(OpenKey { bytes, hash, string: None, is_string_changed: false, collection });
+        if let Some((open, entry)) = self.keys.last_mut().zip(map.get_hashed(hash, key)) {
+            open.string = entry.string().cloned();
+            entry.collection().into_iter().for_each(|collection| open.collection.open(collection));
+        }
         self.keys.len() - 1
     }
 
     /// Finds a changed key. Adds the keys to the index that it lacks.
+    #[inline(never)]
     fn find(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
         let Edits { keys, key_bytes, index, .. } = self;
         for number in UNINDEXED_KEYS + index.len()..keys.len() {
@@ -133,11 +148,17 @@ impl Edits {
     /// Gives the last key back to its readers, if it was only read.
     #[inline]
     pub(super) fn close_unchanged(&mut self) {
-        if let Some(last) = self.keys.last_mut().filter(|last| !last.is_changed()) {
-            last.collection.release_unchanged();
-            self.key_bytes.truncate(last.bytes.start);
-            self.keys.truncate(self.keys.len() - 1);
+        if self.keys.last().is_some_and(|last| !last.is_changed()) {
+            self.close_last();
         }
+    }
+
+    #[inline(never)]
+    fn close_last(&mut self) {
+        let Some(last) = self.keys.last_mut() else { return };
+        last.collection.release_unchanged();
+        self.key_bytes.truncate(last.bytes.start);
+        self.keys.truncate(self.keys.len() - 1);
     }
 
     #[inline]
@@ -148,8 +169,7 @@ impl Edits {
             || keys.capacity() > KEPT_ITEMS
             || key_bytes.capacity().max(bytes.capacity()) > KEPT_BYTES;
         if is_large {
-            *self = Edits::default();
-            return;
+            return self.free_memory();
         }
         keys.clear();
         key_bytes.clear();
@@ -157,5 +177,10 @@ impl Edits {
         edits.clear();
         versions.clear();
         bytes.clear();
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        *self = Edits::default();
     }
 }

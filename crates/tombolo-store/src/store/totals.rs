@@ -31,17 +31,31 @@ struct KeyShape {
 
 impl KeyTotals {
     /// Returns the totals of a key. `collection` is `None` if the key has no collection record.
-    #[inline]
-    pub(crate) fn new(string: Option<&Record>, mut collection: Option<Standing>) -> KeyTotals {
-        let of_collection = collection.as_mut().map_or(0, |it| std::mem::take(&mut it.bytes));
-        KeyTotals {
-            bytes: string.map_or(0, Record::size) + of_collection,
-            shape: KeyShape {
-                has_string: string.is_some_and(Record::has_value),
-                has_siblings: string.is_some_and(|string| string.events().len() > 1),
-                collection,
+    #[inline(always)]
+    pub(crate) fn new(string: Option<&Record>, collection: Option<Standing>) -> KeyTotals {
+        let totals = match string {
+            None => KeyTotals::default(),
+            Some(value) if value.is_simple_value() => KeyTotals {
+                bytes: value.length(),
+                shape: KeyShape { has_string: true, ..KeyShape::default() },
             },
-        }
+            Some(other) => KeyTotals::of_any_string(other),
+        };
+        totals.with_collection(collection)
+    }
+
+    #[inline(never)]
+    fn of_any_string(string: &Record) -> KeyTotals {
+        let has_string = string.has_value();
+        let has_siblings = string.events().len() > 1;
+        let shape = KeyShape { has_string, has_siblings, collection: None };
+        KeyTotals { bytes: string.size(), shape }
+    }
+
+    #[inline]
+    fn with_collection(self, mut collection: Option<Standing>) -> KeyTotals {
+        let bytes = collection.as_mut().map_or(0, |it| std::mem::take(&mut it.bytes));
+        KeyTotals { bytes: self.bytes + bytes, shape: KeyShape { collection, ..self.shape } }
     }
 
     /// Returns true if the string of the key has a value.
@@ -59,7 +73,7 @@ impl KeyTotals {
 
 impl Records {
     /// Does `ConcurrentStore::account`, for a caller that has borrowed the map's writer.
-    #[inline]
+    #[inline(always)]
     pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
         adjust(&self.bytes, before.bytes, after.bytes);
         if before.shape != after.shape {

@@ -15,8 +15,8 @@
 //! ```
 //!
 //! The index is derived from the records, so a snapshot or a sync rebuilds it. Each change of a key
-//! passes [`Replica::index_leases`], which counts the entries and notes the leases whose phase may
-//! change. [`Replica::refresh_leases`] then moves those leases. `visibility.rs` explains how
+//! passes [`LeaseIndex::note_change`], which counts the entries and notes the leases whose phase
+//! may change. [`Replica::refresh_leases`] then moves those leases. `visibility.rs` explains how
 //! readers and watchers learn that a lease has ended, and `reclaiming.rs` how its records are
 //! freed. `losses.rs` ends a lease that returns without one of its records.
 
@@ -31,7 +31,7 @@ pub(super) use index::LeaseIndex;
 pub use index::{LeaseInfo, LeasePhase};
 pub use visibility::TurnedLeases;
 
-use super::Replica;
+use super::{Removed, Replica};
 use crate::client_lease::{ClientLease, LeaseId};
 use crate::entry::EntryRef;
 use crate::store::Store;
@@ -39,27 +39,32 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 use core::ops::Bound::{Excluded, Unbounded};
 
-impl<S: Store> Replica<S> {
-    /// Updates the index after the store has removed the events of the delta from `key`, and has
-    /// added `new`.
+impl LeaseIndex {
+    /// Updates the index after the store has replaced the events `removed` of `key` by `new`.
     #[inline]
-    pub(super) fn index_leases(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
-        if self.has_leases() || new.is_some_and(|entry| entry.mark.owner.is_some()) {
-            self.index_change(key, new.filter(|entry| entry.value.is_some()));
+    pub(super) fn note_change(
+        &mut self,
+        key: &[u8],
+        removed: &[Removed],
+        new: Option<&EntryRef<'_>>,
+    ) {
+        if self.entries > 0 || new.is_some_and(|entry| entry.mark.owner.is_some()) {
+            self.replace(key, removed, new.filter(|entry| entry.value.is_some()));
         }
     }
 
     #[inline(never)]
-    fn index_change(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
-        let index = &mut self.owners.leases;
+    fn replace(&mut self, key: &[u8], removed: &[Removed], new: Option<&EntryRef<'_>>) {
         // Adding comes first, so that an overwrite keeps the key's item in the index.
-        if let Some(entry) = &new {
-            index.add(key, entry);
+        if let Some(entry) = new {
+            self.add(key, entry);
         }
-        let values = self.delta.removed_events().iter().filter(|event| event.print.is_some());
-        values.filter_map(|event| event.owner).for_each(|owner| index.remove(key, owner));
+        let values = removed.iter().filter(|event| event.print.is_some());
+        values.filter_map(|event| event.owner).for_each(|owner| self.remove(key, owner));
     }
+}
 
+impl<S: Store> Replica<S> {
     /// Returns true if the last change may have changed the phase of a lease.
     #[inline]
     pub fn has_changed_leases(&self) -> bool {
