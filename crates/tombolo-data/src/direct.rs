@@ -19,9 +19,9 @@
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
 
-use crate::encoding::{Lifetime, PartKey, Role};
+use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::lifetimes;
-use crate::records::Collection;
+use crate::records::{Collection, Member};
 use crate::slots::{Reusable, Slots};
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{self, Writes};
@@ -41,8 +41,38 @@ pub trait OpenKeys: Store {
     /// Returns only the collection of [`OpenKeys::open`].
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
 
+    /// Returns a member of the collection under `key`, if that has the type `of`. The store keeps
+    /// the place, so that an edit of that member or beside it needs no second search.
+    fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>>;
+
     /// Notes that a client has read the string under `key`, for eviction.
     fn note_use_of_string(&mut self, key: &[u8]);
+}
+
+/// The member that a command reads before it writes.
+#[derive(Clone, Copy, Debug)]
+pub enum Seek<'a> {
+    /// The member with this name.
+    Name(&'a [u8]),
+    /// The member with this rank.
+    Rank(usize),
+}
+
+impl Seek<'_> {
+    /// Returns the member, without keeping its place.
+    #[inline]
+    pub fn find_in(self, collection: &dyn Collection) -> Option<Member<'_>> {
+        match self {
+            Seek::Name(name) => collection.get(name),
+            Seek::Rank(rank) => collection.nth(rank),
+        }
+    }
 }
 
 /// The content of a key that a direct transaction has opened.
@@ -60,6 +90,13 @@ pub struct KeyView<'a> {
 trait DirectTable {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
+    fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
     fn write(&mut self, now: Millis, record: &[u8], change: Change<'_>)
@@ -84,6 +121,16 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
 
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
         self.table.store_mut().open_collection(key, now)
+    }
+
+    fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>> {
+        self.table.store_mut().seek(key, now, of, target)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -200,6 +247,19 @@ impl<'a> Direct<'a> {
     pub(crate) fn collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
         self.has_opened = true;
         self.table.open_collection(key, now)
+    }
+
+    /// Does [`OpenKeys::seek`].
+    #[inline]
+    pub(crate) fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>> {
+        self.has_opened = true;
+        self.table.seek(key, now, of, target)
     }
 
     /// Notes that a client has read the string under `key`, for eviction.

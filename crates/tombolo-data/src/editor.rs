@@ -8,6 +8,7 @@
 //! to apply each change to a clone for that. So there the editor keeps the snapshot of its last
 //! read, and looks single members up in the change list.
 
+use crate::direct::Seek;
 use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Sum, Total, as_integer};
 use crate::error::TransactionError;
 use crate::members::Members;
@@ -234,8 +235,28 @@ impl<'t, 'a> Editor<'t, 'a> {
         {
             return Ok(self.pending(name));
         }
-        let (found, meter) = self.found();
-        charge_visit(found.and_then(|found| found.get(name)), meter)
+        self.seek(Seek::Name(name))
+    }
+
+    /// Returns a member as of the last read or later, and charges for the visit. In a direct
+    /// transaction, the next write continues from the member's place.
+    #[inline(always)]
+    pub(crate) fn seek(&mut self, target: Seek<'_>) -> Done<Option<Member<'_>>> {
+        if self.transaction.direct.is_none() {
+            let (found, meter) = self.found();
+            return charge_visit(found.and_then(|found| target.find_in(found)), meter);
+        }
+        let Editor { key, of, .. } = *self;
+        let Transaction { direct, start, meter, .. } = &mut *self.transaction;
+        let member = direct.as_mut().and_then(|direct| direct.seek(key, start.now, of, target));
+        charge_visit(member, meter.as_ref())
+    }
+
+    /// Returns the number of members with all writes so far, including fields that have expired.
+    #[inline]
+    pub(crate) fn count(&mut self) -> Done<usize> {
+        self.read_if(State::Written)?;
+        Ok(self.last_read.ranks)
     }
 
     /// Returns true if the change list has a write of the member that the snapshot lacks. Leaves

@@ -73,7 +73,7 @@ pub use announcements::Announcement;
 pub use arrivals::Arrivals;
 pub use call::{Call, Interpreter, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
-pub use direct::{KeyView, OpenKeys};
+pub use direct::{KeyView, OpenKeys, Seek};
 pub use encoding::Objects;
 pub use encoding::{Bytes, CollectionType, Merged, StreamId};
 pub use error::{StringsOnly, TransactionError};

@@ -1,10 +1,11 @@
 //! Lists: elements whose names are their places, so that two islands' elements all stay.
 
-use crate::editor::{Editor, charge_visit};
+use crate::direct::Seek;
+use crate::editor::Editor;
 use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::records::{Collection, Member};
+use crate::records::Member;
 use crate::transaction::Transaction;
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -42,7 +43,7 @@ impl ListMut<'_, '_> {
 
     /// Returns the number of elements.
     pub fn count(&mut self) -> Done<usize> {
-        Ok(self.0.current()?.0.map_or(0, Collection::count))
+        self.0.count()
     }
 
     /// Pushes elements one after the other. Returns the new length.
@@ -113,10 +114,9 @@ impl Editor<'_, '_> {
     /// Returns the length of a list, and its element at one end.
     #[inline]
     fn outermost(&mut self, end: End) -> Done<(usize, Option<Member<'_>>)> {
-        let (Some(list), meter) = self.current()? else { return Ok((0, None)) };
-        let len = list.count();
-        let element = list.nth(if end == End::Left { 0 } else { len - 1 });
-        Ok((len, charge_visit(element, meter)?))
+        let len = self.count()?;
+        let Some(last) = len.checked_sub(1) else { return Ok((0, None)) };
+        Ok((len, self.seek(Seek::Rank(if end == End::Left { 0 } else { last }))?))
     }
 
     /// Pushes elements onto a list. Returns its new length.

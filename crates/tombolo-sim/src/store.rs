@@ -7,7 +7,8 @@ use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_core::{Replacement, Takes, VisibleOwners};
-use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
+use tombolo_data::encoding::CollectionType;
+use tombolo_data::{Arrivals, Collection, KeyView, Member, OpenKeys, Seek, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// A store that writes to both the shipping store and the reference store.
@@ -69,6 +70,16 @@ impl OpenKeys for SimStore {
 
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
         self.shipped.open_collection(key, now)
+    }
+
+    fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>> {
+        self.shipped.seek(key, now, of, target)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {

@@ -5,14 +5,14 @@ use super::members::Members;
 use super::shelf::{Shelf, State};
 use super::small::{self, Small};
 use super::stored::{Slot, Stored};
-use crate::page::Kind;
+use crate::page::{Kind, RowCursor};
 use crate::record::{Gone, Record};
 use crate::uses::used_again;
 use std::sync::Arc;
 use std::{borrow::Cow, iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Tally};
-use tombolo_data::{self as data, Member, Part, Sampled, Usage};
+use tombolo_data::{self as data, Member, Part, Sampled, Seek, Usage};
 
 /// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
 const OVERHEAD: usize = 24;
@@ -228,6 +228,22 @@ impl Collection {
     #[inline(always)]
     fn members(&self) -> Option<Members<'_>> {
         Some(self.on(self.first?))
+    }
+
+    /// Does what [`OpenKeys::seek`](tombolo_data::OpenKeys::seek) describes.
+    #[inline(always)]
+    pub(crate) fn seek(
+        &self,
+        of: CollectionType,
+        target: Seek<'_>,
+        cursor: &mut RowCursor,
+    ) -> Option<Member<'_>> {
+        let members = self.on(self.first.filter(|(shown, _)| *shown == of)?);
+        match self.form {
+            Form::Packed { hidden: 0 } | Form::Large(_) => members.seek(target, cursor),
+            // Edits do not use the pages that these forms read.
+            Form::Packed { .. } | Form::Unpacked(_) => target.find_in(self),
+        }
     }
 
     /// The members that are not hidden, by type.

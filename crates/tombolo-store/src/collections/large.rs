@@ -210,12 +210,23 @@ impl Large {
         new: &[EntryRef<'_>],
         cleared: &mut Cleared,
     ) {
-        let address = Address::of(part);
+        self.replace_at(part, &Address::of(part), gone, new, cleared);
+    }
+
+    /// Does [`Large::replace`] for a caller that has the `address` of `part`.
+    pub(super) fn replace_at(
+        &mut self,
+        part: PartKey<'_>,
+        address: &Address<'_>,
+        gone: &mut Gone<'_>,
+        new: &[EntryRef<'_>],
+        cleared: &mut Cleared,
+    ) {
         let mut tally = std::mem::take(&mut self.tally);
         new.iter().for_each(|event| tally.add(part, event));
         // Siblings are rare, so the record is first written as if it had none.
         let mut kept: Vec<Entry> = Vec::new();
-        self.set(part, &address, new, &mut |event| {
+        self.set(part, address, new, &mut |event| {
             if gone.takes(*event) { tally.remove(part, event) } else { keep(&mut kept, event) }
         });
         self.tally = tally;
@@ -262,7 +273,7 @@ impl Large {
                 self.note_written(only.original().stamp.millis());
                 at
             }
-            _ => return self.distribute(part, address, events, see),
+            _ => return self.distribute(part, &address.without_cursor(), events, see),
         };
         self.copied += self.shelves[at].put(address, events, false, see);
         if self.shelves[at].tree.is_empty() {

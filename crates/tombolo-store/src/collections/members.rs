@@ -9,12 +9,12 @@ use super::member::{Summed, with_increments};
 use super::rows::Rows;
 use super::shelf::Summary;
 use crate::map::UNWALKED_BITS;
-use crate::page::{Kind, RowRef, Spot};
+use crate::page::{Kind, RowCursor, RowRef, Spot};
 use std::borrow::Cow;
 use std::ops::Range;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
-use tombolo_data::{Member, Part};
+use tombolo_data::{Member, Part, Seek};
 
 type Listed<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
 
@@ -95,6 +95,29 @@ impl<'a> Members<'a> {
     #[inline(always)]
     pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
         self.rows.get(self.rows.kind.spot(name), |row| member(self.of, row))
+    }
+
+    /// Does [`Members::get`] or [`Members::nth`], and leaves a cursor for an edit at that place.
+    #[inline(always)]
+    pub(super) fn seek(self, target: Seek<'_>, cursor: &mut RowCursor) -> Option<Member<'a>> {
+        match target {
+            Seek::Name(name) => {
+                let spot = self.rows.kind.spot(name);
+                let page = self.rows.page_for(spot, |_| ());
+                let found = page.find(spot);
+                cursor.set(&page, spot, &found);
+                found.ok().map(|row| member(self.of, row))
+            }
+            // The ranks of a sorted set are not those of its rows.
+            Seek::Rank(mut rank) if rank < self.len() && self.of != CollectionType::SortedSet => {
+                let page = self.rows.page_at(&mut rank);
+                let row = page.row(page.nth(rank));
+                let found = member(self.of, row);
+                cursor.set(&page, self.rows.kind.spot(found.name()), &Ok(row));
+                Some(found)
+            }
+            Seek::Rank(rank) => self.nth(rank),
+        }
     }
 
     /// The rank of a member: by its score in a sorted set, by its place in a list.

@@ -12,7 +12,7 @@ use super::collection::Collection;
 use super::large::{Bounds, Large};
 use super::small::{self, Small};
 use super::stored::{Changed, Slot, Standing, standing};
-use crate::page::Address;
+use crate::page::{Address, RowCursor};
 use crate::record::{Gone, Record};
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
@@ -140,44 +140,36 @@ impl OpenCollection {
         self.large.iter_mut().for_each(|large| Arc::make_mut(large).recount());
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`.
+    /// Removes the versions `gone` of the record `part`, and adds `new`. `cursor` must be from a
+    /// [seek](Collection::seek) in the current view.
     #[inline]
     pub(crate) fn edit(
         &mut self,
         part: PartKey<'_>,
+        cursor: Option<&RowCursor>,
         gone: &mut Gone<'_>,
         new: Option<EntryRef<'_>>,
         cleared: &mut Cleared,
     ) {
         self.drop_view();
         if !std::mem::replace(&mut self.is_edited, true) && self.large.is_none() {
-            self.counted = self.record.as_ref().map(Standing::of_record);
+            self.counted = self.record.as_ref().map(Standing::of_small);
         }
-        if self.large.is_none() && small::edit(&mut self.record, part, gone, new).is_ok() {
-            return;
+        let address = Address::with_cursor(part, cursor);
+        if let Some(large) = &mut self.large {
+            Arc::make_mut(large).replace_at(part, &address, gone, new.as_slice(), cleared);
+        } else if small::edit_at(&mut self.record, part, &address, gone, new).is_err() {
+            Arc::make_mut(self.enlarge(part.key)).replace(part, gone, new.as_slice(), cleared);
         }
-        self.edit_large(part, gone, new, cleared);
     }
 
-    #[inline(never)]
-    fn edit_large(
-        &mut self,
-        part: PartKey<'_>,
-        gone: &mut Gone<'_>,
-        new: Option<EntryRef<'_>>,
-        cleared: &mut Cleared,
-    ) {
-        self.is_enlarged |= self.large.is_none();
-        let large = self.large.get_or_insert_with(|| Self::enlarge(part.key, &mut self.record));
-        Arc::make_mut(large).replace(part, gone, new.as_slice(), cleared);
-    }
-
-    /// Replaces the small collection in `record` by an equal large one, and takes that out.
+    /// Replaces the small collection by an equal large one, and takes that out.
     #[cold]
-    fn enlarge(key: &[u8], record: &mut Option<Record>) -> Arc<Large> {
-        let copy = Slot::copy(key, record.as_ref());
-        let large = record.insert(copy);
-        Slot::of(large).expect("the copy is large").take().0
+    fn enlarge(&mut self, key: &[u8]) -> &mut Arc<Large> {
+        self.is_enlarged = true;
+        let copy = Slot::copy(key, self.record.as_ref());
+        let record = self.record.insert(copy);
+        self.large.insert(Slot::of(record).expect("the copy is large").take().0)
     }
 
     /// Accepts the edits if they were made in place, and have changed no total of the table but its
@@ -214,7 +206,7 @@ impl OpenCollection {
         match (self.record.take(), self.large.take()) {
             (None, _) => closed.replacement = Some(None),
             (Some(small), None) => {
-                let after = Some(Standing::of_record(&small));
+                let after = Some(Standing::of_small(&small));
                 closed.standings = [if self.is_edited { before } else { after }, after];
                 match small.is_busy() {
                     true => closed.loan = Some(Loan::Small(small)),

@@ -84,7 +84,7 @@ impl<'a> Rows<'a> {
     /// The page in which the member at `spot` is or would be. Calls `pass` with numbers that add up
     /// to that of the members in earlier pages.
     #[inline(always)]
-    fn page_for(self, spot: Spot<'_>, pass: impl FnMut(usize)) -> Page<'a> {
+    pub(super) fn page_for(self, spot: Spot<'_>, pass: impl FnMut(usize)) -> Page<'a> {
         let Source::Tree(tree) = self.source else { return self.page(None) };
         let leaf = tree.leaf_for(spot, pass);
         leaf.filter(|_| spot.order != 0).inspect(|leaf| leaf.fetch());

@@ -323,6 +323,17 @@ pub(crate) fn edit(
     gone: &mut Gone<'_>,
     new: Option<EntryRef<'_>>,
 ) -> Result<(), Unfit> {
+    edit_at(record, part, &Address::of(part), gone, new)
+}
+
+/// Does [`edit`] for a caller that has the `address` of `part`.
+pub(super) fn edit_at(
+    record: &mut Option<Record>,
+    part: PartKey<'_>,
+    address: &Address<'_>,
+    gone: &mut Gone<'_>,
+    new: Option<EntryRef<'_>>,
+) -> Result<(), Unfit> {
     let small = record.as_ref().map_or(Small::EMPTY, Small::of);
     let of = part.role.of().or(small.members_of());
     let is_long = |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
@@ -331,20 +342,19 @@ pub(crate) fn edit(
     if is_foreign || new.as_ref().is_some_and(is_long) {
         return if new.is_none() { Ok(()) } else { Err(Unfit) };
     }
-    let address = Address::of(part);
     if small.members.is_empty() && small.lifetimes.is_empty() {
         *gone = Gone::ALL;
-        return new.map_or(Ok(()), |new| create(record, part, &address, &new));
+        return new.map_or(Ok(()), |new| create(record, part, address, &new));
     }
-    let page = small.page(address.kind);
-    let found = page.find(address.spot);
+    let page = Page::for_edit(address, small.anchor, small.bytes(address.kind));
+    let found = page.find_for_edit(address);
     let is_lifetime = part.role == Role::Lifetime;
     let start = if is_lifetime { HEAD } else { HEAD + small.lifetimes.len() };
     let added = new.as_ref().filter(|_| !is_lifetime).map(|new| new.original().stamp.millis());
     if let (Ok(row), Some(new)) = (&found, &new)
         && small.odd() == 0
         && is_member(part.role, new.value)
-        && let Some(overwrite) = row.overwrite(&address, new)
+        && let Some(overwrite) = row.overwrite(address, new)
     {
         if row.with_entry(|old| gone.takes(*old)) {
             *gone = Gone::ALL;
@@ -361,8 +371,8 @@ pub(crate) fn edit(
         *gone = Gone::These(&[]);
     }
     let mut splice = Splice::new();
-    let mut row = new.as_ref().map(|new| Row::new(&address, new));
-    let target = Target { small: &small, page: &page, address: &address, role: part.role };
+    let mut row = new.as_ref().map(|new| Row::new(address, new));
+    let target = Target { small: &small, page: &page, address, role: part.role };
     let Some(odd) = target.splice(&found, gone, row.as_mut().zip(new.as_ref()), &mut splice) else {
         return Ok(());
     };

@@ -408,12 +408,11 @@ impl Put<'_, '_> {
 
     #[inline(never)]
     fn in_leaf(&mut self, leaf: &mut Record) {
-        let spot = self.address.spot;
-        if spot.order != 0 {
+        if self.address.spot.order != 0 && !self.address.is_at_cursor() {
             leaf.fetch();
         }
-        let page = Page::of(self.address.kind, leaf);
-        let found = page.find(spot);
+        let page = Page::for_edit(self.address, Anchor::of(leaf), leaf.value());
+        let found = page.find_for_edit(self.address);
         if let Ok(member) = &found {
             (self.see)(member);
         }

@@ -24,18 +24,21 @@
 //! [`Page::new`] reads the frames, [`search`] finds a member, and [`row`] converts between rows and
 //! versions. A write takes the first of three ways that is open to it: it stores over the old row
 //! ([`overwrite`]), it splices a row in or out ([`change`]), or it needs new frames ([`build`]).
+//! If it has read the member before, a [`cursor`] spares it the second search.
 //!
 //! Invariant: members are in the order of their [`Spot`]. The rows of one member (its value, its
 //! counter shards and their siblings) are adjacent, and so are the rows of one record among them.
 
 mod build;
 mod change;
+mod cursor;
 mod overwrite;
 mod row;
 mod search;
 
 pub(crate) use build::{Content, Span};
 pub(crate) use change::{Change, Splice};
+pub(crate) use cursor::RowCursor;
 pub(crate) use row::{Address, Row, RowRef};
 
 use crate::record::Record;
@@ -147,7 +150,7 @@ impl Anchor {
 }
 
 /// The position of a row in its page, or the end of the page.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct At {
     row: usize,
     /// Offset of the row's payload in the page.
@@ -158,7 +161,7 @@ pub(crate) struct At {
 pub(crate) type Found<'p, 'a> = Result<RowRef<'p, 'a>, At>;
 
 /// A page whose frames are decoded.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Page<'a> {
     kind: Kind,
     anchor: Anchor,

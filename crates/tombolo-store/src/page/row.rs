@@ -8,6 +8,7 @@
 //! Invariant: every name and every value is read back exactly as it was written. Whatever does not
 //! have the expected form is stored as it is.
 
+use super::cursor::RowCursor;
 use super::{AUTHOR, BORN, COLUMNS, EXPIRES, FIRST, FLAGS, HINT, LAST, MILLIS, NAME, ORIGIN};
 use super::{Anchor, At, Kind, OWNER, PROCESSES, Page, SEQ, Spot, TICK, VALUE, WRITER, columns};
 use std::cmp::Ordering;
@@ -111,29 +112,54 @@ pub(crate) struct Address<'a> {
     is_increments: bool,
     /// The end of the name of increments, which tells them from the others of their member.
     tail: Option<[u64; 3]>,
+    /// The cursor of the last read of the collection, if no edit has followed that read.
+    pub(super) cursor: Option<&'a RowCursor>,
+    /// True if that read has sought the member at `spot`.
+    pub(super) is_at_cursor: bool,
 }
 
 impl<'a> Address<'a> {
     #[inline(always)]
     pub(crate) fn of(part: PartKey<'a>) -> Address<'a> {
+        Address::with_cursor(part, None)
+    }
+
+    /// Returns the address for an edit that follows the read which has left `cursor`.
+    #[inline(always)]
+    pub(crate) fn with_cursor(part: PartKey<'a>, cursor: Option<&'a RowCursor>) -> Address<'a> {
         let kind = Kind::from(part.role);
         let is_increments = matches!(part.role, Role::Increments(_));
         let (name, tail) = match part.name.split_last_chunk::<SUM_NAME>() {
             Some((name, tail)) if is_increments => (name, numbers_of(tail)),
             _ => (part.name, None),
         };
-        Address { kind, spot: kind.spot(name), is_increments, tail }
+        let sought = cursor.and_then(|cursor| cursor.order_of(kind, name));
+        let spot = sought.map_or_else(|| kind.spot(name), |order| Spot { order, name });
+        Address { kind, spot, is_increments, tail, cursor, is_at_cursor: sought.is_some() }
+    }
+
+    /// Returns the address for an edit that may change or replace the page of the cursor first.
+    #[inline]
+    pub(crate) fn without_cursor(&self) -> Address<'a> {
+        Address { cursor: None, is_at_cursor: false, ..*self }
     }
 
     /// The address of an entry of an index.
     #[inline]
     pub(crate) fn in_index(spot: Spot<'a>) -> Address<'a> {
-        Address { kind: Kind::Index, spot, is_increments: false, tail: None }
+        let kind = Kind::Index;
+        Address { kind, spot, is_increments: false, tail: None, cursor: None, is_at_cursor: false }
     }
 
     #[inline]
     pub(crate) fn is_increments(&self) -> bool {
         self.is_increments
+    }
+
+    /// Returns true if the record's member was just sought, so that its page is in the cache.
+    #[inline]
+    pub(crate) fn is_at_cursor(&self) -> bool {
+        self.is_at_cursor
     }
 }
 

@@ -94,6 +94,11 @@ impl<'a> Page<'a> {
     #[inline(never)]
     fn search_by_name(&self, spot: Spot<'_>) -> Searched<'_, 'a> {
         let Some(last) = self.rows.checked_sub(1) else { return Err(0) };
+        // No name precedes the empty one, which every TTL record has.
+        if spot.name.is_empty() {
+            let first = self.row(self.start());
+            return if first.name().is_empty() { Ok(first) } else { Err(0) };
+        }
         if let Some(numbers) = numbers_in(self.kind, spot.name, 0).filter(|_| self.continued == 0) {
             match self.is_numbered(0).then(|| self.compare_numbers(0, numbers)) {
                 Some(Ordering::Greater) => return Err(0),

@@ -26,8 +26,8 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::sync::atomic::Ordering;
 use tombolo_core::{EntryRef, Millis, Takes};
-use tombolo_data::encoding::PartKey;
-use tombolo_data::{Collection, KeyView, OpenKeys};
+use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::{Collection, KeyView, Member, OpenKeys, Seek};
 
 impl OpenKeys for ConcurrentStore {
     #[inline]
@@ -48,6 +48,19 @@ impl OpenKeys for ConcurrentStore {
         assert!(self.edits.is_open, "only a direct transaction opens keys");
         let number = self.edits.open(&self.writer, key);
         self.edits.keys[number].collection.view(now).map(|collection| collection as _)
+    }
+
+    #[inline(never)]
+    fn seek(
+        &mut self,
+        key: &[u8],
+        now: Millis,
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> Option<Member<'_>> {
+        assert!(self.edits.is_open, "only a direct transaction opens keys");
+        let number = self.edits.open(&self.writer, key);
+        self.edits.keys[number].collection.view(now)?.seek(of, target, &mut self.edits.cursor)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -124,7 +137,9 @@ impl ConcurrentStore {
         };
         let collection = &mut self.edits.keys[key].collection;
         let bounds = collection.bounds(new.as_ref());
-        collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
+        let cursor = Some(&self.edits.cursor);
+        collection.edit(part, cursor, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
+        self.edits.cursor.clear();
         let before = Before::Versions(first..journal.versions.len(), bounds);
         journal.edits.push(Undo { key, record, before, arrived });
     }
@@ -139,7 +154,7 @@ impl ConcurrentStore {
         new: Option<EntryRef<'_>>,
     ) {
         let key = self.edits.open(&self.writer, part.key);
-        self.edits.keys[key].collection.edit(part, gone, new, &mut self.cleared);
+        self.edits.keys[key].collection.edit(part, None, gone, new, &mut self.cleared);
         self.commit_edits();
     }
 
@@ -151,6 +166,7 @@ impl ConcurrentStore {
 
     /// Does [`Store::roll_back`](tombolo_core::Store::roll_back).
     pub(super) fn undo_edits(&mut self, savepoint: usize) {
+        self.edits.cursor.clear();
         let Journal { edits, versions, bytes } = &mut self.edits.journal;
         let mut small_keys = BTreeSet::new();
         for Undo { key, record, before, .. } in edits.drain(savepoint..).rev() {
@@ -165,9 +181,10 @@ impl ConcurrentStore {
                         ..version
                     });
                     let cleared = &mut self.cleared;
-                    open.collection.edit(part, &mut { Gone::ALL }, restored.next(), cleared);
+                    open.collection.edit(part, None, &mut { Gone::ALL }, restored.next(), cleared);
                     for sibling in restored {
-                        open.collection.edit(part, &mut Gone::These(&[]), Some(sibling), cleared);
+                        let gone = &mut Gone::These(&[]);
+                        open.collection.edit(part, None, gone, Some(sibling), cleared);
                     }
                     match bounds {
                         Some(bounds) => open.collection.restore(bounds),

@@ -1,11 +1,12 @@
 //! Direct transactions: edits in place, their rollback, and what readers see meanwhile.
 
 use crate::common::{NOW, beside};
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tombolo_core::{Consistency, Entry, Epochs, Incarnation, Limits, Millis, OpRef, Store};
-use tombolo_core::{Table, TableConfig};
+use tombolo_core::{Dot, EntryRef, Table, TableConfig};
 use tombolo_data::{Collection, Keyspace, Order, Outbox, Pressure, Records, Rules};
-use tombolo_data::{Transaction, TransactionError, Writer};
+use tombolo_data::{End, Transaction, TransactionError, Writer};
 use tombolo_store::{ConcurrentStore, Reader};
 
 type Done = Result<(), TransactionError>;
@@ -186,6 +187,81 @@ fn a_rollback_restores_the_reach_of_a_collection() {
     // The first hash is small, but has too many bytes to become small again.
     check_reach_after_rollback(20);
     check_reach_after_rollback(LARGE);
+}
+
+/// Seeks a missing field after edits that keep the length of its page, undoes these edits, and then
+/// writes the field without another seek.
+fn check_cursor_after_rollback(fields: usize) {
+    let mut database = Database::filled(fields);
+    let mut expected = Database::filled(fields);
+    for number in fields..fields + 40 {
+        let name = number.to_be_bytes();
+        let add = |at: &mut Transaction<'_>| at.hash_mut(b"hash")?.add(&name, 1).map(drop);
+        expected.write(add);
+        database.write(|at| {
+            let undone: Done = at.attempt(|at| {
+                let mut hash = at.hash_mut(b"hash")?;
+                assert!(hash.remove(&(number % fields).to_be_bytes())?);
+                assert!(hash.insert(&(!number).to_be_bytes(), b"new", None)?);
+                assert!(!hash.remove(&name)?);
+                Err(TransactionError::WrongType)
+            });
+            assert!(undone.is_err());
+            add(at)
+        });
+        let hash = database.reader.collection(b"hash", NOW).unwrap();
+        assert_eq!(hash.get(&name).unwrap().value(), b"1");
+        assert_eq!(values(&*hash), stored_values(&expected.reader, b"hash"));
+    }
+}
+
+#[test]
+fn an_edit_after_a_rollback_does_not_use_the_place_of_an_earlier_seek() {
+    check_cursor_after_rollback(20);
+    check_cursor_after_rollback(LARGE);
+}
+
+#[test]
+fn an_edit_after_a_seek_keeps_the_versions_of_other_nodes() {
+    let mut database = Database::filled(20);
+    let (record, own) = database.state().versions.into_iter().find(|it| it.0 != b"text").unwrap();
+    let own = own.as_ref();
+    let foreign = EntryRef { dot: Dot { origin: Incarnation(2), seq: 1 }, ..own };
+    database.table.store_mut().replace(&record, &[own.dot], Some(foreign));
+    for number in 20..LARGE {
+        let name = number.to_be_bytes();
+        database.write(|at| at.hash_mut(b"hash")?.insert(&name, b"new", None).map(drop));
+    }
+    assert!(database.state().versions.contains(&(record, foreign.to_entry())));
+    assert_eq!(stored_values(&database.reader, b"hash").len(), LARGE);
+}
+
+#[test]
+fn pushes_and_pops_in_place_keep_the_order_of_a_list() {
+    let mut database = Database::new();
+    let mut model = VecDeque::new();
+    for step in 0..1_500_usize {
+        let end = if step % 7 < 3 { End::Left } else { End::Right };
+        // The list grows to several pages, and then becomes empty.
+        if (step % 4 == 0) == (step < 700) {
+            let expected = if end == End::Left { model.pop_front() } else { model.pop_back() };
+            let mut popped = None;
+            database.write(|at| {
+                at.list_mut(b"list")?.pop(end, 1, |value| popped = Some(value.to_vec())).map(drop)
+            });
+            assert_eq!(popped, expected);
+            continue;
+        }
+        let value = step.to_be_bytes().repeat(1 + step % 5);
+        database.write(|at| {
+            let mut list = at.list_mut(b"list")?;
+            assert_eq!(list.push(end, [&value[..]].into_iter())?, model.len() + 1);
+            assert_eq!(list.count()?, model.len() + 1);
+            Ok(())
+        });
+        if end == End::Left { model.push_front(value) } else { model.push_back(value) }
+    }
+    assert_eq!(model, stored_values(&database.reader, b"list"));
 }
 
 #[test]
