@@ -88,7 +88,7 @@ pub use meter::{Allowance, Halt, Meter, Overseer};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use reads::Reads;
 pub use records::{BagSnapshot, Collection, Due, Member, PLACES, Part};
-pub use records::{Records, Sampled, ShownObject};
+pub use records::{Records, Sampled, SeeContent, ShownObject};
 pub use rules::{Order, Pressure, Rules};
 pub use set::SetMut;
 pub use sorted_set::SortedSetMut;

@@ -16,6 +16,9 @@ pub(crate) const ORDERED: usize = 512;
 /// Number of places over which [`Records::sample`] spreads the keys.
 pub const PLACES: u64 = 1 << 32;
 
+/// A function that gets the string and the collection of a key.
+pub type SeeContent<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>) + 'a;
+
 /// The deadline of a collection, and its key.
 pub type Due = (Millis, Box<[u8]>);
 
@@ -44,12 +47,7 @@ pub trait Records {
 
     /// Calls `see` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
     /// Needs only one lookup for both.
-    fn key(
-        &self,
-        key: &[u8],
-        now: Millis,
-        see: &mut dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>),
-    );
+    fn key(&self, key: &[u8], now: Millis, see: &mut SeeContent<'_>);
 
     /// The siblings of `key`, newest last, if only a function of the program can tell what they
     /// show. [`Records::read`] would call that function; this method and the scans never do.

@@ -32,12 +32,7 @@ impl data::Records for Reader {
     }
 
     #[inline]
-    fn key(
-        &self,
-        key: &[u8],
-        now: Millis,
-        see: &mut dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn data::Collection>>),
-    ) {
+    fn key(&self, key: &[u8], now: Millis, see: &mut data::SeeContent<'_>) {
         if PartKey::parse(key).is_some() {
             return self.read_reserved_key(key, now, see);
         }
