@@ -156,16 +156,21 @@ fn the_work_of_a_call_does_not_grow_with_the_script_or_with_the_past() {
         "call('xadd', 'x', i, 'f', i) call('xreadgroup', 'group', 'g', 'c', 'streams', 'x', '>')",
         "call('xadd', 'x', 'maxlen', 150, i, 'f', i) call('xrevrange', 'x', '+', '-', 'count', 1)",
     ] {
-        let [small, large] = [200, 2_000].map(|count| {
-            let mut database = Database::new();
-            database.run("rpush l 0 last");
-            database.run("xgroup create x g 0 mkstream");
-            let Work { bytes, visits } = Work::of(|| repeat(&mut database, count, calls));
-            Work { bytes: bytes / count, visits: visits / count }
-        });
-        assert!(
-            large.bytes <= 2 * small.bytes && large.is_about(small),
-            "{calls}: {small:?} {large:?}"
-        );
+        // A script that writes much more than 800 times is staged anyway, which costs more for each
+        // call. So each kind of transaction is compared with itself.
+        for (always_stages, counts) in [(true, [200, 2_000]), (false, [200, 800])] {
+            let [small, large] = counts.map(|count| {
+                let mut database = Database::new();
+                database.always_stages = always_stages;
+                database.run("rpush l 0 last");
+                database.run("xgroup create x g 0 mkstream");
+                let Work { bytes, visits } = Work::of(|| repeat(&mut database, count, calls));
+                Work { bytes: bytes / count, visits: visits / count }
+            });
+            assert!(
+                large.bytes <= 2 * small.bytes && large.is_about(small),
+                "{calls}, {counts:?} times: {small:?} {large:?}"
+            );
+        }
     }
 }

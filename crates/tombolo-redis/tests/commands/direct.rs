@@ -152,7 +152,7 @@ fn take(database: &mut Database, step: &Step) -> Vec<String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 400, ..Default::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, max_shrink_time: 30_000, ..Default::default() })]
 
     #[test]
     fn direct_transactions_equal_staged_ones(steps in vec(step(), 150)) {
@@ -164,7 +164,12 @@ proptest! {
             prop_assert_eq!(take(&mut direct, step), take(&mut staged, step), "step {}", number);
             prop_assert_eq!(direct.run("dbsize"), staged.run("dbsize"), "step {}", number);
         }
-        prop_assert_eq!(direct.stored_keys(), staged.stored_keys());
+        // The store counts an expired key until it notices the expiry, and a direct transaction
+        // may notice that earlier. So the counts are compared once both tables have.
+        for database in [&mut direct, &mut staged] {
+            database.notice_expiries();
+            prop_assert_eq!(database.stored_keys(), 0);
+        }
         prop_assert_eq!(staged.direct_writes, 0);
         // A shrunk case may have too few writes for a majority to mean anything.
         let Database { writes, direct_writes, .. } = direct;

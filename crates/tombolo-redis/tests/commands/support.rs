@@ -123,6 +123,17 @@ impl Database {
         self.table.upkeep(self.now, self.now, Sweep::All)
     }
 
+    /// Lets 100 seconds pass, removes the expired strings, and stops counting expired collections.
+    pub fn notice_expiries(&mut self) {
+        // One round of the sweep visits only a part of the records.
+        for _ in 0..100 {
+            self.now = self.now.plus(1_000);
+            while self.upkeep_step() {}
+        }
+        let mut after = Default::default();
+        while self.writer(&mut NoPeers).tell_expiries(&mut after) {}
+    }
+
     /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.
     pub fn set_clock_offset(&mut self, millis: i64) {
         self.keyspace.adopt(Rules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
