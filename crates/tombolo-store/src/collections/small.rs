@@ -43,6 +43,11 @@ const MOST_OF_SET: usize = 6_144;
 /// member](is_member).
 const FEW: usize = 15;
 
+/// Distance of two dots up to which the only row of a collection counts as hot, and gets frames
+/// with room for further overwrites. Any other such row gets a new record, whose anchor is the
+/// row's version. Wide frames would add a fifth to the memory of a counter.
+const HOT_DOTS: u64 = 256;
+
 /// Length of the head: the type, the number of odd events and [`SHOWS`], then the length of the
 /// lifetime's page.
 const HEAD: usize = 2;
@@ -367,6 +372,18 @@ pub(super) fn edit_at(
             }
             note_write(changed);
             return Ok(());
+        }
+        *gone = Gone::These(&[]);
+    }
+    if let (Ok(row), Some(new)) = (&found, &new)
+        && small.lifetimes.is_empty()
+        && page.events() == 1
+        && row.is_of(address)
+        && row.dot().seq.abs_diff(new.dot.seq) > HOT_DOTS
+    {
+        if row.with_entry(|old| gone.takes(*old)) {
+            *gone = Gone::ALL;
+            return create(record, part, address, new);
         }
         *gone = Gone::These(&[]);
     }

@@ -400,3 +400,17 @@ fn a_key_that_changes_between_a_string_and_a_large_hash_is_never_missing() {
         });
     });
 }
+
+#[test]
+fn counters_take_no_more_memory_after_further_increments() {
+    const COUNTERS: u32 = 1_000;
+    let mut database = Database::new();
+    let [first, _, third] = [(); 3].map(|()| {
+        for number in 0..COUNTERS {
+            database.write(|at| at.add(&number.to_be_bytes(), 1).map(drop));
+        }
+        Records::bytes(&database.reader)
+    });
+    // The version of a counter shard is a distance from its first one, and takes another byte.
+    assert!(third <= first + 2 * COUNTERS as usize, "{first} bytes have become {third}");
+}
