@@ -376,10 +376,7 @@ pub(super) fn edit_at(
         *gone = Gone::These(&[]);
     }
     if let (Ok(row), Some(new)) = (&found, &new)
-        && small.lifetimes.is_empty()
-        && page.events() == 1
-        && row.is_of(address)
-        && row.dot().seq.abs_diff(new.dot.seq) > HOT_DOTS
+        && is_only_row_and_cold(&small, &page, row, (address, new))
     {
         if row.with_entry(|old| gone.takes(*old)) {
             *gone = Gone::ALL;
@@ -404,6 +401,21 @@ pub(super) fn edit_at(
     let changed = record.as_mut().expect("the collection has rows");
     changed.splice(&edits);
     finish(changed, head, added)
+}
+
+/// Returns true if `row` is all that the collection has, is a version of the record at `address`,
+/// and was written more than [`HOT_DOTS`] writes before `new`.
+#[inline(always)]
+fn is_only_row_and_cold(
+    small: &Small<'_>,
+    page: &Page<'_>,
+    row: &RowRef<'_, '_>,
+    (address, new): (&Address<'_>, &EntryRef<'_>),
+) -> bool {
+    small.lifetimes.is_empty()
+        && page.events() == 1
+        && row.is_of(address)
+        && row.dot().seq.abs_diff(new.dot.seq) > HOT_DOTS
 }
 
 /// The record that a change of a small collection concerns.
