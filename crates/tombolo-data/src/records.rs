@@ -167,6 +167,9 @@ pub trait Records {
     /// Number of keys that hold a value. One that has expired counts until it is removed.
     fn keys(&self) -> usize;
 
+    /// Number of the keys that [`Records::keys`] counts and that are not collections.
+    fn string_keys(&self) -> usize;
+
     /// Number of the keys that [`Records::keys`] counts although their owners are down or their
     /// leases have ended. `None` for a moment after a lease with many keys has ended or returned.
     fn hidden_keys(&self) -> Option<usize>;

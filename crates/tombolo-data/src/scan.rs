@@ -219,7 +219,10 @@ impl<'a> Transaction<'a> {
 
     /// Returns the number of keys of a transaction that has no writes.
     fn count_stored(&mut self) -> usize {
-        let stored = self.records.keys();
+        // A table that takes no collections can still store some, written on the other side of a
+        // partition while the table was altered. Readers do not see those collections.
+        let stored =
+            if self.takes_collections() { self.records.keys() } else { self.records.string_keys() };
         let with_expired = stored.saturating_sub(self.records.hidden_keys().unwrap_or(0));
         if with_expired == 0 || stored > COUNTED {
             return with_expired;

@@ -175,6 +175,10 @@ impl data::Records for Reader {
         self.strings() + self.collections().len()
     }
 
+    fn string_keys(&self) -> usize {
+        self.strings()
+    }
+
     fn hidden_keys(&self) -> Option<usize> {
         Some(self.records.hidden_keys.load(Relaxed)).filter(|count| *count != usize::MAX)
     }

@@ -685,6 +685,28 @@ fn a_hash_from_the_other_side_of_an_alteration_is_reported() {
 }
 
 #[apply(simulated)]
+fn dbsize_of_a_large_table_leaves_out_a_hash_that_an_alteration_hides() {
+    for options in ["ttl 600000", "owner_down hide", "policy last_writer_wins"] {
+        let fleet = cluster("policy newest");
+        // More than 4,096 keys, so that DBSIZE uses its counters.
+        let mut writer = client(&fleet["n1"]);
+        for chunk in 0..5 {
+            let pairs: Vec<_> = (0..1_000).map(|key| format!("k{chunk}:{key} v")).collect();
+            insist(&mut writer, &format!("mset {}", pairs.join(" ")));
+        }
+        concurrently(&fleet, [format!("tombolo alter t {options}"), "hset h f v".to_owned()]);
+        let has_hash = |server: &Server| {
+            server.node.status().risks.iter().any(|risk| risk.name == "hidden_collections")
+        };
+        until("every node stores the hash", || fleet.servers().all(has_hash));
+        all_reply(&fleet, "dbsize", json!(5_000));
+
+        alter(&fleet, "policy newest owner_down keep ttl 0");
+        all_reply(&fleet, "dbsize", json!(5_001));
+    }
+}
+
+#[apply(simulated)]
 fn a_table_with_a_default_ttl_reserves_no_keys() {
     let fleet = cluster("policy newest ttl 600000");
     let mut writer = client(&fleet["n1"]);
