@@ -1,7 +1,16 @@
 //! Validates frames of ops, and expands them to the records that the core applies.
 //!
-//! Values and the keys of strings are borrowed from the frames. The keys of the records of
+//! A frame leaves out what neighbouring records share, but the core needs each record complete.
+//! For example, node A sends `HSET h f 1 g 2` with the key `h` and the dot A.7 only once. Node B
+//! must apply two records: field `f` of `h` with the dot A.7, and field `g` of `h` with A.8.
+//!
+//! [`OpsFrame::parse`] reads the header, which names the table. [`decode_ops`] then reads the
+//! records. Values and the keys of strings are borrowed from the frames. The keys of the records of
 //! collections, and the lists of dots, are built in an [`OpsBuffer`].
+//!
+//! Invariants: if any frame is invalid, the caller gets an error and no records. A frame that
+//! expands beyond the caller's limit is invalid, so a hostile peer cannot cause unbounded
+//! allocations. Only the encoding that the encoder would have chosen is accepted.
 
 use super::layout::{
     AFTER, ALL_RARE, BEGINS, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,

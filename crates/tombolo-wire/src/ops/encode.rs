@@ -1,4 +1,15 @@
 //! Collects the records of several commits in one frame of ops.
+//!
+//! A frame for each record would repeat the table, the key and the dot, and would need a checksum
+//! of its own. For example, `HSET h f 1 g 2` on node A writes two records with the dots A.7 and
+//! A.8. One frame names the table, the key `h` and the dot A.7 once, and the receiver derives A.8.
+//!
+//! The [`OpsEncoder`] appends each record to its packet at once, and leaves out the fields that
+//! follow from the previous record. The lengths, the number of records and the checksum are filled
+//! in when the packet is finished.
+//!
+//! Invariants: the dots of a frame are consecutive, and a commit is never split between frames. So
+//! a frame that is full takes no further commit, but a single commit may exceed that size.
 
 use super::layout::{
     AFTER, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS, ORIGINAL,
