@@ -74,15 +74,15 @@ impl Transaction<'_> {
     /// nothing if it only reads, or in a table without collections.
     pub fn begin_announcing(&mut self) {
         let may = self.takes_collections() && !self.start.is_proposal && self.stage();
-        if let Some(writes) = self.writes.as_mut().filter(|_| may) {
-            writes.announced.get_or_insert_default();
+        if let Some(staged) = self.staged.as_mut().filter(|_| may) {
+            staged.announced.get_or_insert_default();
         }
     }
 
     /// Returns true if the transaction keeps its announcements.
     #[inline]
     pub fn is_announcing(&self) -> bool {
-        self.writes.as_ref().is_some_and(|writes| writes.announced.is_some())
+        self.staged.as_ref().is_some_and(|staged| staged.announced.is_some())
     }
 
     /// Adds an announcement, if the transaction keeps them. A rollback takes it back.
@@ -97,7 +97,7 @@ impl Transaction<'_> {
     fn keep(&mut self, announcement: &Announcement<'_>) {
         // A meter that halts fails the whole command.
         let _ = self.charge(1, 2 * (announcement.name.len() + announcement.key.len()));
-        if let Some(all) = self.writes.as_mut().and_then(|writes| writes.announced.as_mut()) {
+        if let Some(all) = self.staged.as_mut().and_then(|staged| staged.announced.as_mut()) {
             announcement.append_to(all);
         }
     }
@@ -105,6 +105,6 @@ impl Transaction<'_> {
     /// Takes back the announcements of the present [attempt](Transaction::attempt), and returns
     /// them for [`Announcement::all_in`].
     pub fn take_announcements(&mut self) -> Vec<u8> {
-        self.writes.as_mut().map(|writes| writes.take_announced()).unwrap_or_default()
+        self.staged.as_mut().map(|staged| staged.take_announced()).unwrap_or_default()
     }
 }

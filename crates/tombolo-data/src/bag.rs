@@ -10,13 +10,13 @@
 //! applies its own writes to it before each further read. So `SCARD` always equals the length of
 //! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
 
+use crate::changes::{Kind, StagedChange};
 use crate::encoding::{CollectionType::Set, Lifetime, Objects, RESERVED, composite};
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::meter::{LOOKUP, VISIT, WRITE};
 use crate::records::{BagSnapshot, ShownObject};
 use crate::transaction::Transaction;
-use crate::writes::{Kind, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use tombolo_core::{Incarnation, LeaseId, Millis, Original};
@@ -118,7 +118,7 @@ impl Transaction<'_> {
 
     /// Returns the records of the objects that the transaction has written.
     fn written_objects(&self) -> impl Iterator<Item = &[u8]> {
-        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
+        let written = self.changes().into_iter().flat_map(|changes| changes.records());
         written.filter(|record| !record.starts_with(&LeaseId::RECORDS))
     }
 
@@ -166,29 +166,47 @@ impl Transaction<'_> {
         });
         stored.sort_unstable_by_key(|(recency, _)| *recency);
         let mut copies: Vec<_> = stored.into_iter().map(|(_, copy)| copy).collect();
-        for write in self.writes.iter().flat_map(|writes| writes.copies(record)) {
-            let _ = self.charge(VISIT * copies.len() as u64, 0);
-            copies.retain(|copy| self.outlasts(copy, &write));
-            if let Some(owner) = write.copy_of() {
-                let original = if let Kind::Renew(_, it) = write.kind { Some(it) } else { None };
-                let Write { value, expires, .. } = write;
-                copies.push(ObjectCopy { owner, value, expires, original });
-            }
+        for change in self.changes_of_copies(record).into_iter().rev() {
+            let _ = self.charge(VISIT * (1 + copies.len() as u64), 0);
+            copies.retain(|copy| self.outlasts(copy, change));
+            let original = match change.kind {
+                Kind::Delete | Kind::Withdraw(_) => continue,
+                Kind::Renew(_, original) if !change.kind.renews_staged_put() => Some(original),
+                Kind::Put(_) | Kind::Renew(..) => None,
+            };
+            let owner = change.kind.owner();
+            let value = change.value.clone();
+            copies.push(ObjectCopy { owner, value, expires: change.expires, original });
         }
         copies.retain(|copy| copy.expires.is_none_or(|at| self.start.now < at));
         copies.retain(|copy| copy.owner.is_none_or(|owner| !self.has_revoked(owner)));
         copies
     }
 
-    /// Returns true if `write` leaves a copy of the same object in place.
-    fn outlasts(&self, copy: &ObjectCopy, write: &Write) -> bool {
+    /// Returns the changes of `record` that decide which copies it has, the last one first. They
+    /// end with the last change that has replaced all copies.
+    fn changes_of_copies(&self, record: &[u8]) -> Vec<&StagedChange> {
+        let mut found = Vec::new();
+        for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {
+            found.push(change);
+            let keeps_others = self.start.rules.keeps_copies && change.kind != Kind::Delete;
+            if !keeps_others && !matches!(change.kind, Kind::Withdraw(_)) {
+                break;
+            }
+        }
+        found
+    }
+
+    /// Returns true if `change` leaves a copy of the same object in place.
+    fn outlasts(&self, copy: &ObjectCopy, change: &StagedChange) -> bool {
         let writer = self.start.writer;
-        match write.copy_of() {
-            None => write.only_of.is_some_and(|owner| copy.owner != Some(owner)),
-            Some(owner) => {
+        match change.kind {
+            Kind::Delete => false,
+            Kind::Withdraw(owner) => copy.owner != Some(owner),
+            Kind::Put(_) | Kind::Renew(..) => {
                 self.start.rules.keeps_copies
-                    && copy.value == write.value
-                    && copy.owner.unwrap_or(writer) != owner.unwrap_or(writer)
+                    && copy.value == change.value
+                    && copy.owner.unwrap_or(writer) != change.kind.owner().unwrap_or(writer)
             }
         }
     }
@@ -244,9 +262,10 @@ impl Transaction<'_> {
 
     /// Calls `look` with the value that readers see in the record of an object.
     fn shown_value<R>(&mut self, record: &[u8], look: impl FnOnce(Option<&[u8]>) -> R) -> R {
-        let written = self.writes.as_ref().and_then(|writes| writes.get(record));
+        let written = self.changes().and_then(|changes| changes.last(record));
         // After a withdrawal or a revocation, the copies of other owners are still there.
-        if written.is_some_and(|it| it.only_of.is_some() || !self.revoked_leases().is_empty()) {
+        let is_withdrawal = |change: &StagedChange| matches!(change.kind, Kind::Withdraw(_));
+        if written.is_some_and(|it| is_withdrawal(it) || !self.revoked_leases().is_empty()) {
             return look(self.copies(record).last().map(|copy| copy.value.as_slice()));
         }
         self.record(record, |entry| look(entry.and_then(|entry| entry.value)))
@@ -270,7 +289,7 @@ impl Transaction<'_> {
         self.write_copy(record, Kind::Put(owner), value, expires)
     }
 
-    /// Makes a put or a renewal of one owner's copy of an object.
+    /// Makes a put, a renewal or a withdrawal of one owner's copy of an object.
     fn write_copy(
         &mut self,
         record: &[u8],
@@ -278,12 +297,8 @@ impl Transaction<'_> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Done {
-        let before = self.begin_copy_write(record)?;
-        self.write(record, kind, value, expires)?;
-        if let Some(writes) = self.writes.as_mut().filter(|_| !before.is_empty()) {
-            writes.keep_copies(record, kind, before);
-        }
-        Ok(())
+        self.charge_copies(record)?;
+        self.write(record, kind, value, expires)
     }
 
     /// Gives one copy another expiry. A stored copy gets a renewal, and not a put, so that a
@@ -314,22 +329,7 @@ impl Transaction<'_> {
 
     /// Deletes one owner's copy of an object, and keeps those of others.
     pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> Done {
-        let before = self.begin_copy_write(record)?;
-        self.write(record, Kind::Delete, &[], None)?;
-        if let Some(writes) = &mut self.writes {
-            writes.restrict_delete(record, owner);
-            writes.keep_copies(record, Kind::Delete, before);
-        }
-        Ok(())
-    }
-
-    /// Charges for the write of one copy. Returns the earlier writes of the record, which the
-    /// commit must make too.
-    fn begin_copy_write(&self, record: &[u8]) -> Done<Vec<Write>> {
-        let writes = self.writes.as_ref().filter(|_| self.records.owners().is_some());
-        let before = writes.map_or_else(Vec::new, |writes| writes.copies(record));
-        self.charge(LOOKUP * before.len() as u64, 0)?;
-        self.charge_copies(record).map(|()| before)
+        self.write_copy(record, Kind::Withdraw(owner), &[], None)
     }
 
     /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy

@@ -4,13 +4,14 @@
 //! Three are built in: one executes [operations](crate::AtomicOp), one makes the writes of a
 //! transaction that ran on the asker's node, and one restores [saved](crate::saved) keys.
 
+use crate::changes::Kind;
+use crate::changes::encoded::{Effect, EncodedChange};
 use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult};
 use crate::reads::Reads;
 use crate::rules::Pressure;
 use crate::saved;
 use crate::transaction::{Draft, Transaction};
-use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tombolo_core::{Incarnation, LeaseId, Millis, Refused};
@@ -49,35 +50,15 @@ pub struct Call<'a> {
     pub argument: &'a [u8],
 }
 
-/// A write of a proposal.
+/// The argument of a proposal: the change list of a transaction that ran on the requester's node.
 #[derive(Serialize, Deserialize)]
-enum Proposed<'a> {
-    Put {
-        record: &'a [u8],
-        #[serde(with = "crate::bytes")]
-        value: &'a [u8],
-        expires: Option<u64>,
-        owner: Option<u64>,
-    },
-    Renew {
-        record: &'a [u8],
-        expires: Option<u64>,
-    },
-    Delete {
-        record: &'a [u8],
-    },
-    Retract {
-        record: &'a [u8],
-    },
-    Withdraw {
-        record: &'a [u8],
-        owner: u64,
-    },
-    RenewCopy {
-        record: &'a [u8],
-        owner: u64,
-        expires: Option<u64>,
-    },
+struct Proposal<'a> {
+    /// The time of the transaction, in milliseconds.
+    began: u64,
+    /// True if the transaction [spares](Transaction::spare) records. It has left them out.
+    is_sparing: bool,
+    #[serde(borrow)]
+    changes: Vec<EncodedChange<'a>>,
 }
 
 impl<'a> Call<'a> {
@@ -115,35 +96,19 @@ impl<'a> Call<'a> {
     /// leader. `argument` gets their encoding. The transaction must have been
     /// [proposing](crate::Start::proposing).
     pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
-        let is_sparing = draft.writes.is_spared.is_some();
-        let mut writes = Vec::new();
-        // In a bag, a record may have a write for each owner. Elsewhere only the last one counts.
-        let steps: Vec<_> = match draft.start.rules.is_bag {
-            true => draft.writes.steps().collect(),
-            false => draft.writes.iter().collect(),
-        };
-        for (record, write) in steps {
-            let expires = write.expires.map(|at| at.0);
-            match write.kind {
-                Kind::Put(owner) => {
-                    // Only a retraction tells the leader that the writes are those of a clean-up.
-                    writes.extend(is_sparing.then_some(Proposed::Retract { record }));
-                    writes.extend(write.follows_delete.then_some(Proposed::Delete { record }));
-                    let owner = owner.map(|owner| owner.0);
-                    writes.push(Proposed::Put { record, value: &write.value, expires, owner });
-                }
-                Kind::Renew(owner, _) if draft.start.rules.keeps_copies => {
-                    writes.push(Proposed::RenewCopy { record, owner: owner.0, expires });
-                }
-                Kind::Renew(..) => writes.push(Proposed::Renew { record, expires }),
-                Kind::Delete if is_sparing => writes.push(Proposed::Retract { record }),
-                Kind::Delete => writes.push(match write.only_of {
-                    Some(owner) => Proposed::Withdraw { record, owner: owner.0 },
-                    None => Proposed::Delete { record },
-                }),
+        let encode_change = |change| {
+            let mut encoded = EncodedChange::of(change, draft.start.rules.keeps_copies);
+            // A TTL update keeps the value that the leader has.
+            if matches!(encoded.effect, Effect::Renew | Effect::RenewCopy(_)) {
+                encoded.value = &[];
             }
-        }
-        *argument = encode(&(draft.start.now.0, writes));
+            encoded
+        };
+        *argument = encode(&Proposal {
+            began: draft.start.now.0,
+            is_sparing: draft.staged.is_spared.is_some(),
+            changes: draft.staged.changes.iter().map(encode_change).collect(),
+        });
         let condition = draft.reads.expect("a proposal notes its reads");
         Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
     }
@@ -230,7 +195,7 @@ fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, 
 }
 
 fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-    let (began, writes): (u64, Vec<Proposed<'_>>) =
+    let Proposal { began, is_sparing, changes } =
         postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
     // The time of a direct transaction must not change.
     if !transaction.stage() {
@@ -238,42 +203,40 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     }
     // The writes were decided at the asker's time. A deadline among them may have passed since.
     transaction.start.now = Millis(began);
-    for write in writes {
-        let is_of_lease = |record: &[u8]| record.starts_with(&LeaseId::RECORDS);
-        let done = match write {
-            Proposed::Put { record, value, owner, .. } if is_of_lease(record) => {
-                transaction.write_of_lease(record, Kind::Put(owner.map(Incarnation)), value)
-            }
-            Proposed::Delete { record } if is_of_lease(record) => {
-                transaction.write_of_lease(record, Kind::Delete, &[])
-            }
-            Proposed::Put { record, value, expires, owner } if transaction.start.rules.is_bag => {
-                transaction.put_copy(record, owner.map(Incarnation), value, expires.map(Millis))
-            }
-            Proposed::Put { record, value, expires, owner } => transaction.write(
-                record,
-                Kind::Put(owner.map(Incarnation)),
-                value,
-                expires.map(Millis),
-            ),
-            Proposed::Renew { record, expires } => transaction.renew(record, expires.map(Millis)),
-            Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
-            Proposed::Withdraw { record, owner } => {
-                transaction.withdraw_copy(record, Incarnation(owner))
-            }
-            Proposed::RenewCopy { record, owner, expires } => {
-                transaction.renew_copy(record, Incarnation(owner), expires.map(Millis))
-            }
-            Proposed::Retract { record } => {
-                // The asker has left out the records to spare.
-                transaction.spare(|_| false);
-                transaction.write(record, Kind::Delete, &[], None)
-            }
-        };
-        // The asker made the same writes without an error, so only the leader's memory can differ.
-        done.or(Err(Refused::Memory))?;
+    if is_sparing {
+        transaction.spare(|_| false);
     }
+    // The asker made the same changes without an error, so only the leader's memory can differ.
+    changes.iter().try_for_each(|change| restage(transaction, change)).or(Err(Refused::Memory))?;
     Ok(Vec::new())
+}
+
+/// Appends a change of a proposal to the change list of the leader's transaction.
+fn restage(
+    transaction: &mut Transaction<'_>,
+    change: &EncodedChange<'_>,
+) -> Result<(), TransactionError> {
+    let EncodedChange { record, value, effect, .. } = *change;
+    let expires = change.expires();
+    let kind = match effect {
+        Effect::Renew => return transaction.renew(record, expires),
+        Effect::RenewCopy(owner) => {
+            return transaction.renew_copy(record, Incarnation(owner), expires);
+        }
+        Effect::Withdraw(owner) => return transaction.withdraw_copy(record, Incarnation(owner)),
+        Effect::Put => Kind::Put(None),
+        Effect::PutFor(owner) => Kind::Put(Some(Incarnation(owner))),
+        Effect::Delete => Kind::Delete,
+    };
+    match kind {
+        _ if record.starts_with(&LeaseId::RECORDS) => {
+            transaction.write_of_lease(record, kind, value)
+        }
+        Kind::Put(owner) if transaction.start.rules.is_bag => {
+            transaction.put_copy(record, owner, value, expires)
+        }
+        _ => transaction.write(record, kind, value, expires.filter(|_| kind.has_value())),
+    }
 }
 
 /// The runner of the functions that tables name by the policy `lua`. The daemon has one.

@@ -1,23 +1,32 @@
-//! The commit of a staged transaction: it validates the reads, completes the change list, frees
-//! memory, and makes the changes through the core. `direct.rs` has the other kind of transaction.
+//! The commit of a staged transaction: it validates the reads, frees memory, and replays the change
+//! list. `transact.rs` has the commit of a direct transaction.
+//!
+//! For example, a script has run without the table's lock, has read `a`, and has written `b`. Under
+//! the lock, the commit checks that `a` is unchanged, and that the table has room for `b`. It then
+//! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done.
+//!
+//! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
 use crate::announcements;
-use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
+use crate::changes::ChangeList;
+use crate::encoding::{PartKey, RESERVED, Role, Sum};
 use crate::error::TransactionError;
-use crate::eviction::Neighbours;
+use crate::eviction::{Evictor, Neighbours};
 use crate::keyspace::Keyspace;
-use crate::lifetimes::{self, Late};
-use crate::markers;
+use crate::late_commit::LateKeys;
+use crate::open_keys::OpenKeys;
+use crate::recent::Recent;
 use crate::records::Records;
-use crate::rules::{Order, Pressure};
+use crate::rules::{Order, Pressure, Rules};
 use crate::sparing;
+use crate::staged::Staged;
 use crate::subject::{Aspect, Subject};
+use crate::table_writer::{self, TableWriter, WriteMode};
 use crate::transaction::{Draft, Start, Transaction};
-use crate::writes::Writes;
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 use tombolo_core::{
-    Budget, Change, Dot, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef, Request, RequestRef,
-    Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
+    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, NeedsStaging, OpRef,
+    Request, RequestRef, Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
 };
 
 /// The receiver of a table's ops, which sends them to every attached peer in their order.
@@ -73,7 +82,7 @@ trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
 
 impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {}
 
-impl<'r, S: Store> Writer<'_, 'r, S> {
+impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Checks that this node may execute a write now.
     ///
     /// # Errors
@@ -135,7 +144,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Begins a transaction that is committed before the table's lock is released.
     #[inline]
     pub fn begin(&mut self) -> Transaction<'r> {
-        Transaction::reusing(self.records, self.start(), self.keyspace.buffers.writes.take())
+        Transaction::reusing(self.records, self.start(), self.keyspace.spare.take())
     }
 
     /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
@@ -161,19 +170,14 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
-        let Draft { start, mut writes, meter: _until_written, .. } = draft;
-        markers::narrow(&mut writes, self.table, self.records, start.now);
-        if writes.collections().next().is_some() {
-            lifetimes::repeat(&mut writes, self.table, self.records, self.now);
-            lifetimes::date(&mut writes, self.table, self.records, start.now);
-        }
-        let written = self.write_draft(&writes, start.now, request);
+        let Draft { start, mut staged, meter: _until_written, .. } = draft;
+        let written = self.write_staged(&staged, start.now, request);
         // Entries can return to a stream only behind a sync that has broken off.
-        if writes.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
-            self.table.note_overrun(Budget::Gaps, writes.lost_gaps);
+        if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
+            self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
-        writes.clear();
-        self.keyspace.buffers.writes = Some(writes);
+        staged.clear();
+        self.keyspace.spare = Some(staged);
         written
     }
 
@@ -182,71 +186,82 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.keyspace.unique = self.keyspace.unique.max(draft.start.unique);
     }
 
-    fn write_draft(
+    /// Makes room for the changes of a transaction that `began` at that time, and replays them.
+    fn write_staged(
         &mut self,
-        writes: &Writes,
+        staged: &Staged,
         began: Millis,
         request: Option<Answered<'_>>,
     ) -> Result<Option<u64>, Refusal> {
-        let announced = writes.announced.as_deref();
-        if writes.is_empty() && announced.is_none_or(<[u8]>::is_empty) {
+        let Staged { changes, announced, .. } = staged;
+        if changes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
             return Ok(None);
         }
-        debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
-        // The asker owns the records, which matters in tables with `owner_down=hide`.
-        let owner = request.map(|(request, _)| request.id.origin);
         let me = self.table.me();
-        let yielding = sparing::yielding(writes, self.records, began.max(self.now));
-        let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
-        let changes = writes.steps().map(|(record, write)| match write.change(record, owner) {
-            Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
-            Change::Put { value, expires, owner } if yields(record) => {
-                let owner = owner.unwrap_or(me);
-                (record, Change::Renew { value, expires, owner, original: None })
-            }
-            change => (record, change),
-        });
-        self.make_room(changes.clone(), &|key| writes.concern(key))?;
+        let requester = self.requester(request.map(|(request, _)| request));
         let now = began.max(self.now);
-        let count = writes.count() + announced.map_or(0, |it| announcements::pieces(it).count());
-        let expiring = self.expiring_meanwhile(writes, count, began, now);
-        let late = expiring.and_then(|keys| Late::new(keys, writes, self.records, began));
-        let in_time = changes.filter_map(|(record, change)| match &late {
-            Some(late) => late.change(record, change, me).map(|change| (record, change)),
+        let yielding = sparing::yielding(staged, self.records, now);
+        let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
+        let all = changes.iter().map(|(record, staged_change)| {
+            let kind = staged_change.kind;
+            let role = PartKey::parse(record).map(|part| part.role);
+            let change =
+                match kind.change(role, &staged_change.value, staged_change.expires, requester) {
+                    Change::Delete if staged.is_spared.is_some() => Change::Retract,
+                    Change::Put { value, expires, owner } if yields(record) => {
+                        Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
+                    }
+                    change => change,
+                };
+            (record, kind, change)
+        });
+        let sized = all.clone().map(|(record, _, change)| (record, change));
+        self.make_room(sized, &|key| changes.has_key(key))?;
+        let pieces = announced.as_deref().map_or(0, |it| announcements::pieces(it).count());
+        let late = self.late_keys(changes, pieces, began, now);
+        let in_time = all.filter_map(|(record, kind, change)| match &late {
+            Some(late) => Some((record, late.amend(record, kind, change, me)?)),
             None => Some((record, change)),
         });
-        let last = match announced {
-            None => self.write(now, in_time, count > 1, request),
-            Some(all) => self.write(now, announcements::around(all, in_time), true, request),
-        };
-        for key in writes.shrunk() {
-            self.keyspace.cleaner.note(key, self.records.collection(key, now).as_deref(), now);
-        }
-        Ok(last)
+        let is_atomic = changes.len() + pieces > 1 || changes.collections().len() > 0;
+        Ok(match announced {
+            None => self.replay([began, now], in_time, is_atomic, request),
+            Some(all) => {
+                self.replay([began, now], announcements::around(all, in_time), true, request)
+            }
+        })
     }
 
-    /// Returns the written collections that were alive when a transaction `began`, but whose
-    /// deadline is not after the last stamp of its commit of `count` writes at `now`.
-    ///
-    /// A member with such a stamp would count as a new collection that never expires. It belongs to
-    /// the old one, which is over: see [`Late`].
-    fn expiring_meanwhile<'k>(
+    /// Returns the process that owns the values of a transaction, which matters in tables with
+    /// `owner_down=hide`. That is the sender of the `request`, if the transaction executes one.
+    #[inline]
+    pub(crate) fn requester(&self, request: Option<&Request>) -> Incarnation {
+        debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
+        request.map_or(self.table.me(), |request| request.id.origin)
+    }
+
+    /// Returns the changed collections that expire between the time when their transaction `began`
+    /// and its last write. The replay begins at `now`, with `pieces` announcements.
+    fn late_keys<'c>(
         &self,
-        writes: &'k Writes,
-        count: usize,
+        changes: &'c ChangeList,
+        pieces: usize,
         began: Millis,
         now: Millis,
-    ) -> Option<BTreeSet<&'k [u8]>> {
-        let others = count as u64 - 1;
-        let last = Stamp(self.next_stamp(now).0.saturating_add(others)).millis();
-        let expires = |key: &&[u8]| {
-            let lifetime = match writes.get(&PartKey::lifetime(key).to_bytes()) {
-                Some(written) => Lifetime::parse(&written.value),
-                None => self.records.collection(key, began).and_then(|found| found.lifetime()),
-            };
-            lifetime.is_some_and(|lifetime| began < lifetime.deadline && lifetime.deadline <= last)
+    ) -> Option<LateKeys<'c>> {
+        if changes.collections().len() == 0 {
+            return None;
+        }
+        // Such a range tombstone may turn into a delete of each element.
+        let is_wide = |part: &PartKey<'_>| {
+            part.role == Role::Cleared && table_writer::reaches_unseen_writes(self.table, *part)
         };
-        (last > began).then(|| writes.collections().filter(expires).collect())
+        let wide = changes.records().filter_map(PartKey::parse).filter(is_wide);
+        let deleted = wide.filter_map(|part| self.records.collection(part.key, began));
+        let deletes: usize = deleted.map(|found| found.entries().count()).sum();
+        let later_writes = (changes.len() + pieces + deletes - 1) as u64;
+        let last = Stamp(self.next_stamp(now).0.saturating_add(later_writes)).millis();
+        (last > began).then(|| LateKeys::find(changes, self.records, began, last))?
     }
 
     /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
@@ -261,8 +276,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Puts strings (`Some`) or deletes keys (`None`), one after the other. Returns the sequence
     /// number of the last write, if there was any.
     ///
-    /// This is the one shortcut: it equals a transaction with these writes, but does not copy them,
-    /// and readers may see the first before the last.
+    /// This equals a transaction with these writes. It reads nothing, so the caller's own list is
+    /// replayed without a copy. Readers may see the first write before the last.
     ///
     /// # Errors
     ///
@@ -290,10 +305,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
         let prepared = self.prepare(strings);
-        if prepared.is_ok() && expires.is_some() {
-            self.keyspace.evictor.wake();
-        }
-        Ok(prepared.map(|()| self.write(self.now, changes, false, None)))
+        Ok(prepared.map(|()| self.replay([self.now; 2], changes, false, None)))
     }
 
     /// Makes room for strings that [`Writer::put`] is about to write.
@@ -311,41 +323,60 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.make_room(changes_of(strings.clone(), None), &is_spared)
     }
 
-    /// Writes changes to the core, and sends their ops. Returns the sequence number of the last.
+    /// Writes the changes of a transaction that `began` at that time, with timestamps from `now` on,
+    /// and sends their ops. Returns the sequence number of the last write.
+    ///
+    /// Unless the replay `is_atomic`, readers see each change at once. It must then have only
+    /// strings, and at most one if it executes a `request`.
     #[inline]
-    fn write<'c>(
+    fn replay<'c>(
         &mut self,
-        now: Millis,
+        [began, now]: [Millis; 2],
         changes: impl Changes<'c>,
-        is_batch: bool,
+        is_atomic: bool,
         request: Option<Answered<'_>>,
     ) -> Option<u64> {
         assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
-        let first = Dot { origin: self.table.me(), seq: self.table.last_written() + 1 };
-        // Only the first op carries the request: receivers take in a batch as a whole.
-        let mut carried = request.map(carried);
+        let before = self.table.last_written();
         let Writer { table, keyspace, outbox, .. } = self;
-        let mut wrote = |record: &[u8], change: Change<'_>, written: &Written<'_>| {
-            let value = change.value();
-            keyspace.note_write(record, value, written.dot.seq);
-            outbox.add(&written.op(record, value, carried.take()));
-        };
-        if is_batch {
-            table.write_batch(now, changes, wrote);
-        } else {
-            for (record, change) in changes {
-                table.write(now, record, change).inspect(|written| wrote(record, change, written));
-            }
+        let Keyspace { rules, buffers, cleaner, recent, evictor, .. } = keyspace;
+        if is_atomic {
+            table.begin_batch();
         }
-        debug_assert!(
-            is_batch || request.is_none() || table.last_written() <= first.seq,
-            "the op that carries a request stands for all its writes"
-        );
-        let last = Some(table.last_written()).filter(|last| *last >= first.seq)?;
+        let ops = OpSender::new(*outbox, rules, recent, evictor, request);
+        let mut writer = TableWriter::new(table, buffers, began, Replay { now, ops });
+        for (record, change) in changes {
+            let written = match PartKey::parse(record).filter(|_| rules.has_collections) {
+                Some(part) => writer.write_part(part, change),
+                None => writer.write_string(record, change),
+            };
+            written.expect("a final write cannot fail");
+        }
+        let finished = writer.finish(&mut |key, found| cleaner.note(key, found, began));
+        finished.expect("a final write cannot fail");
+        if is_atomic {
+            table.commit_batch();
+        }
+        self.end_commit(before, is_atomic, request)
+    }
+
+    /// Ends a commit whose writes follow the sequence number `before`: remembers the `request` that
+    /// they execute, and sends their ops. Returns the sequence number of the last write.
+    #[inline]
+    pub(crate) fn end_commit(
+        &mut self,
+        before: u64,
+        is_atomic: bool,
+        request: Option<Answered<'_>>,
+    ) -> Option<u64> {
+        let last = Some(self.table.last_written()).filter(|last| *last > before)?;
+        let has_several = last > before + 1;
         if let Some((request, answer)) = request {
-            table.note_executed(first, request, Arc::clone(answer));
+            debug_assert!(is_atomic || !has_several, "one op stands for all writes of a request");
+            let first = Dot { origin: self.table.me(), seq: before + 1 };
+            self.table.note_executed(first, request, Arc::clone(answer));
         }
-        outbox.send(last, is_batch);
+        self.outbox.send(last, is_atomic && has_several);
         Some(last)
     }
 
@@ -360,18 +391,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(());
         }
         let replaced = |record: &[u8]| self.table.replaced_bytes(record);
-        let bytes = self.room().needed(changes.clone(), replaced, self.records, self.now);
+        let bytes = self.room().needed(changes, replaced, self.records, self.now);
         if bytes > 0 && !self.evict_for(bytes, is_spared) {
             return Err(Refusal::MemoryFull);
-        }
-        let expires = |(record, change): (&[u8], Change<'_>)| match change {
-            Change::Put { expires, .. } | Change::Renew { expires, .. } => {
-                expires.is_some() || Subject::of(record).aspect == Aspect::Lifetime
-            }
-            _ => false,
-        };
-        if changes.clone().any(expires) {
-            self.keyspace.evictor.wake();
         }
         Ok(())
     }
@@ -448,11 +470,81 @@ fn changes_of<'c>(
     strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
 }
 
-/// Returns the part of a request that travels with its op. A small answer travels too, so that
-/// another leader can repeat it. A large one would only burden the peers.
-fn carried<'a>((request, answer): Answered<'a>) -> RequestRef<'a> {
-    let told = Some(&answer[..]).filter(|told| told.len() <= TOLD_BYTES);
-    RequestRef { id: request.id, floor: request.floor, told, lost: told.is_none() }
+/// The [`WriteMode`] of a replay.
+struct Replay<'o> {
+    now: Millis,
+    ops: OpSender<'o>,
+}
+
+impl<S: Store> WriteMode<S> for Replay<'_> {
+    const IS_FINAL: bool = true;
+
+    #[inline]
+    fn write(
+        &mut self,
+        table: &mut Table<S>,
+        record: &[u8],
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        if let Some(written) = table.write(self.now, record, change) {
+            self.ops.add(&written.op(record, change.value(), None));
+        }
+        Ok(())
+    }
+}
+
+/// Hands the ops of one commit to the outbox, and to the parts of the keyspace that follow writes.
+pub(crate) struct OpSender<'o> {
+    outbox: &'o mut dyn Outbox,
+    /// `None` unless the table has one leader, which checks `WATCH` for the other nodes.
+    recent: Option<&'o mut Recent>,
+    /// `None` if the table never evicts.
+    evictor: Option<&'o mut Evictor>,
+    /// The request that the commit executes. Only the first op carries it, because receivers apply
+    /// all ops of a commit together.
+    request: Option<RequestRef<'o>>,
+}
+
+impl<'o> OpSender<'o> {
+    #[inline]
+    pub(crate) fn new(
+        outbox: &'o mut dyn Outbox,
+        rules: &Rules,
+        recent: &'o mut Recent,
+        evictor: &'o mut Evictor,
+        request: Option<Answered<'o>>,
+    ) -> OpSender<'o> {
+        // A small reply travels with the op, so that another leader can repeat it. A large one
+        // would only burden the peers.
+        let request = request.map(|(request, answer)| {
+            let told = Some(&answer[..]).filter(|told| told.len() <= TOLD_BYTES);
+            RequestRef { id: request.id, floor: request.floor, told, lost: told.is_none() }
+        });
+        let recent = rules.is_ordered.then_some(recent);
+        let evictor = (rules.evict != Evict::NoEviction).then_some(evictor);
+        OpSender { outbox, recent, evictor, request }
+    }
+
+    /// Takes the next op of the commit.
+    #[inline]
+    pub(crate) fn add(&mut self, op: &OpRef<'_>) {
+        if let Some(recent) = &mut self.recent
+            && let Some(key) = op.entry.value.and_then(|value| Subject::arrival(op.key, value))
+        {
+            recent.note(key, op.entry.dot.seq);
+        }
+        let sets_ttl =
+            || op.entry.expires.is_some() || Subject::of(op.key).aspect == Aspect::Lifetime;
+        if let Some(evictor) =
+            self.evictor.as_mut().filter(|_| op.entry.value.is_some() && sets_ttl())
+        {
+            evictor.wake();
+        }
+        match self.request.take() {
+            None => self.outbox.add(op),
+            request => self.outbox.add(&OpRef { request, ..*op }),
+        }
+    }
 }
 
 /// Sends the op of a single write, and returns its sequence number.

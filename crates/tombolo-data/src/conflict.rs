@@ -102,7 +102,7 @@ impl Transaction<'_> {
         {
             return decided.filter(|entry| entry.as_ref().is_visible(self.start.now));
         }
-        self.is_unresolved = self.writes.is_some();
+        self.is_unresolved = self.staged.is_some();
         siblings.pop()
     }
 }

@@ -6,84 +6,44 @@
 //! - A **direct** transaction holds the table's lock from its first read to its commit. So it can
 //!   give each write its dot at once, and store it in the key's entry. Readers of that key wait for
 //!   the commit, and an undo journal serves a rollback.
-//! - A **staged** transaction lists its changes, and reads its own writes from clones of the keys.
-//!   Its commit makes the changes (`writes/`). Long commands, proposals and strict tables are
-//!   staged, because they lack the lock or the dots.
+//! - A **staged** transaction edits clones of the keys, and lists its changes (`staged.rs`). Its
+//!   commit replays the list. Long commands, proposals and strict tables are staged, because they
+//!   lack the lock or the dots.
 //!
 //! The code of the data types is the same for both. For example, `INCR hits` reads the key through
-//! [`Transaction::read_key`], and writes its counter shard through [`Transaction::put_part`].
-//! These two pass the call on to [`Direct`] or to the change list.
+//! `Transaction::read_key`, and writes its counter shard through `Transaction::put_part`.
+//! These two pass the call on to [`Direct`] or to [`Staged`]. Either way, the write reaches the
+//! core through a [`TableWriter`].
 //!
 //! `transact.rs` begins and commits direct transactions, and falls back to staging.
 //!
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
 
-use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
-use crate::lifetimes;
+use crate::changes::{CHANGE_OVERHEAD, Kind};
+use crate::encoding::{CollectionType, PartKey};
+use crate::open_keys::{KeyView, OpenKeys, Seek};
 use crate::records::{Collection, Member};
-use crate::slots::{Reusable, Slots};
-use crate::transaction::{Draft, Start, Transaction};
-use crate::writes::{self, Writes};
+use crate::staged::Staged;
+use crate::table_writer::{TableWriter, WriteMode};
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
 
+type Done = Result<(), NeedsStaging>;
+
 /// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
-/// and it keeps every version of a record, where a staged one keeps only the last.
+/// and it keeps every version of a record, where a staged one compacts them.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
 
-/// A store whose keys a direct transaction can read between [`Store::begin_edits`] and
-/// [`Store::commit`].
-pub trait OpenKeys: Store {
-    /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
-    /// commit. Asking for the same key again needs no lookup.
-    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+/// The [`WriteMode`] of a direct transaction, all of whose writes have this time.
+pub(crate) struct Undoable(pub(crate) Millis);
 
-    /// Returns only the collection of [`OpenKeys::open`].
-    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
+impl<S: Store> WriteMode<S> for Undoable {
+    const IS_FINAL: bool = false;
 
-    /// Returns a member of the collection under `key`, if that has the type `of`. The store keeps
-    /// the place, so that an edit of that member or beside it needs no second search.
-    fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>>;
-
-    /// Notes that a client has read the string under `key`, for eviction.
-    fn note_use_of_string(&mut self, key: &[u8]);
-}
-
-/// The member that a command reads before it writes.
-#[derive(Clone, Copy, Debug)]
-pub enum Seek<'a> {
-    /// The member with this name.
-    Name(&'a [u8]),
-    /// The member with this rank.
-    Rank(usize),
-}
-
-impl Seek<'_> {
-    /// Returns the member, without keeping its place.
     #[inline]
-    pub fn find_in(self, collection: &dyn Collection) -> Option<Member<'_>> {
-        match self {
-            Seek::Name(name) => collection.get(name),
-            Seek::Rank(rank) => collection.nth(rank),
-        }
+    fn write(&mut self, table: &mut Table<S>, record: &[u8], change: Change<'_>) -> Done {
+        table.write_direct(self.0, record, change)
     }
-}
-
-/// The content of a key that a direct transaction has opened.
-#[derive(Clone, Copy)]
-pub struct KeyView<'a> {
-    /// The string, unless it has expired or has siblings.
-    pub string: Option<EntryRef<'a>>,
-    /// True if the string has siblings. Only the table's policy can tell what they show.
-    pub has_siblings: bool,
-    /// The collection. `None` if the key has neither members nor a lifetime.
-    pub collection: Option<&'a dyn Collection>,
 }
 
 /// A table during a direct transaction, without the type of its store.
@@ -99,8 +59,8 @@ trait DirectTable {
     ) -> Option<Member<'_>>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
-    fn write(&mut self, now: Millis, record: &[u8], change: Change<'_>)
-    -> Result<(), NeedsStaging>;
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done;
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done;
     fn savepoint(&self) -> Savepoint;
     fn roll_back(&mut self, savepoint: Savepoint);
     /// Undoes all writes, and ends the direct transaction.
@@ -109,18 +69,18 @@ trait DirectTable {
 
 /// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
 /// in a command does not leave readers waiting for ever.
-pub(crate) struct OpenTable<'t, S: Store> {
-    pub(crate) table: &'t mut Table<S>,
+pub(crate) struct OpenTable<'t, S: OpenKeys> {
+    pub(crate) writer: TableWriter<'t, S, Undoable>,
     pub(crate) is_open: bool,
 }
 
 impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
-        self.table.store_mut().open(key, now)
+        self.writer.table.store_mut().open(key, now)
     }
 
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
-        self.table.store_mut().open_collection(key, now)
+        self.writer.table.store_mut().open_collection(key, now)
     }
 
     fn seek(
@@ -130,83 +90,61 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
         of: CollectionType,
         target: Seek<'_>,
     ) -> Option<Member<'_>> {
-        self.table.store_mut().seek(key, now, of, target)
+        self.writer.table.store_mut().seek(key, now, of, target)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
-        self.table.store_mut().note_use_of_string(key);
+        self.writer.table.store_mut().note_use_of_string(key);
     }
 
     fn store(&self) -> &dyn Store {
-        self.table.store()
+        self.writer.table.store()
     }
 
-    fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Result<(), NeedsStaging> {
-        self.table.write_direct(now, key, change)
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done {
+        self.writer.write_string(key, change)
+    }
+
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+        self.writer.write_part(part, change)
     }
 
     fn savepoint(&self) -> Savepoint {
-        self.table.savepoint()
+        self.writer.table.savepoint()
     }
 
     fn roll_back(&mut self, savepoint: Savepoint) {
-        self.table.roll_back(savepoint);
+        self.writer.table.roll_back(savepoint);
     }
 
+    #[cold]
     fn abort(&mut self) {
-        self.abort_if_open();
+        self.is_open = false;
+        self.writer.table.roll_back(Savepoint::default());
+        self.writer.table.commit_direct(|_| ());
     }
 }
 
-impl<S: Store> OpenTable<'_, S> {
-    #[inline]
-    fn abort_if_open(&mut self) {
-        if std::mem::take(&mut self.is_open) {
-            abort(self.table);
-        }
-    }
-}
-
-#[cold]
-fn abort<S: Store>(table: &mut Table<S>) {
-    table.roll_back(Savepoint::default());
-    table.commit_direct(|_| ());
-}
-
-impl<S: Store> Drop for OpenTable<'_, S> {
+impl<S: OpenKeys> Drop for OpenTable<'_, S> {
     #[inline]
     fn drop(&mut self) {
-        self.abort_if_open();
+        if self.is_open {
+            self.abort();
+        }
     }
-}
-
-/// The memory that a table keeps from one transaction to the next.
-#[derive(Default)]
-pub(crate) struct Buffers {
-    /// The change list of the last staged transaction.
-    pub(crate) writes: Option<Box<Writes>>,
-    /// The key of a collection's record.
-    pub(crate) record: Vec<u8>,
-    /// The keys in which a direct transaction may have left garbage.
-    pub(crate) shrunk: Slots<()>,
-}
-
-impl Reusable for () {
-    fn reset(&mut self) {}
 }
 
 /// The state of a direct transaction.
 pub(crate) struct Direct<'a> {
     table: &'a mut dyn DirectTable,
-    buffers: &'a mut Buffers,
-    /// The process that makes the writes.
-    me: Incarnation,
+    /// The memory of the table's last staged transaction, in case this one becomes staged.
+    spare: &'a mut Option<Box<Staged>>,
+    /// The process that asked for the writes, and owns the new values.
+    requester: Incarnation,
     /// The beginning of the innermost attempt.
     savepoint: Savepoint,
     /// Bytes that the transaction may still write.
     free_bytes: usize,
-    /// True if the commit of a new member may have to repeat its lifetime ([`lifetimes::repeat`]).
-    repeats_lifetimes: bool,
     /// True once a key was opened.
     has_opened: bool,
     /// Set once the transaction has to run again. It is the work that the meter had counted then.
@@ -214,22 +152,20 @@ pub(crate) struct Direct<'a> {
 }
 
 impl<'a> Direct<'a> {
-    /// Returns the state of a transaction of the process `me`, which may write `room` bytes.
+    /// Returns the state of a transaction for `requester`, which may write `free_bytes`.
     #[inline]
     pub(crate) fn new<S: OpenKeys>(
         table: &'a mut OpenTable<'_, S>,
-        buffers: &'a mut Buffers,
-        me: Incarnation,
-        room: usize,
-        repeats_lifetimes: bool,
+        spare: &'a mut Option<Box<Staged>>,
+        requester: Incarnation,
+        free_bytes: usize,
     ) -> Self {
         Direct {
             table,
-            buffers,
-            me,
+            spare,
+            requester,
             savepoint: Savepoint::default(),
-            free_bytes: room.min(MAX_DIRECT_BYTES),
-            repeats_lifetimes,
+            free_bytes: free_bytes.min(MAX_DIRECT_BYTES),
             has_opened: false,
             restart: None,
         }
@@ -306,82 +242,46 @@ impl<'a> Direct<'a> {
     ///
     /// # Errors
     ///
-    /// [`NeedsStaging`]. The caller must call [`Transaction::stage`].
+    /// [`NeedsStaging`]. The caller must stage the transaction.
     #[inline]
     pub(crate) fn write_string(
         &mut self,
-        now: Millis,
         key: &[u8],
-        change: Change<'_>,
-    ) -> Result<(), NeedsStaging> {
-        self.admit(key.len(), change.value())?;
-        self.table.write(now, key, change)
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Done {
+        self.admit(key.len() + value.len())?;
+        self.table.write_string(key, kind.change(None, value, expires, self.requester))
     }
 
     /// Writes a record of a collection.
     ///
     /// # Errors
     ///
-    /// [`NeedsStaging`]. The caller must call [`Transaction::stage`].
+    /// [`NeedsStaging`]. The caller must stage the transaction.
     #[inline]
     pub(crate) fn write_part(
         &mut self,
-        now: Millis,
         part: PartKey<'_>,
-        mut change: Change<'_>,
-    ) -> Result<(), NeedsStaging> {
-        let value = change.value();
-        self.admit(part.encoded_length(), value)?;
-        part.encode(&mut self.buffers.record);
-        match part.role {
-            Role::Cleared => return Err(NeedsStaging),
-            Role::Lifetime => change = self.dated(now, part.key, change),
-            _ if self.repeats_lifetimes && value.is_some() && self.expires(part.key, now) => {
-                return Err(NeedsStaging);
-            }
-            _ => {}
-        }
-        if writes::may_leave_garbage(part, value) {
-            self.note_shrunk(part.key);
-        }
-        self.table.write(now, &self.buffers.record, change)
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Done {
+        self.admit(part.encoded_length() + value.len())?;
+        self.table.write_part(part, kind.change(Some(part.role), value, expires, self.requester))
     }
 
-    /// Checks that the transaction may write `value` to a record whose key has this length.
+    /// Checks that the transaction may write a record of `size` bytes.
     #[inline]
-    fn admit(&mut self, key_length: usize, value: Option<&[u8]>) -> Result<(), NeedsStaging> {
+    fn admit(&mut self, size: usize) -> Done {
         if self.must_restart() {
             return Err(NeedsStaging);
         }
-        let size = writes::OVERHEAD + key_length + value.map_or(0, <[u8]>::len);
-        self.free_bytes = self.free_bytes.checked_sub(size).ok_or(NeedsStaging)?;
+        self.free_bytes =
+            self.free_bytes.checked_sub(CHANGE_OVERHEAD + size).ok_or(NeedsStaging)?;
         self.has_opened = true;
         Ok(())
-    }
-
-    #[inline(never)]
-    fn note_shrunk(&mut self, key: &[u8]) {
-        if self.buffers.shrunk.find(key).is_none() {
-            self.buffers.shrunk.push(key);
-        }
-    }
-
-    #[inline(never)]
-    fn expires(&mut self, key: &[u8], now: Millis) -> bool {
-        let lifetime = self.collection(key, now).and_then(Collection::lifetime);
-        lifetime.and_then(Lifetime::expires).is_some()
-    }
-
-    /// Gives a new lifetime its birth, as [`lifetimes::date`] does at the commit of staged writes.
-    /// The buffer must have the key of the lifetime's record.
-    #[inline(never)]
-    fn dated<'c>(&mut self, now: Millis, key: &[u8], change: Change<'c>) -> Change<'c> {
-        let Change::Put { value, expires, .. } = change else { return change };
-        let oldest = self.collection(key, now).and_then(Collection::oldest);
-        let me = self.me;
-        let record = &self.buffers.record;
-        let original = Some(lifetimes::birth(self.table.store(), record, oldest, now, me));
-        Change::Renew { value, expires, owner: me, original }
     }
 
     /// Returns the number of writes so far.
@@ -412,52 +312,23 @@ impl<'a> Direct<'a> {
         self.table.roll_back(self.savepoint);
     }
 
-    /// Returns the buffer for the key of a collection's record.
-    #[inline]
-    pub(crate) fn record_buffer(&mut self) -> &mut Vec<u8> {
-        &mut self.buffers.record
-    }
-}
-
-impl Transaction<'_> {
-    /// Makes the transaction a staged one, if it is direct. Returns false if that is too late,
-    /// because it has written. All its further writes then fail with
-    /// [`Halted`](crate::TransactionError::Halted), and it will run again.
-    #[inline]
-    pub(crate) fn stage(&mut self) -> bool {
-        self.direct.is_none() || self.leave_direct()
-    }
-
-    /// Takes back the exhaustion with which [`Transaction::stage`] has stopped a transaction that
-    /// has to run again. So the meter counts only the work that was done.
-    #[inline]
-    pub(crate) fn rewind_meter(&self) {
-        if let Some(spent) = self.direct.as_ref().and_then(|direct| direct.restart) {
-            self.meter.iter().for_each(|meter| meter.rewind(spent));
-        }
-    }
-
-    /// Does [`Transaction::finish`] without moving the transaction.
+    /// Ends the direct transaction, and returns the memory for a staged one.
+    ///
+    /// Returns `None` if that is too late, because the transaction has written. It must then run
+    /// again, and its meter has counted the work `spent`.
     #[cold]
-    pub(crate) fn take_draft(&mut self) -> Box<Draft> {
-        let spent = Transaction::new(self.records, Start { room: None, ..self.start });
-        Box::new(std::mem::replace(self, spent).finish())
+    pub(crate) fn leave(&mut self, spent: u64) -> Option<Box<Staged>> {
+        if self.written() > 0 || self.must_restart() {
+            self.restart.get_or_insert(spent);
+            return None;
+        }
+        self.table.abort();
+        Some(self.spare.take().unwrap_or_default())
     }
 
-    #[cold]
-    fn leave_direct(&mut self) -> bool {
-        let Some(direct) = &mut self.direct else { return true };
-        if direct.written() > 0 || direct.must_restart() {
-            direct.restart.get_or_insert(self.meter.as_ref().map_or(0, |meter| meter.spent()));
-            // A script ignores errors if it likes, but not the end of its allowance.
-            self.meter.iter().for_each(|meter| meter.exhaust());
-            return false;
-        }
-        direct.table.abort();
-        let mut writes = direct.buffers.writes.take().unwrap_or_default();
-        writes.begin(self.start.writer, self.start.stamp);
-        self.writes = Some(writes);
-        self.direct = None;
-        true
+    /// Returns the work that the meter had counted when the transaction found that it must restart.
+    #[inline]
+    pub(crate) fn work_before_restart(&self) -> Option<u64> {
+        self.restart
     }
 }

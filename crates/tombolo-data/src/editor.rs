@@ -4,20 +4,18 @@
 //! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first
 //! writes a new TTL record. [`Editor`] knows these rules, so that each type only names the member.
 //!
-//! A direct transaction reads the collection as it is after its last edit. A staged one would have
-//! to apply each change to a clone for that. So there the editor keeps the snapshot of its last
-//! read, and looks single members up in the change list.
+//! The editor works on an open key, and so sees each edit at once. That is the table's own key in a
+//! direct transaction, and a clone in a staged one.
 
-use crate::direct::Seek;
+use crate::changes::Kind;
 use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Sum, Total, as_integer};
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::meter::{LOOKUP, Meter, VISIT};
+use crate::open_keys::Seek;
 use crate::records::{Collection, Found, Member, ORDERED, Part};
 use crate::transaction::{Start, Transaction, unique_above};
-use crate::writes::Kind;
-use std::sync::Arc;
-use tombolo_core::{EntryRef, Incarnation, Millis};
+use tombolo_core::{Incarnation, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -29,8 +27,6 @@ pub(crate) struct Editor<'t, 'a> {
     pub(crate) transaction: &'t mut Transaction<'a>,
     pub(crate) key: &'t [u8],
     of: CollectionType,
-    /// The collection at the last read. `None` if the transaction was direct then.
-    snapshot: Option<Option<Arc<dyn Collection>>>,
     last_read: Facts,
     /// The highest position of a member, once it was needed.
     last_position: Option<u64>,
@@ -104,72 +100,40 @@ impl<'t, 'a> Editor<'t, 'a> {
             transaction,
             key,
             of,
-            snapshot: None,
             last_read: Facts::default(),
             last_position: None,
             state: State::Read,
         };
-        editor.read(Some(of))?;
+        editor.read()?;
         Ok(editor)
     }
 
-    /// Reads the collection. [`Writes::collection`](crate::writes::Writes) explains `lagging`.
-    fn read(&mut self, lagging: Option<CollectionType>) -> Done {
+    /// Opens the key, and reads its facts.
+    fn read(&mut self) -> Done {
         let Editor { key, of, .. } = *self;
-        // Release the snapshot first, so that the transaction's clone can change in place.
-        self.snapshot = None;
         self.transaction.charge_lookup(key)?;
-        let is_written = self.transaction.writes.as_ref().is_some_and(|it| it.concern(key));
-        let mut facts = Ok(Facts::default());
-        let mut snapshot = None;
-        let mut see = |string: Option<&EntryRef<'_>>, found: Option<Found<'_>>| {
-            facts = Facts::of(of, string.is_some(), found.as_ref().map(Found::get));
-            if let Some(Found::Shared(found)) = found {
-                snapshot = Some(found);
-            }
-        };
-        if is_written {
-            let found = self.transaction.collection_lagging(key, lagging);
-            let see = &mut |string: Option<&EntryRef<'_>>, found: Option<_>, _: Option<&Meter>| {
-                see(string, found.map(Found::Shared));
-            };
-            self.transaction.read_string_beside(key, found, see);
-        } else {
-            self.transaction.read_key(key, |string, found, _| see(string, found));
+        if !self.transaction.is_direct() {
+            // The facts must be those of the clone, and not of an earlier state of the table.
+            self.transaction.open_collection(key);
         }
-        self.last_read = facts?;
-        self.snapshot = self.transaction.direct.is_none().then_some(snapshot);
-        let lags = is_written && self.transaction.writes.as_ref().is_some_and(|it| it.lags(key));
-        self.state = if lags { State::Written } else { State::Read };
+        self.last_read = self.transaction.read_key(key, |string, found, _| {
+            Facts::of(of, string.is_some(), found.as_ref().map(Found::get))
+        })?;
+        self.state = State::Read;
         Ok(())
     }
 
     /// Reads the collection again if it is at least in this state.
     #[inline]
     fn read_if(&mut self, state: State) -> Done {
-        if self.state >= state { self.read(None) } else { Ok(()) }
+        if self.state >= state { self.read() } else { Ok(()) }
     }
 
-    /// Returns the records under the key, as of the last read or later. Also returns the meter.
-    #[inline]
-    fn records(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
-        if self.snapshot.is_none() && self.transaction.direct.is_none() {
-            // The transaction has become a staged one since the last read.
-            self.snapshot = Some(self.transaction.collection(self.key));
-        }
-        let Transaction { direct, start, meter, .. } = &mut *self.transaction;
-        let found = match direct {
-            Some(direct) => direct.collection(self.key, start.now),
-            None => self.snapshot.as_ref().and_then(Option::as_deref),
-        };
-        (found, meter.as_ref())
-    }
-
-    /// Does the same as [`Editor::records`], but returns no collection without members.
+    /// Returns the collection, unless it has no members of the editor's type. Also returns the meter.
     #[inline]
     fn found(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
         let of = self.of;
-        let (found, meter) = self.records();
+        let (found, meter) = self.transaction.open_collection(self.key);
         (found.filter(|found| found.of() == Some(of)), meter)
     }
 
@@ -184,11 +148,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// you can, because that write has to copy the pages that a snapshot shares.
     pub(crate) fn members(&mut self) -> Done<Members> {
         self.read_if(State::Written)?;
-        let found = match &self.snapshot {
-            Some(snapshot) => snapshot.clone(),
-            None => self.transaction.collection(self.key),
-        };
-        let found = found.filter(|found| found.of() == Some(self.of));
+        let found = self.found().0.map(Collection::snapshot);
         let transaction = &*self.transaction;
         let mut members = Members::new(self.of, found, transaction.start.now, transaction.offset());
         members.meter.clone_from(&transaction.meter);
@@ -229,27 +189,14 @@ impl<'t, 'a> Editor<'t, 'a> {
     fn find<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
         self.read_if(State::Stale)?;
         self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
-        if self.state == State::Written
-            && self.transaction.writes.is_some()
-            && self.is_pending(name)
-        {
-            return Ok(self.pending(name));
-        }
         self.seek(Seek::Name(name))
     }
 
-    /// Returns a member as of the last read or later, and charges for the visit. In a direct
-    /// transaction, the next write continues from the member's place.
+    /// Returns a member, and charges for the visit.
     #[inline(always)]
     pub(crate) fn seek(&mut self, target: Seek<'_>) -> Done<Option<Member<'_>>> {
-        if self.transaction.direct.is_none() {
-            let (found, meter) = self.found();
-            return charge_visit(found.and_then(|found| target.find_in(found)), meter);
-        }
-        let Editor { key, of, .. } = *self;
-        let Transaction { direct, start, meter, .. } = &mut *self.transaction;
-        let member = direct.as_mut().and_then(|direct| direct.seek(key, start.now, of, target));
-        charge_visit(member, meter.as_ref())
+        let (member, meter) = self.transaction.seek(self.key, self.of, target);
+        charge_visit(member, meter)
     }
 
     /// Returns the number of members with all writes so far, including fields that have expired.
@@ -257,25 +204,6 @@ impl<'t, 'a> Editor<'t, 'a> {
     pub(crate) fn count(&mut self) -> Done<usize> {
         self.read_if(State::Written)?;
         Ok(self.last_read.ranks)
-    }
-
-    /// Returns true if the change list has a write of the member that the snapshot lacks. Leaves
-    /// the key of the member's record in the list's buffer.
-    #[inline(never)]
-    fn is_pending(&mut self, name: &[u8]) -> bool {
-        let part = self.part(name);
-        self.transaction.writes.as_mut().is_some_and(|writes| {
-            part.encode(&mut writes.scratch);
-            writes.pending(&writes.scratch).is_some()
-        })
-    }
-
-    /// Returns the member for which [`Editor::is_pending`] has just returned true.
-    #[inline(never)]
-    fn pending<'e>(&'e self, name: &'e [u8]) -> Option<Member<'e>> {
-        let writes = self.transaction.writes.as_ref()?;
-        let EntryRef { value, expires, .. } = writes.pending(&writes.scratch)??;
-        Some(Member::new(self.of, name.into(), value.unwrap_or_default().into(), expires))
     }
 
     /// Returns the position for a new member.
@@ -419,7 +347,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
         let key = self.key;
         let now = self.transaction.start.now;
-        let remnants = self.records().0.map(|found| detached(key, &found.remnants(name, now)));
+        let found = self.transaction.open_collection(key).0;
+        let remnants = found.map(|found| detached(key, &found.remnants(name, now)));
         self.remove_all(&remnants.unwrap_or_default())
     }
 

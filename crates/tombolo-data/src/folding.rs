@@ -5,12 +5,12 @@
 //! concurrent delete has seen all these sums, so its reset of the newest cancels the whole fold
 //! (`docs/internals/decisions/sums-are-sealed-then-folded.md`).
 
+use crate::changes::Kind;
 use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;
 use crate::records::Collection;
 use crate::transaction::{Start, Transaction};
 use crate::upkeep::Knowledge;
-use crate::writes::Kind;
 use std::{cmp::Reverse, sync::Arc};
 use tombolo_core::{EntryRef, Incarnation, Roster, VersionVector};
 

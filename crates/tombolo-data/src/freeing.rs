@@ -2,16 +2,17 @@
 
 use crate::commit::Writer;
 use crate::eviction::{OVERHEAD, Victim};
+use crate::open_keys::OpenKeys;
 use crate::records::PLACES;
 use crate::room::Room;
 use crate::rules::{Order, Pressure};
 use crate::transaction::Draft;
-use tombolo_core::{Evict, Millis, Store};
+use tombolo_core::{Evict, Millis};
 
 /// Maximum number of transactions that evict for one write.
 const ROUNDS: usize = 1_024;
 
-impl<S: Store> Writer<'_, '_, S> {
+impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
     pub(crate) fn evict_for(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         if bytes > self.keyspace.rules.max_bytes {

@@ -1,5 +1,6 @@
 //! Operations on keys of any type.
 
+use crate::changes::Kind;
 use crate::editor::Editor;
 use crate::encoding::stream::copied;
 use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Role, Sum, Tally};
@@ -8,7 +9,7 @@ use crate::meter::{LOOKUP, VISIT};
 use crate::records::{Collection, Found, Member};
 use crate::transaction::Transaction;
 use crate::value::Value;
-use crate::writes::{Kind, Write};
+use std::ptr;
 use std::time::SystemTime;
 use tombolo_core::{EntryRef, Millis};
 
@@ -103,9 +104,8 @@ impl Transaction<'_> {
             return self.withdraw_objects(key, lease);
         }
         self.charge(LOOKUP, key.len())?;
-        let written = self.writes.as_ref().and_then(|writes| writes.get(key)).map(Write::copy_of);
-        let owner = match written {
-            Some(owner) => owner.flatten(),
+        let owner = match self.changes().and_then(|changes| changes.last(key)) {
+            Some(change) => change.kind.owner(),
             None => self.record(key, |entry| entry.map(|entry| entry.owner())),
         };
         if owner == Some(lease) { self.delete_stored(key) } else { Ok(false) }
@@ -156,8 +156,7 @@ impl Transaction<'_> {
             let mut shared = sums.filter(|sum| Sum::needs_reset(me, sum.key().name, sum.entry()));
             shared.try_for_each(|it| self.remove_part(it.key(), it.entry()))?;
         }
-        let writes = self.writes.as_ref().ok_or(TransactionError::ReadOnly)?;
-        for record in writes.members_put(found.key()) {
+        for record in self.staged_members(found.key())? {
             self.write(&record, Kind::Delete, &[], None)?;
         }
         let name = tally.reach().to_bytes();
@@ -165,6 +164,21 @@ impl Transaction<'_> {
             return Ok(());
         }
         self.put_part(PartKey { role: Role::Cleared, key: found.key(), name: &name }, &[], None)
+    }
+
+    /// Returns the records of the members and increments under `key` whose last change has a value.
+    fn staged_members(&self, key: &[u8]) -> Done<Vec<Vec<u8>>> {
+        let changes = self.changes().ok_or(TransactionError::ReadOnly)?;
+        let mut records = Vec::new();
+        for (part, change) in changes.of_collection(key, 0) {
+            let is_member = change.kind.has_value() && !part.is_reset(&change.value);
+            let record = (is_member && part.role.of().is_some()).then(|| part.to_bytes());
+            let is_last =
+                |record: &Vec<u8>| changes.last(record).is_some_and(|it| ptr::eq(it, change));
+            records.extend(record.filter(is_last));
+        }
+        records.reverse();
+        Ok(records)
     }
 
     /// Removes what this node has seen of a collection's record, which shows `entry`. Increments

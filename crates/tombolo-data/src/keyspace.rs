@@ -1,11 +1,11 @@
 //! The state that the rules of the data types keep for one table.
 
-use crate::direct::Buffers;
 use crate::eviction::{Evictor, Victim};
 use crate::folding::Folder;
 use crate::recent::Recent;
 use crate::rules::Rules;
-use crate::subject::Subject;
+use crate::staged::Staged;
+use crate::table_writer::WriteBuffers;
 use crate::upkeep::Cleaner;
 use tombolo_core::{Millis, TableId};
 
@@ -20,7 +20,9 @@ pub struct Keyspace {
     pub(crate) time: Millis,
     /// Counts the transactions. It seeds their random numbers.
     pub(crate) transactions: u64,
-    pub(crate) buffers: Buffers,
+    pub(crate) buffers: WriteBuffers,
+    /// The memory of the last staged transaction, for the next one.
+    pub(crate) spare: Option<Box<Staged>>,
     pub(crate) recent: Recent,
     pub(crate) evictor: Evictor,
     pub(crate) evicted: u64,
@@ -45,7 +47,8 @@ impl Keyspace {
             unique: 0,
             time: Millis(0),
             transactions: 0,
-            buffers: Buffers::default(),
+            buffers: WriteBuffers::default(),
+            spare: None,
             recent: Recent::default(),
             evictor: Evictor::default(),
             evicted: 0,
@@ -58,17 +61,6 @@ impl Keyspace {
     /// Makes the random numbers of transactions differ from those in other tables.
     pub fn seeded(self, seed: u64) -> Keyspace {
         Keyspace { transactions: seed >> 1, ..self }
-    }
-
-    /// Notes that this node's write `seq` has given `record` this value, for `WATCH` on other
-    /// nodes.
-    #[inline]
-    pub(crate) fn note_write(&mut self, record: &[u8], value: Option<&[u8]>, seq: u64) {
-        if self.rules.is_ordered
-            && let Some(key) = value.and_then(|value| Subject::arrival(record, value))
-        {
-            self.recent.note(key, seq);
-        }
     }
 
     /// The rules of the table.

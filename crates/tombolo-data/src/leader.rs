@@ -6,13 +6,15 @@ use crate::commit::{Refusal, Writer};
 use crate::encoding::PartKey;
 use crate::eviction::OVERHEAD;
 use crate::keyspace::Keyspace;
+use crate::open_keys::OpenKeys;
 use crate::records::Due;
 use crate::rules::{Order, Rules};
 use crate::subject::Subject;
-use crate::transaction::Draft;
+use crate::transact::Transacted;
+use crate::transaction::{Draft, Transaction};
 use crate::upkeep::{Knowledge, Upkeep};
 use std::{mem, sync::Arc};
-use tombolo_core::{Budget, Done, Dot, Limits, Millis, Refused, Reply, Request, Served, Store};
+use tombolo_core::{Budget, Done, Dot, Limits, Millis, Refused, Reply, Request, Served};
 
 /// Maximum number of leftovers that one transaction deletes to make room.
 const MOST_FREED: usize = 4_096;
@@ -23,16 +25,37 @@ const ATTEMPTS: usize = 1_024;
 /// Number of expired collections that watchers are told of in one step.
 const TOLD: usize = 256;
 
-impl<S: Store> Writer<'_, '_, S> {
-    /// Executes a request under the table's lock.
+impl<S: OpenKeys> Writer<'_, '_, S> {
+    /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
+    /// short, must read the table only through its transaction, and may be called twice.
     pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
         if let Some(served) = self.early_result(request, call) {
             return served;
         }
-        let mut transaction = self.begin();
-        let answer = call.run(&mut transaction, run);
-        let served = self.answer(request, call, transaction.finish(), answer);
-        served.expect("nothing changes under the lock")
+        let checked_run = |transaction: &mut Transaction<'_>| {
+            let answer = call.run(transaction, run);
+            // The conflict function may be missing on the leader, and a slow one would delay the
+            // requests for all other keys. So the requester runs the call, and proposes it.
+            transaction.check_decided().or(Err(Refused::UnresolvedConflict))?;
+            answer.map(Arc::from)
+        };
+        let transacted = self.with_pressure_of(call, |writer| {
+            writer.transact_for(Some((request, |answer| answer)), checked_run)
+        });
+        match transacted {
+            Ok(written) => self.served(written).expect("nothing changes under the lock"),
+            Err(refused) => Served::Reply(Reply::Refused(refused)),
+        }
+    }
+
+    /// Calls `write` under the memory pressure of this node or of the requester's, whichever is
+    /// higher. A write takes memory on both.
+    fn with_pressure_of<R>(&mut self, call: &Call<'_>, write: impl FnOnce(&mut Self) -> R) -> R {
+        let own = self.pressure;
+        self.pressure = own.max(call.pressure);
+        let result = write(self);
+        self.pressure = own;
+        result
     }
 
     /// Returns the result of a request that has an answer already, or must not be executed here.
@@ -85,17 +108,20 @@ impl<S: Store> Writer<'_, '_, S> {
             Err(_) if !draft.holds(self.records) => return None,
             Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
         };
-        // The write takes memory on the asker's node too.
-        let own = self.pressure;
-        self.pressure = own.max(call.pressure);
-        let written = self.commit_for(draft, Some((request, &told)));
-        self.pressure = own;
+        let commit = |writer: &mut Self| writer.commit_for(draft, Some((request, &told)));
+        let written = self.with_pressure_of(call, commit);
+        self.served(written.map(|last| (told, last)))
+    }
+
+    /// Returns the result of a request with this reply and this commit. `None` if the request must
+    /// run again.
+    fn served(&self, written: Transacted<Arc<[u8]>>) -> Option<Served> {
         match written {
-            Ok(Some(seq)) => {
+            Ok((told, Some(seq))) => {
                 let dot = Dot { origin: self.table.me(), seq };
                 Some(Served::Done { dot, told: Some(told), lost: false })
             }
-            Ok(None) => {
+            Ok((told, None)) => {
                 let last = Dot { origin: self.table.me(), seq: self.table.last_written() };
                 let read = (last.seq > 0).then_some(last);
                 Some(Served::Reply(Reply::Done(Done { read, told: Some(told), ..Done::default() })))

@@ -6,15 +6,16 @@
 //! in which this node frees its own copy of a lease that has timed out.
 
 use crate::absence::LeaseContacts;
+use crate::changes::Kind;
 use crate::commit::Writer;
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT, WRITE};
+use crate::open_keys::OpenKeys;
 use crate::rules::Pressure;
 use crate::transaction::Transaction;
 use crate::upkeep::round_of;
-use crate::writes::Kind;
 use std::time::Duration;
-use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, Store, VisibleOwners};
+use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, VisibleOwners};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -60,10 +61,13 @@ impl Transaction<'_> {
             return Ok(false);
         }
         self.charge(VISIT * self.written() as u64, 0)?;
-        for (record, write) in self.writes.iter().flat_map(|writes| writes.iter()) {
-            let Some(id) = LeaseId::of_grant(record) else { continue };
+        let Some(changes) = self.changes() else { return Ok(live >= MAX_LEASES_PER_USER) };
+        for record in changes.records() {
+            let Some((id, grant)) = LeaseId::of_grant(record).zip(changes.last(record)) else {
+                continue;
+            };
             // The value of a grant ends with its user.
-            live += usize::from(write.value.ends_with(&user.to_be_bytes()));
+            live += usize::from(grant.value.ends_with(&user.to_be_bytes()));
             live -= usize::from(owners.user_of(id) == Some(user));
         }
         Ok(live >= MAX_LEASES_PER_USER)
@@ -150,9 +154,8 @@ impl Transaction<'_> {
     /// No commit validates this read: a record that comes after the end of its lease ends too.
     pub(crate) fn lease(&self, id: LeaseId) -> Option<ClientLease> {
         ClientLease::read(id, &|record, see: &mut dyn FnMut(EntryRef<'_>)| match self
-            .writes
-            .as_ref()
-            .and_then(|writes| writes.entry(record))
+            .changes()
+            .and_then(|changes| changes.last_version(record))
         {
             Some(written) => written.into_iter().for_each(see),
             None => self.records.entries(record, see),
@@ -173,18 +176,18 @@ impl Transaction<'_> {
     /// Writes a record of a lease, which [`Transaction::write`] refuses.
     pub(crate) fn write_of_lease(&mut self, record: &[u8], kind: Kind, value: &[u8]) -> Done {
         self.charge(WRITE, record.len())?;
-        let writes = self.writes.as_mut().ok_or(TransactionError::ReadOnly)?;
-        writes.set(record, false, kind, value, None);
+        let staged = self.staged.as_mut().ok_or(TransactionError::ReadOnly)?;
+        staged.changes.push(record, None, kind, value, None);
         if let Some(id) = LeaseId::of_grant(record).filter(|_| kind == Kind::Delete) {
-            writes.revoked.push(id);
+            staged.revoked.push(id);
             // The index of the written keys may list keys of this lease.
-            writes.keys = None;
+            staged.written_keys = None;
         }
         Ok(())
     }
 }
 
-impl<S: Store> Writer<'_, '_, S> {
+impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Does one step of freeing the leases that have ended. Returns true if there may be more.
     ///
     /// Every node does this by itself, whether or not it leads.

@@ -5,8 +5,8 @@
 //!
 //! Every write is made by a [`Transaction`], which reads the table at one given time. A short one
 //! runs in [`Writer::transact`], and edits the table's keys in place. Any other one is *staged*: it
-//! reads the table's [`Records`] and lists its changes, and [`Writer::commit`] validates the reads,
-//! frees memory and makes the changes. Both write through the core, and hand the ops to an
+//! edits clones of the keys and lists its changes, and [`Writer::commit`] validates the reads and
+//! replays the list. Both write through one layer above the core, and hand the ops to an
 //! [`Outbox`]. Requests to the leader, expiry and eviction are transactions too.
 //!
 //! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
@@ -18,6 +18,7 @@ mod arrivals;
 mod bag;
 mod bytes;
 mod call;
+mod changes;
 mod commit;
 mod conflict;
 mod counter;
@@ -31,16 +32,16 @@ mod freeing;
 mod hash;
 mod key;
 mod keyspace;
+mod late_commit;
 mod leader;
 mod leases;
 mod leftovers;
-mod lifetimes;
 mod list;
 mod logged;
 mod long_double;
-mod markers;
 mod members;
 mod meter;
+mod open_keys;
 mod operation;
 mod reads;
 mod recent;
@@ -51,14 +52,15 @@ mod rules;
 pub mod saved;
 mod scan;
 mod set;
-mod slots;
 mod sorted_set;
 mod sparing;
+mod staged;
 pub mod stored;
 mod stream;
 mod string;
 mod subject;
 mod survey;
+mod table_writer;
 pub mod time;
 mod transact;
 mod transaction;
@@ -66,14 +68,12 @@ mod upkeep;
 mod usage;
 mod value;
 mod watched;
-mod writes;
 mod written_keys;
 
 pub use announcements::Announcement;
 pub use arrivals::Arrivals;
 pub use call::{Call, Interpreter, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
-pub use direct::{KeyView, OpenKeys, Seek};
 pub use encoding::Objects;
 pub use encoding::{Bytes, CollectionType, Merged, StreamId};
 pub use error::{StringsOnly, TransactionError};
@@ -85,9 +85,10 @@ pub use logged::{Entry, Misplaced, NewEntry, Position};
 pub use long_double::LongDouble;
 pub use members::Members;
 pub use meter::{Allowance, Halt, Meter, Overseer};
+pub use open_keys::{KeyView, OpenKeys, Seek};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use reads::Reads;
-pub use records::{BagSnapshot, Collection, Due, Member, PLACES, Part};
+pub use records::{BagSnapshot, Collection, Due, KeyClone, Member, PLACES, Part};
 pub use records::{Records, Sampled, SeeContent, ShownObject};
 pub use rules::{Order, Pressure, Rules};
 pub use set::SetMut;

@@ -1,10 +1,10 @@
 //! Lists: elements whose names are their places, so that two islands' elements all stay.
 
-use crate::direct::Seek;
 use crate::editor::Editor;
 use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
+use crate::open_keys::Seek;
 use crate::records::Member;
 use crate::transaction::Transaction;
 

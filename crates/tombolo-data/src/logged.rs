@@ -8,14 +8,15 @@
 
 use crate::announcements;
 use crate::call::{Call, Procedure};
+use crate::changes::encoded::{Effect, EncodedChange};
 use crate::commit::Writer;
+use crate::open_keys::OpenKeys;
 use crate::room::Room;
 use crate::subject::Subject;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
-use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId, Store};
+use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 
 /// The beginning of an entry. It is followed by the steps.
 #[derive(Serialize, Deserialize)]
@@ -35,56 +36,34 @@ struct Step<'a> {
     /// The last number that was used for a sum or a place.
     unique: u64,
     #[serde(borrow)]
-    writes: Vec<Logged<'a>>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Logged<'a> {
-    #[serde(with = "crate::bytes")]
-    record: &'a [u8],
-    #[serde(with = "crate::bytes")]
-    value: &'a [u8],
-    expires: Option<u64>,
-    effect: Effect,
-}
-
-#[derive(Serialize, Deserialize)]
-enum Effect {
-    Put,
-    Renew,
-    Delete,
+    writes: Vec<EncodedChange<'a>>,
 }
 
 impl<'a> Step<'a> {
     /// Puts the writes between those of the record with their announcements.
     fn announce(&mut self, announced: &'a [u8]) {
-        let write = |value, effect| Logged {
-            record: announcements::Announcement::RECORD,
-            value,
-            expires: None,
-            effect,
-        };
+        let record = announcements::Announcement::RECORD;
+        let write = |value, effect| EncodedChange::new(record, value, effect);
         let puts = announcements::pieces(announced).map(|piece| write(piece, Effect::Put));
         self.writes.splice(..0, puts);
         self.writes.push(write(&[], Effect::Delete));
     }
 }
 
-impl<'a> Logged<'a> {
-    fn change(&self) -> (&'a [u8], Change<'a>) {
-        let Logged { record, value, .. } = *self;
-        let expires = self.expires.map(Millis);
-        let change = match self.effect {
-            Effect::Put => Change::Put { value, expires, owner: None },
-            Effect::Renew => {
-                Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
-            }
-            Effect::Delete => {
-                expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
-            }
-        };
-        (record, change)
-    }
+/// Returns the record and the change for the core. The log owns all records of a strict table.
+fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
+    let EncodedChange { record, value, effect, .. } = *encoded;
+    let expires = encoded.expires();
+    let change = match effect {
+        Effect::Put | Effect::PutFor(_) => Change::Put { value, expires, owner: None },
+        Effect::Renew | Effect::RenewCopy(_) => {
+            Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
+        }
+        Effect::Delete | Effect::Withdraw(_) => {
+            expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
+        }
+    };
+    (record, change)
 }
 
 /// The state of a strict table beside its records, which a snapshot must have.
@@ -144,7 +123,7 @@ impl NewEntry<'_> {
         call: &Call<'_>,
         run: &Procedure<'_>,
     ) -> Option<Result<Vec<u8>, Refused>> {
-        let pending = self.transaction.writes.as_ref().map_or(0, |writes| writes.bytes());
+        let pending = self.transaction.changes().map_or(0, |changes| changes.bytes());
         let pressure = self.room.pressure.max(call.pressure);
         let room = Room { pressure, held: self.room.held + pending, ..self.room };
         let start = self.transaction.start;
@@ -152,6 +131,7 @@ impl NewEntry<'_> {
         let result = self.transaction.attempt(|transaction| {
             let answer = call.run(transaction, run)?;
             let announced = transaction.is_announcing().then(|| transaction.take_announcements());
+            compact(transaction);
             let mut step = step(transaction, Some(id), &answer);
             if step.writes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
                 return Ok(Some(answer));
@@ -193,17 +173,14 @@ fn append(entry: &mut Vec<u8>, value: &impl Serialize) {
     *entry = postcard::to_extend(value, std::mem::take(entry)).expect("a vector takes any size");
 }
 
-/// Returns the writes of the present attempt.
+fn compact(transaction: &mut Transaction<'_>) {
+    transaction.staged.iter_mut().for_each(|staged| staged.changes.compact());
+}
+
+/// Returns the changes of the present attempt.
 fn step<'t>(transaction: &'t Transaction<'_>, id: Option<RequestId>, answer: &'t [u8]) -> Step<'t> {
-    let writes = transaction.writes.iter().flat_map(|writes| writes.of_attempt());
-    let writes = writes.map(|(record, write)| {
-        let effect = match write.kind {
-            Kind::Put(_) => Effect::Put,
-            Kind::Renew(..) => Effect::Renew,
-            Kind::Delete => Effect::Delete,
-        };
-        Logged { record, value: &write.value, expires: write.expires.map(|at| at.0), effect }
-    });
+    let changes = transaction.changes().into_iter().flat_map(|it| it.since(it.savepoint_serial()));
+    let writes = changes.map(|change| EncodedChange::of(change, false));
     let request = id.map(|id| (id.origin.0, id.number));
     Step { request, answer, unique: transaction.start.unique, writes: writes.collect() }
 }
@@ -216,11 +193,11 @@ fn fits(room: Room, transaction: &Transaction<'_>, step: &Step<'_>) -> bool {
         records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
         held
     };
-    let changes = step.writes.iter().map(Logged::change);
+    let changes = step.writes.iter().map(decode);
     room.allows(room.needed(changes, replaced, *records, start.now), false)
 }
 
-impl<'r, S: Store> Writer<'_, 'r, S> {
+impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Begins a round at `time`, or at the time of the last entry if that is later. The entry will
     /// be appended to `entry`.
     pub fn begin_entry(&mut self, time: Millis, mut entry: Vec<u8>) -> NewEntry<'r> {
@@ -239,6 +216,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let knowledge = Knowledge::of(self.table, &cleaner.attendance);
         let _ = round.transaction.attempt(|transaction| {
             cleaner.step(transaction, &knowledge, &|_| false)?;
+            compact(transaction);
             let mut step = step(transaction, None, &[]);
             if !step.writes.is_empty() {
                 if self.keyspace.announces_upkeep {
@@ -270,7 +248,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         while !steps.is_empty() {
             let step: Step<'_>;
             (step, steps) = postcard::take_from_bytes(steps).or(Err(Misplaced))?;
-            let changes = step.writes.iter().map(Logged::change);
+            let changes = step.writes.iter().map(decode);
             for (seq, (record, change)) in (self.table.logged() + 1..).zip(changes.clone()) {
                 let arrival = change.value().and_then(|value| Subject::arrival(record, value));
                 arrival.into_iter().for_each(|key| self.keyspace.recent.note(key, seq));

@@ -96,8 +96,8 @@ pub trait Records {
     /// whose fields have all expired has no members.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// A collection without records, to apply a transaction's writes to.
-    fn new_collection(&self, key: &[u8]) -> Arc<dyn Collection>;
+    /// Returns the clone of a collection that has no records.
+    fn empty_clone(&self) -> Box<dyn KeyClone>;
 
     /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
     /// table evicts by use.
@@ -355,19 +355,24 @@ pub trait Collection: Send + Sync {
     /// Returns a view that later edits of the table do not change.
     fn snapshot(&self) -> Arc<dyn Collection>;
 
-    /// Returns the collection as it is at `now` if the record `part` holds `entry`. Copies as
-    /// little as it can: nothing if this is the only reference.
-    fn with(
-        self: Arc<Self>,
-        part: PartKey<'_>,
-        entry: Option<EntryRef<'_>>,
-        now: Millis,
-    ) -> Arc<dyn Collection>;
+    /// Returns a clone to edit. It shares its pages with this view until they are edited.
+    fn to_clone(&self) -> Box<dyn KeyClone>;
+}
+
+/// A staged transaction's private clone of one key's collection. The store edits it with the same
+/// code as a key of the table.
+pub trait KeyClone: Send + Sync {
+    /// Returns the collection as it is at `now`. `None` if it has neither members nor a lifetime.
+    fn collection(&mut self, now: Millis) -> Option<&dyn Collection>;
+
+    /// Makes `version` the only version of the record `part`. `None` removes the record. A range
+    /// tombstone removes all members.
+    fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>);
 }
 
 /// The collection under a key, as a transaction has found it.
 pub(crate) enum Found<'a> {
-    /// The table's own collection, which a direct transaction may edit next.
+    /// The table's own collection or a clone of it, which the transaction may edit next.
     Open(&'a dyn Collection),
     /// A snapshot.
     Shared(Arc<dyn Collection>),

@@ -4,7 +4,7 @@
 //! the commit. But the commands of a `MULTI`, a script or a pipeline share one transaction. After
 //! `TOMBOLO LEASE REVOKE id`, a `GET` of that lease's key would still find it in the store.
 //!
-//! So the transaction's writes list the leases that it has revoked, and each read leaves out their
+//! So the transaction lists the leases that it has revoked, and each read leaves out their
 //! values: a read of one record by [`Transaction::read_after_revocation`], a scan by
 //! [`Transaction::siblings_after_revocation`], and a bag by indexing their objects again.
 //!
@@ -18,15 +18,15 @@ impl Transaction<'_> {
     /// Returns the leases that the transaction has revoked, the latest last.
     #[inline]
     pub(crate) fn revoked_leases(&self) -> &[LeaseId] {
-        self.writes.as_ref().map_or(&[], |writes| writes.revoked.as_slice())
+        self.staged.as_ref().map_or(&[], |staged| staged.revoked.as_slice())
     }
 
     /// Returns true if `owner` is a lease that the transaction has revoked.
     pub(crate) fn has_revoked(&self, owner: Incarnation) -> bool {
-        let Some((id, writes)) = LeaseId::of_owner(owner).zip(self.writes.as_ref()) else {
+        let Some((id, changes)) = LeaseId::of_owner(owner).zip(self.changes()) else {
             return false;
         };
-        matches!(writes.entry(&id.records()[0]), Some(None))
+        matches!(changes.last_version(&id.records()[0]), Some(None))
     }
 
     /// Returns the stored values of `record` that readers will see after the commit, the newest
@@ -54,8 +54,8 @@ impl Transaction<'_> {
     /// values. `Some(None)` means that no value is left.
     #[cold]
     pub(crate) fn read_after_revocation(&mut self, record: &[u8]) -> Option<Option<Entry>> {
-        if let Some(write) = self.writes.as_ref()?.get(record) {
-            return self.has_revoked(write.copy_of()??).then_some(None);
+        if let Some(change) = self.changes()?.last(record) {
+            return self.has_revoked(change.kind.owner()?).then_some(None);
         }
         // The read is noted first, so that the commit notices a change between the two lookups.
         if let Some(reads) = &mut self.reads {

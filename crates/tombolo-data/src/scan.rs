@@ -4,8 +4,9 @@ use crate::encoding::RESERVED;
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
 use crate::rules::Rules;
+use crate::subject::Subject;
 use crate::transaction::{Start, Transaction};
-use crate::written_keys::WrittenKeys;
+use std::collections::BTreeSet;
 use tombolo_core::{Evict, LeaseId};
 
 type Done<T = ()> = Result<T, TransactionError>;
@@ -48,7 +49,7 @@ impl<'a> Transaction<'a> {
         }
         // As after a read of a conflict, a transaction that may not call the function has to run
         // again where it may.
-        self.is_unresolved |= needs_function && !self.asks() && self.writes.is_some();
+        self.is_unresolved |= needs_function && !self.asks() && self.staged.is_some();
         self.scan_view(ScanView::Shown, cursor, count, see)
     }
 
@@ -101,12 +102,11 @@ impl<'a> Transaction<'a> {
         count: usize,
         see: &mut dyn FnMut(&[u8]),
     ) -> u64 {
-        let writes = self.writes.as_deref();
-        let index = writes.and_then(|writes| writes.keys.as_deref());
+        let index = self.staged.as_ref().and_then(|staged| staged.written_keys.as_deref());
         let written = || index.into_iter().flat_map(|index| index.from(from));
         let end = written().skip(count).map(|(cursor, _)| cursor).find(|cursor| *cursor > from);
         let mut see_stored = |key: &[u8]| {
-            let is_written = writes.is_some_and(|writes| writes.concern(key));
+            let is_written = self.changes().is_some_and(|changes| changes.has_key(key));
             if !is_written
                 && end.is_none_or(|end| self.records.cursor_of(key) < end)
                 && (view == ScanView::Stored || !self.is_missing_although_stored(key))
@@ -194,7 +194,7 @@ impl<'a> Transaction<'a> {
         }
         self.index_written_keys();
         let mut stored = self.as_stored();
-        let Some(index) = self.writes.as_mut().and_then(|writes| writes.keys.as_mut()) else {
+        let Some(index) = self.staged.as_mut().and_then(|it| it.written_keys.as_mut()) else {
             return stored.count_stored();
         };
         let counted = *index.counted.get_or_insert_with(|| stored.count_stored());
@@ -240,26 +240,19 @@ impl<'a> Transaction<'a> {
 
     /// Brings the index of the written keys up to date.
     fn index_written_keys(&mut self) {
-        let Some(writes) = self.writes.as_mut().filter(|writes| !writes.is_empty()) else { return };
-        let mut index = writes.keys.take().unwrap_or_else(|| self.all_written_keys());
+        let has_collections = self.takes_collections();
+        let Some(staged) = self.staged.as_mut().filter(|it| !it.changes.is_empty()) else { return };
+        let mut index = staged.written_keys.take().unwrap_or_default();
+        let records = staged.changes.since(index.next_serial).map(|(record, _)| record);
+        let keys = records.map(|it| if has_collections { Subject::of(it).key } else { it });
+        let changed: BTreeSet<Box<[u8]>> = keys.map(Box::from).collect();
+        index.next_serial = staged.changes.next_serial();
         let mut stored = self.as_stored();
-        let changed = std::mem::take(&mut index.changed);
         for key in changed.into_iter().filter(|key| !key.starts_with(&LeaseId::RECORDS)) {
             let cursor = self.exists(&key).then(|| self.records.cursor_of(&key));
             index.set(&key, cursor, || stored.exists(&key));
         }
-        self.writes.as_mut().expect("the transaction has writes").keys = Some(index);
-    }
-
-    /// Returns an index in which all written keys count as changed.
-    fn all_written_keys(&self) -> Box<WrittenKeys> {
-        let mut index = Box::<WrittenKeys>::default();
-        for writes in self.writes.iter() {
-            let records = writes.iter().map(|(record, _)| record);
-            let strings = records.filter(|record| !self.is_reserved(record));
-            index.changed.extend(strings.chain(writes.collections()).map(Box::from));
-        }
-        index
+        self.staged.as_mut().expect("the transaction is staged").written_keys = Some(index);
     }
 
     /// A transaction that sees the table at the same time, without the writes of this one.

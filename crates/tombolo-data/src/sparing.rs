@@ -1,11 +1,12 @@
 //! Transactions that clean up after a node, and must not harm what it wrote after its return.
 
+use crate::changes::Kind;
 use crate::encoding::{CollectionType, Lifetime, PartKey};
 use crate::error::TransactionError;
 use crate::records::Records;
+use crate::staged::Staged;
 use crate::subject::{Aspect, Subject};
 use crate::transaction::Transaction;
-use crate::writes::{Kind, Writes};
 use std::collections::BTreeSet;
 use tombolo_core::Millis;
 
@@ -13,17 +14,17 @@ use tombolo_core::Millis;
 /// write that has not arrived yet. `None` unless the transaction spares records.
 #[inline]
 pub(crate) fn yielding<'w>(
-    writes: &'w Writes,
+    staged: &'w Staged,
     records: &dyn Records,
     now: Millis,
 ) -> Option<BTreeSet<&'w [u8]>> {
-    writes.is_spared.as_ref()?;
+    staged.is_spared.as_ref()?;
     let yields = |record: &&[u8]| match Subject::of(record) {
         Subject { aspect: Aspect::String, .. } => true,
         // The rank has the time of the old value, so a lifetime that hides one hides both.
         Subject { key, aspect: Aspect::Member(of, name) } if of != CollectionType::Stream => {
             let found = records.collection(key, now).filter(|found| found.of() == Some(of));
-            let lifetime = writes.get(&PartKey::lifetime(key).to_bytes());
+            let lifetime = staged.changes.last(&PartKey::lifetime(key).to_bytes());
             let lifetime = lifetime.and_then(|written| Lifetime::parse(&written.value));
             let floor = |lifetime: Option<Lifetime>| lifetime.unwrap_or_default().floor;
             found.is_some_and(|found| {
@@ -32,7 +33,7 @@ pub(crate) fn yielding<'w>(
         }
         _ => false,
     };
-    Some(writes.iter().map(|(record, _)| record).filter(yields).collect())
+    Some(staged.changes.records().filter(yields).collect())
 }
 
 impl Transaction<'_> {
@@ -44,18 +45,18 @@ impl Transaction<'_> {
         // A clear marker would delete all members of a collection.
         self.start.few = usize::MAX;
         self.stage();
-        if let Some(writes) = &mut self.writes {
-            writes.is_spared = Some(Box::new(is_spared));
+        if let Some(staged) = &mut self.staged {
+            staged.is_spared = Some(Box::new(is_spared));
         }
     }
 
     #[inline]
     pub(crate) fn is_sparing(&self) -> bool {
-        self.writes.as_ref().is_some_and(|writes| writes.is_spared.is_some())
+        self.staged.as_ref().is_some_and(|staged| staged.is_spared.is_some())
     }
 
     fn spares(&self, record: &[u8]) -> bool {
-        self.writes.iter().flat_map(|writes| &writes.is_spared).any(|is_spared| is_spared(record))
+        self.staged.iter().flat_map(|staged| &staged.is_spared).any(|is_spared| is_spared(record))
     }
 
     /// Checks a write. Returns false for a removal that must be left out.
@@ -74,8 +75,8 @@ impl Transaction<'_> {
         if !self.spares(record) {
             return Ok(true);
         }
-        if kind == Kind::Delete || part.is_some_and(|part| part.is_reset(value)) {
-            self.writes.iter_mut().for_each(|writes| writes.spared += 1);
+        if !kind.has_value() || part.is_some_and(|part| part.is_reset(value)) {
+            self.staged.iter_mut().for_each(|staged| staged.spared += 1);
             return Ok(false);
         }
         // All writers extend these records, which takes nothing away from the last one.

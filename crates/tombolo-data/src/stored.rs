@@ -1,5 +1,6 @@
 //! Records as they are stored, for the tools that copy them: scans, dumps, captures and the ledger.
 
+use crate::changes::Kind;
 use crate::encoding::{CollectionType, PartKey, Role};
 use crate::error::TransactionError;
 use crate::records::Found;
@@ -7,7 +8,6 @@ use crate::records::{Collection, Records};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
 use crate::value::{Value, show};
-use crate::writes::Kind;
 use std::sync::Arc;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
 

@@ -1,11 +1,11 @@
 //! Strings: bytes that are replaced as a whole.
 
+use crate::changes::Kind;
 use crate::error::TransactionError;
 use crate::meter::WRITE;
 use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::value::{Text, Value};
-use crate::writes::Kind;
 use std::ops::Range;
 use std::time::SystemTime;
 use tombolo_core::MAX_RECORD;
@@ -121,8 +121,8 @@ impl Transaction<'_> {
         let has_members = |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
         let is_whole = length.is_some() && !self.read_collection(key, has_members);
         let room = self.start.room.unwrap_or(0);
-        let writes = self.writes.as_mut().filter(|writes| is_whole && writes.bytes() <= room);
-        if let Some(value) = writes.and_then(|writes| writes.patch(key, part.clone())) {
+        let staged = self.staged.as_mut().filter(|it| is_whole && it.changes.bytes() <= room);
+        if let Some(value) = staged.and_then(|staged| staged.changes.patch(key, part.clone())) {
             return Ok(change(value));
         }
         let copy = |text: Text<'_>| (text.bytes().to_vec(), text.expires());

@@ -5,23 +5,38 @@
 //! writing a range tombstone, replacing siblings, scanning the table. Such code first calls
 //! [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a
 //! staged one. Otherwise it fails from then on, and `transact` runs it a second time.
+//!
+//! Memory is handled in the same way. A direct transaction may write as many bytes as the table is
+//! sure to have, and is staged beyond that. Near the node's limit, its commit evicts afterwards, for
+//! the bytes that the table has gained.
 
-use crate::commit::{Refusal, Writer};
-use crate::direct::{Direct, OpenKeys, OpenTable};
+use crate::commit::{Answered, OpSender, Refusal, Writer};
+use crate::direct::{Direct, OpenTable, Undoable};
+use crate::keyspace::Keyspace;
+use crate::open_keys::OpenKeys;
 use crate::rules::{Order, Pressure};
-use crate::slots::Reusable;
+use crate::subject::Subject;
+use crate::table_writer::TableWriter;
 use crate::transaction::{Draft, Transaction};
-use tombolo_core::Millis;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tombolo_core::{Incarnation, Request};
 
 /// The way in which an attempt at a direct transaction has ended.
 enum Ending<R> {
-    /// The transaction has stayed direct, and is committed. It has the number of its last write.
-    Committed(R, Option<u64>),
+    /// The transaction has stayed direct, and its keys are open until the commit.
+    Direct(R),
     /// The transaction has become a staged one, and waits for its commit.
     Staged(R, Box<Draft>),
     /// The transaction has to run again, as a staged one.
     Restart,
 }
+
+/// The request that a transaction executes, and the way to find the reply in its result.
+pub(crate) type Executing<'a, R> = (&'a Request, fn(&R) -> &Arc<[u8]>);
+
+/// The result of a transaction, and the sequence number of its last write if there was any.
+pub(crate) type Transacted<R> = Result<(R, Option<u64>), Refusal>;
 
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Runs a transaction and commits it, under the table's lock. Returns the result of `run`, and
@@ -39,16 +54,34 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     pub fn transact<R, E>(
         &mut self,
         order: Order,
-        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
         if let Err(refusal) = self.may_write(order) {
             return Ok(Err(refusal));
         }
-        match self.run_direct(&mut run)? {
-            Ending::Committed(result, last) => Ok(Ok((result, last))),
-            Ending::Staged(result, draft) => Ok(self.commit_staged(draft).map(|it| (result, it))),
-            Ending::Restart => self.run_staged(&mut run),
-        }
+        self.transact_for(None, run)
+    }
+
+    /// Does [`Writer::transact`] for a transaction that may execute a request. The caller has
+    /// checked that this node may write.
+    #[inline]
+    pub(crate) fn transact_for<R, E>(
+        &mut self,
+        request: Option<Executing<'_, R>>,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Transacted<R>, E> {
+        let requester = self.requester(request.map(|(request, _)| request));
+        let (result, draft) = match self.run_direct(requester, &mut run)? {
+            Ending::Direct(result) => (result, None),
+            Ending::Staged(result, draft) => (result, Some(draft)),
+            Ending::Restart => self.run_staged(&mut run).map(|(it, draft)| (it, Some(draft)))?,
+        };
+        let answered = request.map(|(request, reply_in)| (request, reply_in(&result)));
+        let last = match draft {
+            None => Ok(self.commit_direct(answered)),
+            Some(draft) => self.commit_staged(draft, answered),
+        };
+        Ok(last.map(|last| (result, last)))
     }
 
     // The staged ways are out of line, to keep their drafts off the stack of direct transactions.
@@ -56,43 +89,55 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     fn run_staged<R, E>(
         &mut self,
         run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
+    ) -> Result<(R, Box<Draft>), E> {
         let mut transaction = self.begin();
         let result = run(&mut transaction)?;
-        Ok(self.commit_for(transaction.finish(), None).map(|last| (result, last)))
+        Ok((result, Box::new(transaction.finish())))
     }
 
     #[inline(never)]
     #[allow(clippy::boxed_local, reason = "moving the draft out is the work to keep out of line")]
-    fn commit_staged(&mut self, draft: Box<Draft>) -> Result<Option<u64>, Refusal> {
-        self.commit_for(*draft, None)
+    fn commit_staged(
+        &mut self,
+        draft: Box<Draft>,
+        request: Option<Answered<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        self.commit_for(*draft, request)
     }
 
-    /// Returns true if no write has to ask for memory, or for the decision of a conflict function.
+    /// Returns the bytes that a direct transaction may write. Its commit cannot be refused, so it
+    /// gets none if a write passes only after an eviction.
     #[inline]
-    fn allows_direct(&self) -> bool {
-        let rules = &self.keyspace.rules;
-        let has_memory = self.pressure == Pressure::None && rules.max_bytes == usize::MAX;
-        has_memory && rules.has_collections && !rules.has_function
+    fn free_bytes(&self) -> usize {
+        if self.pressure > Pressure::Short {
+            return 0;
+        }
+        match self.keyspace.rules.max_bytes {
+            usize::MAX => self.room,
+            limit => self.room.min(limit.saturating_sub(self.room().held)),
+        }
     }
 
     #[inline]
     fn run_direct<R, E>(
         &mut self,
+        requester: Incarnation,
         run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<Ending<R>, E> {
-        if !self.allows_direct() || !self.table.begin_direct() {
+        let rules = &self.keyspace.rules;
+        let free_bytes = self.free_bytes();
+        let is_possible = free_bytes > 0 && rules.has_collections && !rules.has_function;
+        if !is_possible || !self.table.begin_direct() {
             return Ok(Ending::Restart);
         }
         let start = self.start();
         let now = start.now;
-        let repeats_lifetimes = !start.leads_all || self.table.may_overtake_any();
-        self.keyspace.buffers.shrunk.truncate(0);
-        let mut table = OpenTable { table: self.table, is_open: true };
-        let buffers = &mut self.keyspace.buffers;
-        let direct = Direct::new(&mut table, buffers, start.writer, self.room, repeats_lifetimes);
+        let Keyspace { buffers, spare, cleaner, unique, .. } = self.keyspace;
+        let writer = TableWriter::new(self.table, buffers, now, Undoable(now));
+        let mut table = OpenTable { writer, is_open: true };
         // The transaction is large, so it is dropped where it lies, and never moved.
-        let (result, unique) = {
+        let result = {
+            let direct = Direct::new(&mut table, spare, requester, free_bytes);
             let mut transaction = Transaction::direct(self.records, start, direct);
             let result = run(&mut transaction);
             match transaction.direct.as_ref().map(Direct::must_restart) {
@@ -101,41 +146,41 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                     transaction.rewind_meter();
                     return Ok(Ending::Restart);
                 }
-                Some(false) => (result?, transaction.start.unique),
+                Some(false) => {
+                    *unique = transaction.start.unique;
+                    result?
+                }
             }
         };
+        if table.writer.finish(&mut |key, found| cleaner.note(key, found, now)).is_err() {
+            return Ok(Ending::Restart);
+        }
         table.is_open = false;
-        drop(table);
-        self.keyspace.unique = unique;
-        Ok(Ending::Committed(result, self.commit_direct(now)))
+        Ok(Ending::Direct(result))
     }
 
     /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
     #[inline(never)]
-    fn commit_direct(&mut self, now: Millis) -> Option<u64> {
-        if self.keyspace.buffers.shrunk.len() > 0 {
-            self.note_garbage(now);
-        }
-        let Writer { table, keyspace, outbox, .. } = self;
-        keyspace.buffers.record.reset();
-        let mut last = None;
-        let mut count = 0;
+    fn commit_direct(&mut self, request: Option<Answered<'_>>) -> Option<u64> {
+        let before = self.table.last_written();
+        let Writer { table, keyspace, outbox, records, pressure, .. } = self;
+        let Keyspace { rules, recent, evictor, .. } = keyspace;
+        let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
+        // The bytes of the table before the commit, and the keys that an eviction must spare.
+        let mut growth = (*pressure > Pressure::None).then(|| (records.bytes(), BTreeSet::new()));
         table.commit_direct(|op| {
-            keyspace.note_write(op.key, op.entry.value, op.entry.dot.seq);
-            outbox.add(op);
-            last = Some(op.entry.dot.seq);
-            count += 1;
+            ops.add(op);
+            if let Some((_, keys)) = &mut growth {
+                keys.insert(Box::<[u8]>::from(Subject::of(op.key).key));
+            }
         });
-        outbox.send(last?, count > 1);
-        last
-    }
-
-    /// Tells the garbage collector of the keys in which the transaction may have left garbage.
-    #[inline(never)]
-    fn note_garbage(&mut self, now: Millis) {
-        let Writer { table, keyspace, .. } = self;
-        for (key, ()) in keyspace.buffers.shrunk.iter() {
-            keyspace.cleaner.note(key, table.store_mut().open_collection(key, now), now);
+        let last = self.end_commit(before, true, request);
+        if let Some((bytes_before, keys)) = growth {
+            let gained = self.records.bytes().saturating_sub(bytes_before);
+            if gained > 0 {
+                self.evict_for(gained, &|key| keys.contains(key));
+            }
         }
+        last
     }
 }

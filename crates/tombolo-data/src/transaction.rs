@@ -4,15 +4,18 @@
 //! They need not know whether the transaction is direct or staged (see `direct.rs`).
 
 use crate::bag::TransactionBag;
+use crate::changes::{ChangeList, Kind};
 use crate::direct::Direct;
 use crate::encoding::{CollectionType, PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, Meter, WRITE};
+use crate::open_keys::Seek;
 use crate::reads::Reads;
-use crate::records::{Collection, Found, Records};
+use crate::records::{Collection, Found, Member, Records};
 use crate::rules::Rules;
+use crate::staged::{ClonedKey, Staged};
+use crate::subject::Subject;
 use crate::time::ClockOffset;
-use crate::writes::{Kind, Writes};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
 use std::{fmt, mem, sync::Arc, time::SystemTime};
@@ -115,9 +118,9 @@ pub struct Transaction<'a> {
     pub(crate) version: Option<u64>,
     /// See [`Transaction::check_decided`].
     pub(crate) is_unresolved: bool,
-    /// The change list of a staged transaction. Boxed, because every command moves its transaction.
-    pub(crate) writes: Option<Box<Writes>>,
-    /// The state of a direct transaction. With neither this nor `writes`, it may only read.
+    /// The state of a staged transaction. Boxed, because every command moves its transaction.
+    pub(crate) staged: Option<Box<Staged>>,
+    /// The state of a direct transaction. With neither this nor `staged`, it may only read.
     pub(crate) direct: Option<Direct<'a>>,
     /// The meter of the work. `None` if the work has no limit.
     pub(crate) meter: Option<Meter>,
@@ -139,7 +142,7 @@ pub struct Transaction<'a> {
 pub struct Draft {
     pub(crate) start: Start,
     pub(crate) reads: Option<Reads>,
-    pub(crate) writes: Box<Writes>,
+    pub(crate) staged: Box<Staged>,
     /// The meter, whose overseer holds the memory of the writes until they are made.
     pub(crate) meter: Option<Meter>,
 }
@@ -153,7 +156,7 @@ impl fmt::Debug for Transaction<'_> {
 impl Draft {
     /// Returns the memory of the written values, in bytes.
     pub fn bytes(&self) -> usize {
-        self.writes.bytes()
+        self.staged.changes.bytes()
     }
 
     /// Returns true if every key still holds what the transaction read. Keys are read at the
@@ -180,15 +183,24 @@ impl<'a> Transaction<'a> {
         Transaction::reusing(records, start, None)
     }
 
+    /// Does [`Transaction::new`] with the memory of an earlier staged transaction.
     #[inline]
     pub(crate) fn reusing(
         records: &'a dyn Records,
         start: Start,
-        spare: Option<Box<Writes>>,
+        spare: Option<Box<Staged>>,
     ) -> Self {
-        let mut writes = start.room.map(|_| spare.unwrap_or_default());
-        writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp));
-        Transaction { writes, ..Transaction::without_writes(records, start) }
+        let mut transaction = Transaction::without_writes(records, start);
+        if start.room.is_some() {
+            transaction.begin_staging(spare.unwrap_or_default());
+        }
+        transaction
+    }
+
+    #[inline]
+    fn begin_staging(&mut self, mut staged: Box<Staged>) {
+        staged.begin(self.start.writer.0, self.start.stamp, self.start.rules.keeps_copies);
+        self.staged = Some(staged);
     }
 
     #[inline(always)]
@@ -204,7 +216,7 @@ impl<'a> Transaction<'a> {
             reads: None,
             version: None,
             is_unresolved: false,
-            writes: None,
+            staged: None,
             direct: None,
             meter: None,
             bag: None,
@@ -216,24 +228,68 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Makes the transaction fit for another request, under the conditions that it began with. Its
-    /// writes stay, and so do the numbers that it has used.
+    /// Makes the transaction fit for the next request of a Raft entry, under the conditions that it
+    /// began with. Its changes stay, and so do the numbers that it has used.
     pub(crate) fn restart(&mut self, start: Start) {
         self.start = Start { unique: self.start.unique, seed: self.start.seed, ..start };
         self.meter = None;
         self.earned_for.clear();
-        if let Some(writes) = &mut self.writes {
-            writes.is_spared = None;
-            writes.announced = None;
+        if let Some(staged) = &mut self.staged {
+            staged.is_spared = None;
+            staged.announced = None;
+            staged.changes.mark_logged();
         }
     }
 
     /// Ends the transaction.
     #[inline]
     pub fn finish(self) -> Draft {
-        let mut writes = self.writes.unwrap_or_default();
-        writes.finish();
-        Draft { start: self.start, reads: self.reads, writes, meter: self.meter }
+        let mut staged = self.staged.unwrap_or_default();
+        staged.finish();
+        Draft { start: self.start, reads: self.reads, staged, meter: self.meter }
+    }
+
+    /// Does [`Transaction::finish`] without moving the transaction.
+    #[cold]
+    pub(crate) fn take_draft(&mut self) -> Box<Draft> {
+        let spent = Transaction::new(self.records, Start { room: None, ..self.start });
+        Box::new(mem::replace(self, spent).finish())
+    }
+
+    /// Makes the transaction a staged one, if it is direct. Returns false if that is too late,
+    /// because it has written. All its further writes then fail with
+    /// [`Halted`](TransactionError::Halted), and it will run again.
+    #[inline]
+    pub(crate) fn stage(&mut self) -> bool {
+        self.direct.is_none() || self.leave_direct()
+    }
+
+    #[cold]
+    fn leave_direct(&mut self) -> bool {
+        let spent = self.meter.as_ref().map_or(0, Meter::spent);
+        let Some(staged) = self.direct.as_mut().and_then(|direct| direct.leave(spent)) else {
+            // A script ignores errors if it likes, but not the end of its allowance.
+            self.meter.iter().for_each(Meter::exhaust);
+            return false;
+        };
+        self.direct = None;
+        self.begin_staging(staged);
+        true
+    }
+
+    /// Takes back the exhaustion with which [`Transaction::stage`] has stopped a transaction that
+    /// has to run again. So the meter counts only the work that was done.
+    #[inline]
+    pub(crate) fn rewind_meter(&self) {
+        if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
+            self.meter.iter().for_each(|meter| meter.rewind(spent));
+        }
+    }
+
+    /// Returns the change list, if the transaction is staged.
+    #[inline]
+    pub(crate) fn changes(&self) -> Option<&ChangeList> {
+        self.staged.as_ref().map(|staged| &staged.changes)
     }
 
     /// Charges all further work of the transaction to `meter`.
@@ -299,10 +355,10 @@ impl<'a> Transaction<'a> {
     /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
     /// index and for the peers. The meter halts if they are not granted.
     pub fn announce_commit(&self) {
-        let Some((meter, writes)) = self.meter.as_ref().zip(self.writes.as_ref()) else { return };
+        let Some((meter, changes)) = self.meter.as_ref().zip(self.changes()) else { return };
         let copies = |of_deletes: bool| -> usize {
-            let some = writes.iter().filter(|(_, it)| (it.kind == Kind::Delete) == of_deletes);
-            some.map(|(record, write)| 2 * (record.len() + write.value.len())).sum()
+            let some = changes.iter().filter(|(_, it)| it.kind.has_value() != of_deletes);
+            some.map(|(record, change)| 2 * (record.len() + change.value.len())).sum()
         };
         meter.overseer().inspect(|overseer| overseer.begin_removal());
         meter.check(copies(true));
@@ -323,7 +379,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns the number of records that were written.
     pub fn written(&self) -> usize {
-        let staged = || self.writes.as_ref().map_or(0, |writes| writes.iter().len());
+        let staged = || self.changes().map_or(0, |changes| changes.records().len());
         self.direct.as_ref().map_or_else(staged, Direct::written)
     }
 
@@ -392,14 +448,14 @@ impl<'a> Transaction<'a> {
     /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
     #[inline]
     pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
-        let outer = self.writes.as_deref_mut().map(Writes::begin_attempt);
+        let outer = self.staged.as_deref_mut().map(Staged::begin_attempt);
         let outer_direct = self.direct.as_mut().map(Direct::begin_attempt);
         let result = run(self);
         if result.is_err() {
             self.roll_back();
         }
-        if let Some((writes, outer)) = self.writes.as_mut().zip(outer) {
-            writes.end_attempt(outer);
+        if let Some((staged, outer)) = self.staged.as_mut().zip(outer) {
+            staged.end_attempt(outer);
         }
         if let Some((direct, outer)) = self.direct.as_mut().zip(outer_direct) {
             direct.end_attempt(outer);
@@ -410,8 +466,8 @@ impl<'a> Transaction<'a> {
     /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
         self.direct.iter_mut().for_each(Direct::roll_back);
-        if self.writes.as_mut().is_some_and(|writes| writes.roll_back()) {
-            // The writes that are left are applied to their collections, or their bag, once more.
+        if self.staged.as_deref_mut().is_some_and(Staged::roll_back) {
+            // The changes that are left are applied to their clones, or their bag, once more.
             self.bag = None;
             let _ = self.charge(WRITE * self.written() as u64, 0);
         }
@@ -430,10 +486,14 @@ impl<'a> Transaction<'a> {
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
             return false;
         }
+        // The groups of a stream do not count for a key that is only watched.
         let is_written = |key| {
-            self.writes.as_ref().is_some_and(|writes| match condition.has_read_members(key) {
-                true => writes.concern(key),
-                false => writes.concern_watched(key),
+            let counts = |part: PartKey<'_>| {
+                condition.has_read_members(key) || !Subject::of(&part.to_bytes()).is_of_group()
+            };
+            self.changes().is_some_and(|changes| {
+                changes.last(key).is_some()
+                    || changes.of_collection(key, 0).any(|(part, _)| counts(part))
             })
         };
         let holds =
@@ -477,7 +537,7 @@ impl<'a> Transaction<'a> {
         let mut look = Some(look);
         let mut result = None;
         self.read_stored_key(key, &mut |string, found, meter| {
-            result = look.take().map(|look| look(string, found.map(Found::Shared), meter));
+            result = look.take().map(|look| look(string, found, meter));
         });
         result.expect("the key is passed once")
     }
@@ -485,14 +545,15 @@ impl<'a> Transaction<'a> {
     /// Does [`Transaction::read_key`] for a transaction that is not direct.
     #[inline]
     fn read_stored_key(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
-        let is_unchanged = |writes: &Writes| writes.revoked.is_empty() && !writes.concern(key);
-        let is_as_stored = self.writes.as_deref().is_none_or(is_unchanged)
+        let is_unchanged = |staged: &Staged| {
+            staged.revoked.is_empty() && !staged.is_open(key) && !staged.changes.has_key(key)
+        };
+        let is_as_stored = self.staged.as_deref().is_none_or(is_unchanged)
             && self.latest.as_ref().is_none_or(|latest| latest.key() != key)
             && !self.start.rules.has_function
             && !self.meter.as_ref().is_some_and(Meter::is_proportional);
         if !is_as_stored {
-            let found = self.collection(key);
-            return self.read_string_beside(key, found, see);
+            return self.read_key_in_parts(key, see);
         }
         self.lookups += 1;
         let records = self.records;
@@ -502,22 +563,27 @@ impl<'a> Transaction<'a> {
             }
             let Transaction { start, reads, version, latest, .. } = self;
             let found = note_found((records, start), (reads, version), latest, key, found);
-            see(string.as_ref(), found, self.meter.as_ref());
+            see(string.as_ref(), found.map(Found::Shared), self.meter.as_ref());
         });
     }
 
-    /// Calls `see` with the string under `key`, and with `found`, which is its collection.
-    pub(crate) fn read_string_beside(
-        &mut self,
-        key: &[u8],
-        found: Option<Arc<dyn Collection>>,
-        see: &mut SeeKey<'_>,
-    ) {
-        self.earn_for(key, found.as_deref());
-        // The lookup borrows the whole transaction.
+    /// Does [`Transaction::read_stored_key`] with one read of the collection, and one of the string.
+    #[inline(never)]
+    fn read_key_in_parts(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
+        // The read of the string borrows the entire transaction, so the clone is taken out of it.
+        let is_open = self.is_open(key) && self.open_clone(key).is_some();
+        let mut taken = self.staged.as_mut().filter(|_| is_open).and_then(|it| it.take(key));
+        let found = match &mut taken {
+            Some((_, cloned)) => cloned.collection(self.start.now).map(Found::Open),
+            None => self.stored_snapshot(key).map(Found::Shared),
+        };
+        self.earn_for(key, found.as_ref().map(Found::get));
         let meter = self.meter.take();
         self.record(key, |string| see(string.as_ref(), found, meter.as_ref()));
         self.meter = meter;
+        if let Some((staged, taken)) = self.staged.as_mut().zip(taken) {
+            staged.put_back(taken);
+        }
     }
 
     /// Calls `look` with the entry that a record shows.
@@ -547,7 +613,7 @@ impl<'a> Transaction<'a> {
         {
             return look(shown.as_ref().map(Entry::as_ref));
         }
-        if let Some(written) = self.writes.as_ref().and_then(|writes| writes.entry(record)) {
+        if let Some(written) = self.changes().and_then(|changes| changes.last_version(record)) {
             return look(written.filter(|entry| entry.is_visible(now)));
         }
         if let Some(siblings) = self.conflict(record) {
@@ -567,50 +633,97 @@ impl<'a> Transaction<'a> {
         result.expect("the first call of `show` sets the result")
     }
 
-    /// Calls `look` with the collection under `key`, with the transaction's own writes. Unlike
-    /// [`Transaction::collection`], this takes no snapshot in a direct transaction.
+    /// Returns true if the transaction is staged, and has a clone of `key` or has changed it.
+    #[inline]
+    fn is_open(&self, key: &[u8]) -> bool {
+        self.staged.as_ref().is_some_and(|staged| staged.is_open(key))
+    }
+
+    /// Opens the collection under `key` for edits, and returns it with the edits so far. A direct
+    /// transaction gets the table's own collection, and a staged one gets its clone. `None` if no
+    /// record of a collection is left. Also returns the meter.
+    #[inline]
+    pub(crate) fn open_collection(
+        &mut self,
+        key: &[u8],
+    ) -> (Option<&dyn Collection>, Option<&Meter>) {
+        if self.direct.is_none() {
+            return self.open_staged_collection(key);
+        }
+        let Transaction { direct, start, meter, .. } = self;
+        (direct.as_mut().and_then(|direct| direct.collection(key, start.now)), meter.as_ref())
+    }
+
+    #[inline(never)]
+    fn open_staged_collection(&mut self, key: &[u8]) -> (Option<&dyn Collection>, Option<&Meter>) {
+        let now = self.start.now;
+        if self.staged.is_none() {
+            // The transaction may only read, so its first edit will fail.
+            self.latest = self.stored_snapshot(key);
+            return (self.latest.as_deref(), self.meter.as_ref());
+        }
+        let (cloned, meter) = self.open_clone(key).unzip();
+        (cloned.and_then(|cloned| cloned.collection(now)), meter.flatten())
+    }
+
+    /// Returns the clone of `key` and the meter, if the transaction is staged.
+    #[inline]
+    fn open_clone(&mut self, key: &[u8]) -> Option<(&mut ClonedKey, Option<&Meter>)> {
+        let Transaction { records, start, reads, version, staged, latest, meter, .. } = self;
+        let cloned = staged.as_mut()?.open(key, || {
+            let stored = find_stored((*records, start), (reads, version), latest, key);
+            stored.map_or_else(|| records.empty_clone(), |stored| stored.to_clone())
+        });
+        Some((cloned, meter.as_ref()))
+    }
+
+    /// Returns a member of the collection under `key`, if that has the type `of`. Also returns the
+    /// meter. In a direct transaction, the next edit continues from the member's place.
+    #[inline(always)]
+    pub(crate) fn seek(
+        &mut self,
+        key: &[u8],
+        of: CollectionType,
+        target: Seek<'_>,
+    ) -> (Option<Member<'_>>, Option<&Meter>) {
+        if self.direct.is_none() {
+            let (found, meter) = self.open_staged_collection(key);
+            let found = found.filter(|found| found.of() == Some(of));
+            return (found.and_then(|found| target.find_in(found)), meter);
+        }
+        let Transaction { direct, start, meter, .. } = self;
+        (direct.as_mut().and_then(|direct| direct.seek(key, start.now, of, target)), meter.as_ref())
+    }
+
+    /// Calls `look` with the collection under `key`, with the transaction's own edits. Unlike
+    /// [`Transaction::collection`], this takes no snapshot of an open key.
     #[inline]
     pub(crate) fn read_collection<R>(
         &mut self,
         key: &[u8],
         look: impl FnOnce(Option<&dyn Collection>) -> R,
     ) -> R {
-        match &mut self.direct {
-            Some(direct) => look(direct.collection(key, self.start.now)),
-            None => look(self.collection(key).as_deref()),
+        if self.direct.is_some() || self.is_open(key) {
+            return look(self.open_collection(key).0);
         }
+        look(self.stored_snapshot(key).as_deref())
     }
 
-    /// Returns a snapshot of the collection under `key`, with the transaction's own writes. `None`
+    /// Returns a snapshot of the collection under `key`, with the transaction's own edits. `None`
     /// if no record of one is left.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
-        self.collection_lagging(key, None)
+        if self.direct.is_some() || self.is_open(key) {
+            return self.open_collection(key).0.map(Collection::snapshot);
+        }
+        self.stored_snapshot(key)
     }
 
-    /// Does the same as [`Transaction::collection`]. [`Writes::collection`] explains `lagging`.
+    /// Returns the collection that the table has under `key`, and notes the read.
     #[inline]
-    pub(crate) fn collection_lagging(
-        &mut self,
-        key: &[u8],
-        lagging: Option<CollectionType>,
-    ) -> Option<Arc<dyn Collection>> {
-        let Transaction { records, start, reads, version, writes, direct, latest, .. } = self;
-        if let Some(direct) = direct {
-            return direct.collection(key, start.now).map(Collection::snapshot);
-        }
-        let mut stored = || {
-            if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
-                return Some(Arc::clone(found));
-            }
-            let found = records.collection(key, start.now);
-            note_found((*records, start), (reads, version), latest, key, found)
-        };
-        let or_new = || stored().unwrap_or_else(|| records.new_collection(key));
-        writes
-            .as_mut()
-            .and_then(|writes| writes.collection(key, start.now, lagging, or_new))
-            .or_else(stored)
+    fn stored_snapshot(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        let Transaction { records, start, reads, version, latest, .. } = self;
+        find_stored((*records, start), (reads, version), latest, key)
     }
 
     /// Returns a number that is greater than `floor`, and than all that this writer has used.
@@ -639,13 +752,11 @@ impl<'a> Transaction<'a> {
         }
         let expires = self.prepare_write(record.len() + value.len(), kind, expires)?;
         if let Some(direct) = &mut self.direct
-            && direct
-                .write_string(self.start.now, record, kind.change(None, value, expires))
-                .is_ok()
+            && direct.write_string(record, kind, value, expires).is_ok()
         {
             return Ok(());
         }
-        self.write_staged(record, kind, value, expires)
+        self.write_staged(record, None, kind, value, expires)
     }
 
     /// Does [`Transaction::write`] for a record of a collection.
@@ -658,13 +769,14 @@ impl<'a> Transaction<'a> {
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
         let expires = self.prepare_write(part.encoded_length() + value.len(), kind, expires)?;
-        if let Some(direct) = &mut self.direct {
-            let change = kind.change(Some(part.role), value, expires);
-            if direct.write_part(self.start.now, part, change).is_ok() {
-                return Ok(());
-            }
+        if let Some(direct) = &mut self.direct
+            && direct.write_part(part, kind, value, expires).is_ok()
+        {
+            return Ok(());
         }
-        self.with_record(part, |this, record| this.write_staged(record, kind, value, expires))
+        self.with_record(part, |this, record| {
+            this.write_staged(record, Some(part.key), kind, value, expires)
+        })
     }
 
     /// Checks and charges the write of a record with `size` bytes. Returns its expiry, which is
@@ -680,15 +792,20 @@ impl<'a> Transaction<'a> {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
         }
         self.charge(WRITE, size)?;
-        let is_put = kind != Kind::Delete;
-        Ok(if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires })
+        Ok(if kind.has_value() {
+            self.start.rules.expiry(expires, self.start.now)
+        } else {
+            expires
+        })
     }
 
-    /// Adds a write to the change list. A direct transaction becomes a staged one first.
+    /// Appends a change of `record` to the change list. `collection` is the key of the record's
+    /// collection, if it has one. A direct transaction becomes a staged one first.
     #[inline(never)]
     fn write_staged(
         &mut self,
         record: &[u8],
+        collection: Option<&[u8]>,
         kind: Kind,
         value: &[u8],
         expires: Option<Millis>,
@@ -699,14 +816,12 @@ impl<'a> Transaction<'a> {
         if self.is_sparing() && !self.may_write(record, kind, value)? {
             return Ok(());
         }
-        let is_part = self.is_reserved(record);
-        let is_put = kind != Kind::Delete;
-        let (writes, room) =
-            self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
-        if is_put && writes.bytes() > room {
+        let (staged, room) =
+            self.staged.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
+        if kind.has_value() && staged.changes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
-        writes.set(record, is_part, kind, value, expires);
+        staged.changes.push(record, collection, kind, value, expires);
         if self.bag.is_some() {
             self.note_bag_write(record);
         }
@@ -720,19 +835,14 @@ impl<'a> Transaction<'a> {
         part: PartKey<'_>,
         then: impl FnOnce(&mut Self, &[u8]) -> R,
     ) -> R {
-        let mut record = self.record_buffer().map(mem::take).unwrap_or_default();
+        let buffer = self.staged.as_mut().map(|staged| mem::take(&mut staged.record_buffer));
+        let mut record = buffer.unwrap_or_default();
         part.encode(&mut record);
         let result = then(self, &record);
-        if let Some(buffer) = self.record_buffer() {
-            *buffer = record;
+        if let Some(staged) = &mut self.staged {
+            staged.record_buffer = record;
         }
         result
-    }
-
-    #[inline]
-    fn record_buffer(&mut self) -> Option<&mut Vec<u8>> {
-        let staged = self.writes.as_mut().map(|writes| &mut writes.scratch);
-        self.direct.as_mut().map(Direct::record_buffer).or(staged)
     }
 
     /// Writes a record of a collection.
@@ -754,7 +864,7 @@ impl<'a> Transaction<'a> {
     /// Counts gaps of a stream that did not fit into the mark of a group.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
         if gaps > 0 && self.stage() {
-            self.writes.iter_mut().for_each(|writes| writes.lost_gaps += gaps);
+            self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);
         }
     }
 
@@ -776,14 +886,27 @@ impl<'a> Transaction<'a> {
 }
 
 /// A function that gets the string and the collection of a key, and the meter.
-type SeeKey<'s> =
-    dyn FnMut(Option<&EntryRef<'_>>, Option<Arc<dyn Collection>>, Option<&Meter>) + 's;
+type SeeKey<'s> = dyn FnMut(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) + 's;
 
 /// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
 #[inline]
 pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
     *last = (*last).max(floor).saturating_add(1);
     *last
+}
+
+/// Returns the stored collection under `key`: the `latest` one, or else that of a new lookup.
+#[inline]
+fn find_stored(
+    (records, start): (&dyn Records, &Start),
+    validation: (&mut Option<Reads>, &mut Option<u64>),
+    latest: &mut Option<Arc<dyn Collection>>,
+    key: &[u8],
+) -> Option<Arc<dyn Collection>> {
+    if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
+        return Some(Arc::clone(found));
+    }
+    note_found((records, start), validation, latest, key, records.collection(key, start.now))
 }
 
 /// Notes that a transaction has found this stored collection under `key`: for eviction, for the

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// looks only at the keys that have changed since.
 #[derive(Default)]
 pub(crate) struct WrittenKeys {
-    /// The keys that were written since the last [`WrittenKeys::set`] for them.
-    pub(crate) changed: BTreeSet<Box<[u8]>>,
+    /// The serial number of the first change that the index lacks.
+    pub(crate) next_serial: u64,
     /// The cursor at which a scan meets each written key; `None` if the key holds nothing.
     cursors: BTreeMap<Box<[u8]>, Option<u64>>,
     /// The written keys that hold something.

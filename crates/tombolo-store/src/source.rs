@@ -1,6 +1,6 @@
 //! The store as the rules of the data types read it.
 
-use crate::collections::{BagRecords, BagView, Collection};
+use crate::collections::{BagRecords, BagView, ClonedCollection};
 use crate::reader::Reader;
 use crate::record::Record;
 use crate::view::Shown;
@@ -100,8 +100,8 @@ impl data::Records for Reader {
         Some(Arc::new(self.collections().get(key, now)?))
     }
 
-    fn new_collection(&self, key: &[u8]) -> Arc<dyn data::Collection> {
-        Arc::new(Collection::new(key))
+    fn empty_clone(&self) -> Box<dyn data::KeyClone> {
+        Box::<ClonedCollection>::default()
     }
 
     fn note_use(&self, found: &dyn data::Collection) {

@@ -189,7 +189,7 @@ impl<S: Store> Table<S> {
         changes: impl IntoIterator<Item = (&'c [u8], Change<'c>)>,
         mut wrote: impl FnMut(&'c [u8], Change<'c>, &Written<'_>),
     ) {
-        self.content.replica_mut().begin();
+        self.begin_batch();
         for (key, change) in changes {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.
@@ -197,6 +197,18 @@ impl<S: Store> Table<S> {
                 wrote(key, change, &written);
             }
         }
+        self.commit_batch();
+    }
+
+    /// Begins a batch: readers see no [`Table::write`] before [`Table::commit_batch`].
+    #[inline]
+    pub fn begin_batch(&mut self) {
+        self.content.replica_mut().begin();
+    }
+
+    /// Shows the writes of the batch to readers at once.
+    #[inline]
+    pub fn commit_batch(&mut self) {
         self.content.replica_mut().commit();
     }
 

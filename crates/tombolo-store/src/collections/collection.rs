@@ -1,17 +1,18 @@
 //! A consistent snapshot of one collection.
 
+use super::cloned::ClonedCollection;
 use super::large::Large;
 use super::members::Members;
 use super::shelf::{Shelf, State};
-use super::small::{self, Small};
+use super::small::Small;
 use super::stored::{Slot, Stored};
 use crate::page::{Kind, RowCursor};
-use crate::record::{Gone, Record};
+use crate::record::Record;
 use crate::uses::used_again;
 use std::sync::Arc;
 use std::{borrow::Cow, iter, ops::Range};
-use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Tally};
+use tombolo_core::Millis;
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, Tally};
 use tombolo_data::{self as data, Member, Part, Sampled, Seek, Usage};
 
 /// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
@@ -42,18 +43,6 @@ enum Form {
 }
 
 impl Collection {
-    /// An empty collection.
-    pub(crate) fn new(key: &[u8]) -> Collection {
-        let form = Form::Packed { hidden: 0 };
-        Collection {
-            record: Small::empty(key),
-            form,
-            lifetime: None,
-            lacks_hash: false,
-            first: None,
-        }
-    }
-
     /// The collection in `record` as it is at `now`. `None` if it has neither members, not even
     /// hidden ones, nor a lifetime.
     #[inline]
@@ -459,29 +448,8 @@ impl data::Collection for Collection {
         Arc::new(Collection { record, form: self.form.clone(), ..*self })
     }
 
-    fn with(
-        self: Arc<Self>,
-        part: PartKey<'_>,
-        entry: Option<EntryRef<'_>>,
-        now: Millis,
-    ) -> Arc<dyn data::Collection> {
-        let Collection { record, form, .. } = Arc::unwrap_or_clone(self);
-        let mut large = match form {
-            Form::Large(large) => large,
-            _ => {
-                let mut small = Some(record.clone());
-                if small::edit(&mut small, part, &mut { Gone::ALL }, entry).is_ok() {
-                    let record = small.unwrap_or_else(|| Small::empty(part.key));
-                    return Arc::new(
-                        Collection::of(record, None, |_| now).without_expired_hash(now),
-                    );
-                }
-                Arc::new(Small::of(&record).to_large())
-            }
-        };
-        let own = Arc::make_mut(&mut large);
-        own.overlay(part, entry);
-        own.settle(now);
-        Arc::new(Collection::of(record, Some(large), |_| now).without_expired_hash(now))
+    fn to_clone(&self) -> Box<dyn data::KeyClone> {
+        debug_assert!(!self.record.is_busy(), "only a snapshot is cloned");
+        Box::new(ClonedCollection::of(self.clone()))
     }
 }

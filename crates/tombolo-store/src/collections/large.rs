@@ -247,15 +247,10 @@ impl Large {
         self.set(part, &Address::of(part), &all, &mut |_| ());
     }
 
-    /// Gives a record the event of an open transaction, which no tally counts.
-    pub(super) fn overlay(&mut self, part: PartKey<'_>, event: Option<EntryRef<'_>>) {
-        if part.role == Role::Cleared {
-            // The transaction's own marker covers all that it has not deleted otherwise.
-            self.shelves.retain(|shelf| shelf.members_of().is_none());
-            self.forget_times();
-        } else {
-            self.set(part, &Address::of(part), event.as_slice(), &mut |_| ());
-        }
+    /// Drops all members of a staged transaction's clone, after its own range tombstone.
+    pub(super) fn drop_members(&mut self) {
+        self.shelves.retain(|shelf| shelf.members_of().is_none());
+        self.forget_times();
     }
 
     /// Gives a record these events. Passes those that it had to `see`.

@@ -8,6 +8,7 @@
 mod bag_index;
 mod bag_view;
 mod cleared;
+mod cloned;
 mod collection;
 mod deadlines;
 mod large;
@@ -23,6 +24,7 @@ mod tree;
 pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
 pub(crate) use bag_view::BagView;
 pub(crate) use cleared::Cleared;
+pub(crate) use cloned::ClonedCollection;
 pub use collection::Collection;
 pub(crate) use large::Bounds;
 pub(crate) use open::{Closed, OpenCollection};

@@ -66,6 +66,21 @@ impl OpenCollection {
         self.counted = Some(counted);
     }
 
+    /// Opens a reader's snapshot. The result is never closed, and the table never sees its edits.
+    pub(super) fn detached(snapshot: Collection) -> OpenCollection {
+        let (record, large) = snapshot.into_parts();
+        OpenCollection { record: Some(record), large, ..OpenCollection::default() }
+    }
+
+    /// Drops all members of a [detached](OpenCollection::detached) collection, whose key is `key`.
+    pub(super) fn drop_members(&mut self, key: &[u8]) {
+        self.drop_view();
+        if self.large.is_none() {
+            self.enlarge(key);
+        }
+        self.large.iter_mut().for_each(|large| Arc::make_mut(large).drop_members());
+    }
+
     /// Returns true if the key had no collection when it was opened, and has not got one since.
     #[inline]
     pub(crate) fn is_absent(&self) -> bool {
@@ -95,7 +110,7 @@ impl OpenCollection {
     }
 
     #[inline(always)]
-    fn drop_view(&mut self) {
+    pub(super) fn drop_view(&mut self) {
         if let Some(view) = self.view.take() {
             let (record, large) = view.into_parts();
             self.record = Some(record);

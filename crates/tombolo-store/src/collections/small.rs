@@ -96,11 +96,6 @@ impl<'a> Small<'a> {
         Small { anchor: Anchor::of(record), head: *head, lifetimes, members }
     }
 
-    /// Returns the record of a collection without records.
-    pub(super) fn empty(key: &[u8]) -> Record {
-        Record::packed(key, (Anchor::NONE.dot, Anchor::NONE.stamp), 0, |_| ())
-    }
-
     /// The type of the members, whether or not readers see them.
     #[inline]
     pub(super) fn members_of(self) -> Option<CollectionType> {

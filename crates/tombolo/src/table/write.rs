@@ -469,8 +469,11 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
+            // A write that can be sent to the leader runs no code of the application.
+            let locking =
+                if request.remote.is_some() { Locking::EditInPlace } else { Locking::Hold };
             let outcome =
-                self.transactions().run_locally(request.order, Locking::Hold, &mut request.run)?;
+                self.transactions().run_locally(request.order, locking, &mut request.run)?;
             if let LocalOutcome::Committed(receipt, output) = outcome {
                 let acked = self.all_acknowledged(receipt, ack, timeout).await;
                 return Ok(Committed { output, acked });
@@ -942,8 +945,12 @@ impl RawTable {
         // Checked under the lock, so that a cancelled request cannot take effect after a later
         // write of its caller.
         let cancelled = || (!is_wanted()).then_some(Served::Stale);
+        if !call.is_long {
+            let serve = |writer: &mut Writer<'_, '_>| writer.serve(request, call, run);
+            return self.with_writer(|writer| cancelled().unwrap_or_else(|| serve(writer)));
+        }
         self.transactions().run_and_commit(
-            if call.is_long { Locking::AvoidForLongRun } else { Locking::Hold },
+            Locking::AvoidForLongRun,
             |writer| cancelled().or_else(|| writer.early_result(request, call)),
             |transaction| call.run(transaction, run),
             |writer, draft, output| match output {
@@ -951,11 +958,10 @@ impl RawTable {
                     let served =
                         cancelled().or_else(|| writer.answer(request, call, draft, output));
                     // `is_wanted` also records progress, so a long commit counts as no hang.
-                    _ = call.is_long && is_wanted();
+                    is_wanted();
                     served
                 }
-                // The resolver may be missing on the leader, and a slow one would delay the
-                // requests for all other keys. So the requester runs the call, and proposes it.
+                // As for a short call, the requester runs the call itself, and proposes it.
                 Err(UnresolvedConflict) => {
                     Some(Served::Reply(Reply::Refused(Refused::UnresolvedConflict)))
                 }

@@ -1,0 +1,500 @@
+//! The change list of a staged transaction: an op without dots.
+//!
+//! A staged transaction cannot edit the table, because it lacks the table's lock or the right to
+//! assign dots. It appends each change to this list instead. The commit replays the list, a
+//! proposal sends it to the leader, and a strict table puts it into the Raft log.
+//!
+//! For example, `HSET h f 1`, `SET s x` and `HDEL h f` append "put `h.f`", "put `s`" and "delete
+//! `h.f`". Each change links to the previous change of its record and of its collection, so the
+//! last state of a record takes one lookup. A rollback truncates the list.
+//!
+//! A script that increments one key a million times would make a million changes. So the list is
+//! *compacted* like a log, whenever it has doubled: a change is dropped if a later change of the
+//! same record [supersedes](ChangeList::supersedes) it.
+//!
+//! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
+//! need a change that was dropped.
+
+pub(crate) mod encoded;
+#[cfg(test)]
+mod tests;
+
+use crate::encoding::{Bytes, CollectionType, PartKey, Role};
+use foldhash::fast::FixedState;
+use indexmap::IndexMap;
+use std::iter::successors;
+use std::ops::Range;
+use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
+
+/// Memory in bytes that a change takes beside its key and value.
+pub(crate) const CHANGE_OVERHEAD: usize = 128;
+
+/// Bytes that a list must have gained since its savepoint before it is compacted.
+const MIN_COMPACTED_BYTES: usize = 64 << 10;
+
+/// Number of changes for which a list keeps its memory after a transaction.
+const KEPT_CHANGES: usize = 64;
+
+/// The origin in the dot of a staged change, whose real dot is not known before the commit.
+const STAGED: Incarnation = Incarnation(0);
+
+/// A map by record or key. Its seed is not known to clients, so they cannot choose collisions.
+pub(crate) type KeyMap<T> = IndexMap<Bytes<'static>, T, FixedState>;
+
+/// What a transaction does to a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    /// Removes the value. With an expiry, it frees a record of a collection that expired then.
+    Delete,
+    /// Removes only the copy that this owner has of an object in a bag.
+    Withdraw(Incarnation),
+    /// A new value, with its owner if that is not the process which asked for the write.
+    Put(Option<Incarnation>),
+    /// A new expiry for the value that has this owner, and was made by this original write.
+    Renew(Incarnation, Original),
+}
+
+impl Kind {
+    /// Returns true if the change leaves a value.
+    #[inline]
+    pub(crate) fn has_value(self) -> bool {
+        matches!(self, Kind::Put(_) | Kind::Renew(..))
+    }
+
+    /// Returns true for a new expiry of a value that the same staged transaction has put.
+    pub(crate) fn renews_staged_put(self) -> bool {
+        matches!(self, Kind::Renew(_, original) if original.origin == STAGED)
+    }
+
+    /// Returns the owner of the value, unless that is the process which asked for the write.
+    pub(crate) fn owner(self) -> Option<Incarnation> {
+        match self {
+            Kind::Delete | Kind::Withdraw(_) | Kind::Put(None) => None,
+            Kind::Put(Some(owner)) | Kind::Renew(owner, _) => (owner != STAGED).then_some(owner),
+        }
+    }
+
+    /// Returns the change for the core. The `role` of a string is `None`. `requester` is the
+    /// process that asked for the write.
+    #[inline]
+    pub(crate) fn change<'c>(
+        self,
+        role: Option<Role>,
+        value: &'c [u8],
+        expires: Option<Millis>,
+        requester: Incarnation,
+    ) -> Change<'c> {
+        match self {
+            Kind::Delete => expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline }),
+            Kind::Withdraw(owner) => Change::Withdraw { owner },
+            Kind::Put(_) => Change::Put { value, expires, owner: self.owner().or(Some(requester)) },
+            Kind::Renew(_, original) => {
+                // By default the core renews the newest sibling. For a counter shard that may be a
+                // reset from after the deadline of its key.
+                let is_given = role.is_some_and(Role::is_sum) && !self.renews_staged_put();
+                let owner = self.owner().unwrap_or(requester);
+                Change::Renew { value, expires, owner, original: is_given.then_some(original) }
+            }
+        }
+    }
+}
+
+/// One change of one record.
+pub(crate) struct StagedChange {
+    pub(crate) kind: Kind,
+    pub(crate) value: Vec<u8>,
+    pub(crate) expires: Option<Millis>,
+    /// Number of changes that the transaction had made before, including those that were dropped.
+    serial: u64,
+    /// The index of the record in [`ChangeList::records`].
+    record: u32,
+    /// The index of the record's collection in [`ChangeList::collections`]. `None` for a string.
+    collection: Option<u32>,
+    previous_of_record: Option<u32>,
+    previous_of_collection: Option<u32>,
+}
+
+/// The bytes that [`ChangeList::patch`] has overwritten in a change from before the savepoint.
+struct Patch {
+    /// The index of the change.
+    change: usize,
+    /// Length of the value before.
+    length: usize,
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+/// A state of a [`ChangeList`] to roll back to. The default is the empty list.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ListSavepoint {
+    changes: usize,
+    records: usize,
+    collections: usize,
+    patches: usize,
+    bytes: usize,
+    serial: u64,
+    /// Size of the changes after this savepoint when they were last compacted, in bytes.
+    compacted_size: usize,
+}
+
+/// The changes of a staged transaction, in the order in which they were made.
+#[derive(Default)]
+pub(crate) struct ChangeList {
+    changes: Vec<StagedChange>,
+    /// The changed records, each with the index of its last change.
+    records: KeyMap<Option<u32>>,
+    /// The keys of the changed collections, each with the index of its last change.
+    collections: KeyMap<Option<u32>>,
+    patches: Vec<Patch>,
+    /// The beginning of the innermost attempt.
+    savepoint: ListSavepoint,
+    /// Number of changes that are in a Raft entry already, and so must stay as they are.
+    logged: usize,
+    /// Memory of the changes that have a value, in bytes. Deletes are not counted, so that a full
+    /// node can always be emptied.
+    bytes: usize,
+    next_serial: u64,
+    /// The HLC timestamp that the first change would get.
+    first_stamp: Stamp,
+    /// True in a bag where each owner has its own copy of an object.
+    keeps_copies: bool,
+}
+
+impl ChangeList {
+    /// Prepares an empty list for a transaction. `seed` must not be known to clients.
+    #[inline]
+    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Stamp, keeps_copies: bool) {
+        debug_assert!(self.is_empty(), "a transaction begins without changes");
+        if self.records.capacity() == 0 {
+            self.records = KeyMap::with_hasher(FixedState::with_seed(seed));
+            self.collections = KeyMap::with_hasher(FixedState::with_seed(seed));
+        }
+        self.first_stamp = first_stamp;
+        self.keeps_copies = keeps_copies;
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// Returns the number of changes.
+    pub(crate) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Returns the memory of the changes that have a value, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns a number that is greater than the serial numbers of all changes so far.
+    pub(crate) fn next_serial(&self) -> u64 {
+        self.next_serial
+    }
+
+    /// Returns the serial number of the first change after the savepoint.
+    pub(crate) fn savepoint_serial(&self) -> u64 {
+        self.savepoint.serial
+    }
+
+    fn with_record<'l>(&'l self, change: &'l StagedChange) -> (&'l [u8], &'l StagedChange) {
+        let (record, _) = self.records.get_index(change.record as usize).expect("it was added");
+        (record, change)
+    }
+
+    /// Returns the changes from the serial number `first` on, each with the key of its record.
+    pub(crate) fn since(&self, first: u64) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
+        let start = self.changes.partition_point(|change| change.serial < first);
+        self.changes[start..].iter().map(|change| self.with_record(change))
+    }
+
+    /// Returns all changes, each with the key of its record.
+    #[inline]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
+        self.changes.iter().map(|change| self.with_record(change))
+    }
+
+    /// Returns the keys of the changed records, each once.
+    pub(crate) fn records(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.records.keys().map(|record| &record[..])
+    }
+
+    /// Returns the keys of the changed collections, each once.
+    #[inline]
+    pub(crate) fn collections(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.collections.keys().map(|key| &key[..])
+    }
+
+    /// Returns the changes of `record`, the last one first.
+    #[inline]
+    pub(crate) fn of_record(&self, record: &[u8]) -> impl Iterator<Item = &StagedChange> {
+        let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
+        let last = self.records.get(record).and_then(|last| at(*last));
+        successors(last, move |change| at(change.previous_of_record))
+    }
+
+    /// Returns the last change of `record`.
+    #[inline]
+    pub(crate) fn last(&self, record: &[u8]) -> Option<&StagedChange> {
+        self.of_record(record).next()
+    }
+
+    /// Returns the changes of the collection under `key` from the serial number `first` on, the
+    /// last one first.
+    pub(crate) fn of_collection(
+        &self,
+        key: &[u8],
+        first: u64,
+    ) -> impl Iterator<Item = (PartKey<'_>, &StagedChange)> {
+        let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
+        let last = self.collections.get(key).and_then(|last| at(*last));
+        let chain = successors(last, move |change| at(change.previous_of_collection));
+        chain.take_while(move |change| change.serial >= first).map(|change| {
+            (PartKey::parse(self.with_record(change).0).expect("it was parsed before"), change)
+        })
+    }
+
+    /// Returns true if the collection under `key` was changed.
+    #[inline]
+    pub(crate) fn has_collection(&self, key: &[u8]) -> bool {
+        self.collections.contains_key(key)
+    }
+
+    /// Returns true if the string or the collection under `key` was changed.
+    #[inline]
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
+        self.records.contains_key(key) || self.has_collection(key)
+    }
+
+    /// Returns the version that `change` will store, with a placeholder for its dot. `None` for a
+    /// removal.
+    pub(crate) fn version<'c>(&self, change: &'c StagedChange) -> Option<EntryRef<'c>> {
+        let original = match change.kind {
+            Kind::Delete | Kind::Withdraw(_) => return None,
+            Kind::Put(_) => None,
+            Kind::Renew(_, original) => Some(original),
+        };
+        // A TTL record hides elements by their timestamps, which must therefore stay within the
+        // millisecond of the transaction.
+        let Stamp(first) = self.first_stamp;
+        Some(EntryRef {
+            dot: Dot { origin: STAGED, seq: 0 },
+            stamp: Stamp(first.saturating_add(change.serial).min(first | 0xffff)),
+            mark: Mark { original, owner: change.kind.owner(), ..Mark::default() },
+            expires: change.expires,
+            value: Some(&change.value),
+        })
+    }
+
+    /// Returns the version that `record` will have, if it was changed: `Some(None)` after a delete.
+    #[inline]
+    pub(crate) fn last_version(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
+        self.last(record).map(|change| self.version(change))
+    }
+
+    /// Appends a change of `record`, which belongs to the `collection` with that key, if any.
+    pub(crate) fn push(
+        &mut self,
+        record: &[u8],
+        collection: Option<&[u8]>,
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) {
+        let change = StagedChange {
+            kind,
+            value: value.to_vec(),
+            expires,
+            serial: self.next_serial,
+            record: index_in(&mut self.records, record),
+            collection: collection.map(|key| index_in(&mut self.collections, key)),
+            previous_of_record: None,
+            previous_of_collection: None,
+        };
+        self.next_serial += 1;
+        self.link(change);
+        self.compact_if_doubled();
+    }
+
+    /// Makes `change` the last one of the list, of its record and of its collection.
+    #[inline]
+    fn link(&mut self, mut change: StagedChange) {
+        let index = u32::try_from(self.changes.len()).expect("so many changes fit into no memory");
+        change.previous_of_record = self.records[change.record as usize].replace(index);
+        change.previous_of_collection =
+            change.collection.and_then(|number| self.collections[number as usize].replace(index));
+        self.bytes += self.size_of(&change);
+        self.changes.push(change);
+    }
+
+    /// Undoes [`ChangeList::link`] for all changes but the first `count`, and returns them.
+    fn unlink_after(&mut self, count: usize) -> Vec<StagedChange> {
+        let removed = self.changes.split_off(count);
+        for change in removed.iter().rev() {
+            self.records[change.record as usize] = change.previous_of_record;
+            if let Some(number) = change.collection {
+                self.collections[number as usize] = change.previous_of_collection;
+            }
+            self.bytes -= self.size_of(change);
+        }
+        removed
+    }
+
+    /// Returns the share of `change` in [`ChangeList::bytes`].
+    #[inline]
+    fn size_of(&self, change: &StagedChange) -> usize {
+        let size = CHANGE_OVERHEAD + self.with_record(change).0.len() + change.value.len();
+        if change.kind.has_value() { size } else { 0 }
+    }
+
+    /// Returns the string that the last change of `record` has put, so that the caller can change
+    /// the bytes `part` in place. The string is filled with zeros up to the end of `part`.
+    ///
+    /// Without this, each `SETBIT` of a script would copy the entire string.
+    pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
+        let index = (*self.records.get(record)?)? as usize;
+        let StagedChange { kind, value, .. } = &mut self.changes[index];
+        if *kind != Kind::Put(None) || index < self.logged {
+            return None;
+        }
+        let length = value.len();
+        if index < self.savepoint.changes {
+            let start = part.start.min(length);
+            let bytes = value[start..part.end.min(length)].to_vec();
+            self.patches.push(Patch { change: index, length, start, bytes });
+        }
+        value.resize(length.max(part.end), 0);
+        self.bytes += value.len() - length;
+        Some(value)
+    }
+
+    /// Returns the memory that the list has gained since the savepoint, in bytes.
+    #[inline]
+    fn size_since_savepoint(&self) -> usize {
+        let ListSavepoint { changes, bytes, .. } = self.savepoint;
+        self.bytes - bytes + CHANGE_OVERHEAD * (self.changes.len() - changes)
+    }
+
+    #[inline]
+    fn compact_if_doubled(&mut self) {
+        let threshold = MIN_COMPACTED_BYTES.max(2 * self.savepoint.compacted_size);
+        if self.size_since_savepoint() >= threshold {
+            self.compact();
+        }
+    }
+
+    /// Drops each change after the savepoint that a later one supersedes.
+    pub(crate) fn compact(&mut self) {
+        let first = self.savepoint.changes.max(self.logged);
+        let previous = |change: &StagedChange| {
+            change.previous_of_record.map(|index| index as usize).filter(|index| *index >= first)
+        };
+        if self.changes[first..].iter().any(|change| previous(change).is_some()) {
+            let mut is_kept = vec![true; self.changes.len() - first];
+            for (offset, later) in self.changes[first..].iter().enumerate().rev() {
+                let chain = successors(previous(later), |index| previous(&self.changes[*index]));
+                let is_later_kept = is_kept[offset];
+                for index in chain.take_while(|_| is_later_kept) {
+                    is_kept[index - first] &= !self.supersedes(later, self.changes[index].kind);
+                }
+            }
+            let changes = self.unlink_after(first).into_iter().zip(is_kept);
+            changes.filter(|(_, is_kept)| *is_kept).for_each(|(change, _)| self.link(change));
+        }
+        self.savepoint.compacted_size = self.size_since_savepoint();
+    }
+
+    /// Returns true if the change `later` makes an `earlier` change of the same record needless.
+    ///
+    /// A delete does not supersede a put: `WATCH` and notifications on every node must see that the
+    /// key came and went.
+    fn supersedes(&self, later: &StagedChange, earlier: Kind) -> bool {
+        match (later.kind, earlier) {
+            (Kind::Renew(owner, _), Kind::Renew(earlier_owner, _)) => owner == earlier_owner,
+            (kind, _) if kind == earlier => true,
+            // A put leaves the copies of other owners.
+            (Kind::Put(_), _) if self.keeps_copies => false,
+            // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).
+            (Kind::Put(_), Kind::Delete) if later.collection.is_some() => {
+                let role = PartKey::parse(self.with_record(later).0).map(|part| part.role);
+                role != Some(Role::Member(CollectionType::Stream))
+            }
+            (kind, _) => matches!(kind, Kind::Put(_)),
+        }
+    }
+
+    /// Notes that the changes so far are in a Raft entry. They are never rolled back or altered.
+    pub(crate) fn mark_logged(&mut self) {
+        self.logged = self.changes.len();
+    }
+
+    /// Sets a savepoint, and returns the previous one for [`ChangeList::end_attempt`].
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> ListSavepoint {
+        let savepoint = ListSavepoint {
+            changes: self.changes.len(),
+            records: self.records.len(),
+            collections: self.collections.len(),
+            patches: self.patches.len(),
+            bytes: self.bytes,
+            serial: self.next_serial,
+            compacted_size: 0,
+        };
+        std::mem::replace(&mut self.savepoint, savepoint)
+    }
+
+    /// Makes `outer` the savepoint again, and drops what only the inner savepoint has needed.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, outer: ListSavepoint) {
+        let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
+        self.patches.extract_if(self.savepoint.patches.., is_needless).for_each(drop);
+        self.savepoint = outer;
+        self.compact_if_doubled();
+    }
+
+    /// Drops the changes since the savepoint. Returns false if there were none.
+    pub(crate) fn roll_back(&mut self) -> bool {
+        let savepoint = self.savepoint;
+        debug_assert!(self.logged <= savepoint.changes, "a logged change is never rolled back");
+        if self.changes.len() == savepoint.changes && self.patches.len() == savepoint.patches {
+            return false;
+        }
+        self.unlink_after(savepoint.changes);
+        self.records.truncate(savepoint.records);
+        self.collections.truncate(savepoint.collections);
+        for Patch { change, length, start, bytes } in self.patches.drain(savepoint.patches..).rev()
+        {
+            let value = &mut self.changes[change].value;
+            value.truncate(length);
+            value[start..][..bytes.len()].copy_from_slice(&bytes);
+        }
+        self.bytes = savepoint.bytes;
+        true
+    }
+
+    /// Drops all changes, and keeps a little memory for the next transaction.
+    pub(crate) fn clear(&mut self) {
+        let capacities =
+            [self.changes.capacity(), self.records.capacity(), self.patches.capacity()];
+        if capacities.into_iter().any(|capacity| capacity > KEPT_CHANGES) {
+            *self = ChangeList::default();
+            return;
+        }
+        self.changes.clear();
+        self.records.clear();
+        self.collections.clear();
+        self.patches.clear();
+        self.savepoint = ListSavepoint::default();
+        self.logged = 0;
+        self.bytes = 0;
+        self.next_serial = 0;
+    }
+}
+
+/// Returns the index of `key` in `map`, and adds the key if it is new.
+#[inline]
+fn index_in(map: &mut KeyMap<Option<u32>>, key: &[u8]) -> u32 {
+    let known = map.get_index_of(key);
+    known.unwrap_or_else(|| map.insert_full(Bytes::copied(key), None).0) as u32
+}

@@ -1,0 +1,275 @@
+//! The one layer through which every change of a transaction reaches the core.
+//!
+//! A command names only the records that it means, but a few more rules must hold for the result to
+//! merge well. For example, `EXPIRE h 60` writes the TTL record of `h`. That record must also carry
+//! the creation time of `h`, which only the node that assigns the dots can tell. [`TableWriter`]
+//! applies these rules, and both kinds of transactions use it: a direct one for each edit, and a
+//! staged one in the replay of its change list.
+//!
+//! | when | rule |
+//! |---|---|
+//! | a TTL record is written | it gets its creation time ([`TableWriter::with_creation_time`]) |
+//! | a range tombstone is written | it ends at the version vector ([`TableWriter::write_tombstone`]) |
+//! | the transaction ends | a key that gained an element may repeat its TTL record ([`TableWriter::repeat_ttl`]) |
+//! | the transaction ends | the garbage collector learns of keys that lost an element |
+//!
+//! The two kinds differ only in their [`WriteMode`]: whether a write may still be rolled back.
+
+use crate::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
+use crate::open_keys::OpenKeys;
+use crate::records::Collection;
+use tombolo_core::{Change, Dot, EntryRef, Millis, NeedsStaging, Original, Stamp, Store, Table};
+
+/// Number of keys for which [`WriteBuffers`] keeps its memory after a transaction.
+const KEPT_KEYS: usize = 64;
+
+/// Length of the longest record key for which [`WriteBuffers`] keeps its memory.
+const KEPT_RECORD_BYTES: usize = 4_096;
+
+/// The result of a write. Only a direct transaction can get the error.
+type Done = Result<(), NeedsStaging>;
+
+/// A function that gets a key and its collection.
+type NoteGarbage<'f> = dyn FnMut(&[u8], Option<&dyn Collection>) + 'f;
+
+/// The way in which a transaction passes a change to the core.
+pub(crate) trait WriteMode<S> {
+    /// False if the writes may be rolled back. That rules out a range tombstone.
+    const IS_FINAL: bool;
+
+    /// Writes `record`.
+    fn write(&mut self, table: &mut Table<S>, record: &[u8], change: Change<'_>) -> Done;
+}
+
+/// The memory that a [`TableWriter`] reuses from one transaction to the next.
+#[derive(Default)]
+pub(crate) struct WriteBuffers {
+    /// The key of a collection's record.
+    record: Vec<u8>,
+    /// The keys that need work at the end of the transaction. A key may be listed more than once.
+    keys: Vec<(Bytes<'static>, ClosingWork)>,
+}
+
+/// The work for one key at the end of a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClosingWork {
+    RepeatTtl,
+    NoteGarbage,
+}
+
+/// Writes the changes of one transaction to a table whose batch or direct transaction is open.
+pub(crate) struct TableWriter<'t, S, M> {
+    pub(crate) table: &'t mut Table<S>,
+    pub(crate) mode: M,
+    buffers: &'t mut WriteBuffers,
+    /// The time at which the transaction has read the table.
+    now: Millis,
+    /// The sequence number of this node's last write before the transaction.
+    last_before: u64,
+    /// True if [`TableWriter::repeat_ttl`] may have work.
+    may_repeat_ttl: bool,
+}
+
+impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
+    /// Returns the writer of a transaction that has read the table at `now`.
+    #[inline]
+    pub(crate) fn new(
+        table: &'t mut Table<S>,
+        buffers: &'t mut WriteBuffers,
+        now: Millis,
+        mode: M,
+    ) -> Self {
+        buffers.keys.clear();
+        let may_repeat_ttl = table.lacks_members() || table.may_overtake_any();
+        let last_before = table.last_written();
+        TableWriter { table, mode, buffers, now, last_before, may_repeat_ttl }
+    }
+
+    /// Returns the collection under `key`, with the writes so far.
+    #[inline]
+    fn collection(&mut self, key: &[u8]) -> Option<&dyn Collection> {
+        self.table.store_mut().open_collection(key, self.now)
+    }
+
+    /// Writes the string under `key`.
+    #[inline]
+    pub(crate) fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done {
+        self.mode.write(self.table, key, change)
+    }
+
+    /// Writes a record of a collection.
+    #[inline]
+    pub(crate) fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+        let value = change.value();
+        if may_leave_garbage(part, value) {
+            self.note(part.key, ClosingWork::NoteGarbage);
+        } else if self.may_repeat_ttl && gains_element(part, change) {
+            self.note(part.key, ClosingWork::RepeatTtl);
+        }
+        match (part.role, value) {
+            (Role::Cleared, _) if !M::IS_FINAL => Err(NeedsStaging),
+            (Role::Cleared, Some(_)) => self.write_tombstone(part, change),
+            (Role::Lifetime, Some(value)) => {
+                let change = self.with_creation_time(part.key, value);
+                self.write_as_it_is(part, change)
+            }
+            _ => self.write_as_it_is(part, change),
+        }
+    }
+
+    #[inline]
+    fn write_as_it_is(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+        part.encode(&mut self.buffers.record);
+        self.mode.write(self.table, &self.buffers.record, change)
+    }
+
+    #[inline(never)]
+    fn note(&mut self, key: &[u8], work: ClosingWork) {
+        let keys = &mut self.buffers.keys;
+        if !keys.iter().rev().take(2).any(|noted| noted.1 == work && *noted.0 == *key) {
+            keys.push((Bytes::copied(key), work));
+        }
+    }
+
+    /// Returns the change that gives `key` the TTL record `value`. The record carries the creation
+    /// time of the collection as its original write (rule 18, "expired collections").
+    #[inline(never)]
+    fn with_creation_time<'c>(&mut self, key: &[u8], value: &'c [u8]) -> Change<'c> {
+        let now = self.now;
+        let oldest = self.collection(key).and_then(Collection::oldest);
+        let created = Stamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
+        PartKey::lifetime(key).encode(&mut self.buffers.record);
+        // A TTL record that has lost may belong to an earlier collection under this key.
+        let counting = Lifetime::counting(self.table.store(), &self.buffers.record);
+        let stamp = counting.map_or(created, |(.., inherited)| created.min(inherited.stamp));
+        let me = self.table.me();
+        let original = Some(Original { stamp, origin: me });
+        Change::Renew { value, expires: None, owner: me, original }
+    }
+
+    /// Writes a range tombstone (rule 15, "clear markers").
+    ///
+    /// A range tombstone deletes all dots of an origin up to the last one that it names. If this
+    /// node has A.9 but not A.8, a tombstone up to A.9 would delete A.8 unseen. So the tombstone
+    /// ends at the version vector, and the later elements are deleted one by one.
+    #[cold]
+    fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> Done {
+        // An equal tombstone of another node has deleted these elements already.
+        let is_known = self.table.store().clear_markers().contains(&tombstone.to_bytes()[..]);
+        if is_known || !reaches_unseen_writes(self.table, tombstone) {
+            return self.write_as_it_is(tombstone, change);
+        }
+        let mut covered = Tally::default();
+        let mut beyond = Vec::new();
+        let snapshot = self.collection(tombstone.key).map(Collection::snapshot);
+        for element in snapshot.iter().flat_map(|found| found.entries()) {
+            let part = element.key();
+            let record = part.to_bytes();
+            let mut is_beyond = false;
+            self.table.store().entries(
+                &record,
+                &mut |entry| match is_seen(self.table, entry.dot) {
+                    true => covered.add(part, &entry),
+                    false => is_beyond = true,
+                },
+            );
+            if is_beyond {
+                // Without a tombstone, only a reset surely cancels a concurrent compaction.
+                let frozen = element.entry().value.filter(|value| part.is_sealed(value));
+                beyond
+                    .push((record, frozen.and_then(Sum::parse).map(|sum| sum.reset().to_bytes())));
+            }
+        }
+        drop(snapshot);
+        for (record, reset) in &beyond {
+            let put = |value| Change::Put { value, expires: None, owner: None };
+            self.mode.write(self.table, record, reset.as_deref().map_or(Change::Delete, put))?;
+        }
+        let name = covered.reach().to_bytes();
+        if name.is_empty() {
+            return Ok(());
+        }
+        self.write_as_it_is(PartKey { name: &name, ..tombstone }, change)
+    }
+
+    /// Writes the TTL record of `key` again, if its new element could otherwise be on some node
+    /// without that record, and so never expire:
+    ///
+    /// - A node that is down may have the record. Its side of the network partition may empty the
+    ///   collection, and delete the record.
+    /// - The record is on its way from another site, or in a sync. The element may overtake it.
+    fn repeat_ttl(&mut self, key: &[u8]) -> Done {
+        let counting = self.collection(key).and_then(Collection::lifetime);
+        let Some(counting) = counting.filter(|ttl| ttl.expires().is_some()) else { return Ok(()) };
+        let part = PartKey::lifetime(key);
+        let mut newest = None;
+        self.table.store().entries(&part.to_bytes(), &mut |entry: EntryRef<'_>| {
+            let version = |value| (entry.recency(), entry.dot, Lifetime::parse(value));
+            newest = newest.take().max(entry.value.map(version));
+        });
+        let Some((_, dot, ttl)) = newest else { return Ok(()) };
+        let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
+        // Of concurrent TTL records the greatest counts. The newest may only repeat an old one.
+        let is_due = ttl != Some(counting)
+            || self.table.absent_may_have(dot)
+            || self.table.may_overtake(dot);
+        if is_written || !is_due {
+            return Ok(());
+        }
+        let value = counting.to_bytes();
+        let change = self.with_creation_time(key, &value);
+        self.write_as_it_is(part, change)
+    }
+
+    /// Does the work at the end of the transaction. `note_garbage` gets each key that may have
+    /// garbage, with its collection. The caller commits the table afterwards.
+    #[inline]
+    pub(crate) fn finish(&mut self, note_garbage: &mut NoteGarbage<'_>) -> Done {
+        if self.buffers.record.capacity() > KEPT_RECORD_BYTES {
+            self.buffers.record = Vec::new();
+        }
+        if self.buffers.keys.is_empty() { Ok(()) } else { self.close_keys(note_garbage) }
+    }
+
+    #[inline(never)]
+    fn close_keys(&mut self, note_garbage: &mut NoteGarbage<'_>) -> Done {
+        let mut keys = std::mem::take(&mut self.buffers.keys);
+        let needing = |wanted| keys.iter().filter(move |(_, work)| *work == wanted);
+        needing(ClosingWork::RepeatTtl).try_for_each(|(key, _)| self.repeat_ttl(key))?;
+        for (key, _) in needing(ClosingWork::NoteGarbage) {
+            note_garbage(key, self.collection(key));
+        }
+        if keys.capacity() <= KEPT_KEYS {
+            keys.clear();
+            self.buffers.keys = keys;
+        }
+        Ok(())
+    }
+}
+
+fn is_seen<S: Store>(table: &Table<S>, dot: Dot) -> bool {
+    dot.seq <= table.seen_of(dot.origin)
+}
+
+/// Returns true if a range tombstone names a dot beyond the version vector of `table`.
+pub(crate) fn reaches_unseen_writes<S: Store>(table: &Table<S>, tombstone: PartKey<'_>) -> bool {
+    !Reach::parse(tombstone.name).dots().all(|dot| is_seen(table, dot))
+}
+
+/// Returns true if `change` adds an element or an increment to a collection.
+#[inline]
+pub(crate) fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
+    part.role.of().is_some() && matches!(change, Change::Put { value, .. } if !part.is_reset(value))
+}
+
+/// Returns true if a write of `value` to `part` removes an element, or begins a collection in place
+/// of one that has expired. The key may then have records that no reader sees. `None` is a delete.
+#[inline]
+fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
+    let Some(value) = value else { return true };
+    match part.role {
+        Role::Cleared => true,
+        Role::Lifetime => Lifetime::parse(value).is_some_and(|it| it.floor > Millis(0)),
+        Role::Member(_) | Role::Increments(_) => part.is_reset(value),
+    }
+}

@@ -1,0 +1,45 @@
+//! The clone of a collection that a staged transaction edits.
+//!
+//! A clone is an [`OpenCollection`] that the table does not know of. It begins with the record and
+//! the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
+//! table's own collection never changes.
+
+use super::cleared::Cleared;
+use super::collection::Collection;
+use super::open::OpenCollection;
+use crate::record::Gone;
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::{self as data, KeyClone};
+
+/// A private clone of one collection. The default has no records.
+#[derive(Default)]
+pub(crate) struct ClonedCollection {
+    open: OpenCollection,
+    /// The time of the last read. The requests of one Raft entry may read at different times.
+    now: Millis,
+}
+
+impl ClonedCollection {
+    /// Returns a clone of `snapshot`.
+    pub(super) fn of(snapshot: Collection) -> ClonedCollection {
+        ClonedCollection { open: OpenCollection::detached(snapshot), now: Millis(0) }
+    }
+}
+
+impl KeyClone for ClonedCollection {
+    fn collection(&mut self, now: Millis) -> Option<&dyn data::Collection> {
+        if std::mem::replace(&mut self.now, now) != now {
+            self.open.drop_view();
+        }
+        self.open.view(now).map(|collection| collection as _)
+    }
+
+    fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>) {
+        match (part.role, version) {
+            (Role::Cleared, Some(_)) => self.open.drop_members(part.key),
+            (Role::Cleared, None) => {}
+            _ => self.open.edit(part, None, &mut { Gone::ALL }, version, &mut Cleared::default()),
+        }
+    }
+}
