@@ -29,6 +29,13 @@ fn the_same_seed_gives_the_same_bytes_on_every_socket_and_disk() {
     assert_ne!(digests[0], digests[1]);
 }
 
+/// In this seed, a short loss of packets kills the data and control connections to a follower.
+/// The connection for published messages survives, and carries a few bytes now and then.
+#[test]
+fn no_client_waits_for_a_peer_that_is_heard_only_through_published_messages() {
+    digest(5_400_230);
+}
+
 /// In these seeds, a small table changes its leader while a large table syncs over a thin link.
 #[test]
 fn no_client_waits_for_the_sync_of_another_table() {

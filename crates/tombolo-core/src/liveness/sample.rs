@@ -27,8 +27,8 @@ pub struct LinkSample {
     /// Age of the unanswered probe, or 0. It counts only up to a time after which the driver has
     /// read the link, so that the peer is not blamed for a pause of this process.
     pub probe_age: u64,
-    /// Time for which data probes have failed in either direction, although the peer was heard and
-    /// neither node was busy.
+    /// Time for which data probes have failed in either direction while neither node was busy. Of
+    /// each silence of the peer, only the first [`LivenessTimeouts::probe_timeout`] counts.
     pub data_stalled_for: u64,
     /// Twice the shortest round trip of the link. A probe may take this much longer.
     pub round_trip_allowance: u64,

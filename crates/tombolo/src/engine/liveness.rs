@@ -129,7 +129,7 @@ impl LinkMonitor {
             }
             self.awaits_answers |=
                 link.activity.has_unanswered_probe() && !*link.may_be_unresponsive.lock();
-            if link.probe_data(is_urgent, engine.links.timeouts().data_probe_interval()) {
+            if link.probe_data(is_urgent, engine.links.timeouts()) {
                 engine.mesh().flush_data(link);
             }
         }

@@ -12,12 +12,18 @@
 //!   B's ops for seconds. So B also adds a `Taken` frame to a pong on the control connection, if it
 //!   has read any byte of the data connection since the previous pong.
 //!
-//! Invariant: the measured stall grows only from one probe to the next, and only if the peer was
-//! heard in between. So neither a slow connection nor a pause of either node counts as a stall.
+//! The measured *stall* is the time for which a sign has been missing. It grows from one probe to
+//! the next, unless B has been silent on all connections for the probe timeout. Such a silence
+//! makes B unresponsive anyway. Every shorter silence must count: if the control connection has
+//! failed too, a published message every half second answers each of A's ordinary probes in time.
+//!
+//! Invariant: a pause of B adds about one probe timeout to the stall at most, and a pause of A two
+//! probe intervals. So neither alone makes the data probes overdue, and nor does a slow connection.
 
+use crate::clock::millis;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tombolo_core::Millis;
+use tombolo_core::{LivenessTimeouts, Millis};
 
 /// The data probes of one link.
 #[derive(Default)]
@@ -50,16 +56,22 @@ impl DataProbes {
         self.receipt.store(now.0, Relaxed);
     }
 
-    /// Records a probe and returns true, unless the latest one is less than `interval` ms old.
-    pub(super) fn begin(&self, now: Millis, interval: u64, received: LastReceived) -> bool {
+    /// Records a probe and returns true, unless the latest one is too recent.
+    pub(super) fn begin(
+        &self,
+        now: Millis,
+        timeouts: &LivenessTimeouts,
+        received: LastReceived,
+    ) -> bool {
+        let interval = millis(timeouts.data_probe_interval());
         let mut history = self.history.lock();
         let elapsed = now.since(history.sent);
         if elapsed < interval {
             return false;
         }
-        let was_heard = received.on_any_connection > history.sent;
+        let is_silent = now.since(received.on_any_connection) >= millis(timeouts.probe_timeout());
         // After a longer gap this process was paused, and may not have read the answers yet.
-        let failed_for = if was_heard { elapsed.min(2 * interval) } else { 0 };
+        let failed_for = if is_silent { 0 } else { elapsed.min(2 * interval) };
         let [outbound, inbound] = self.stalls(&history, received);
         *history = ProbeHistory {
             sent: now,
@@ -93,15 +105,17 @@ impl DataProbes {
 mod tests {
     use super::*;
 
+    /// The time between two probes: the default interval, rounded up to a tick.
     const INTERVAL: u64 = 200;
 
     /// Returns the stall after six probes, each of which gets the given kinds of answers.
     fn stall_after_probes(has_pong: bool, has_data: bool, has_receipt: bool) -> u64 {
+        let timeouts = LivenessTimeouts::default();
         let probes = DataProbes::default();
         let mut last = LastReceived { on_any_connection: Millis(0), on_data_connection: Millis(0) };
         for now in (1..=6).map(|count| Millis(count * INTERVAL)) {
-            assert!(probes.begin(now, INTERVAL, last));
-            assert!(!probes.begin(now.plus(INTERVAL - 1), INTERVAL, last));
+            assert!(probes.begin(now, &timeouts, last));
+            assert!(!probes.begin(now.plus(INTERVAL - 50), &timeouts, last));
             let answered = now.plus(10);
             if has_pong {
                 last.on_any_connection = answered;
@@ -117,19 +131,48 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_in_either_direction_counts_but_only_while_the_peer_is_heard() {
+    fn a_stall_in_either_direction_counts() {
         assert_eq!(stall_after_probes(true, true, true), 0);
         assert_eq!(stall_after_probes(true, true, false), 5 * INTERVAL);
         assert_eq!(stall_after_probes(true, false, true), 5 * INTERVAL);
-        assert_eq!(stall_after_probes(false, false, false), 0, "the peer is suspended");
+    }
+
+    /// Returns the stall after probes from 200 ms to `until`, none of which is answered. Other
+    /// bytes arrive from the peer at 0 ms, and then every `heard_every` ms.
+    fn stall_while_heard_rarely(heard_every: u64, until: u64) -> u64 {
+        let probes = DataProbes::default();
+        let received = |now: u64| LastReceived {
+            on_any_connection: Millis(now - now % heard_every),
+            on_data_connection: Millis(0),
+        };
+        for now in (1..=until / INTERVAL).map(|count| count * INTERVAL) {
+            assert!(probes.begin(Millis(now), &LivenessTimeouts::default(), received(now)));
+        }
+        probes.stalled_for(received(until))
+    }
+
+    #[test]
+    fn rare_bytes_on_another_connection_do_not_hide_a_stall() {
+        // An ordinary probe follows the last byte by up to two ticks, and is overdue 630 ms later.
+        for heard_every in (10..=780).step_by(10) {
+            let stall = stall_while_heard_rarely(heard_every, 1_600);
+            assert!(stall >= 5 * INTERVAL, "{stall} ms, if heard every {heard_every} ms");
+        }
+    }
+
+    #[test]
+    fn a_long_pause_of_the_peer_adds_little_to_a_stall() {
+        assert_eq!(stall_while_heard_rarely(9_000, 8_800), 2 * INTERVAL);
+        assert_eq!(stall_while_heard_rarely(9_000, 9_000), 3 * INTERVAL, "the peer has woken");
     }
 
     #[test]
     fn a_pause_of_this_process_adds_little_to_a_stall() {
         let probes = DataProbes::default();
         let last = LastReceived { on_any_connection: Millis(9_000), on_data_connection: Millis(0) };
-        assert!(probes.begin(Millis(1_000), INTERVAL, last));
-        assert!(probes.begin(Millis(9_000), INTERVAL, last));
-        assert_eq!(probes.stalled_for(last), 2 * INTERVAL);
+        let timeouts = LivenessTimeouts::default();
+        assert!(probes.begin(Millis(1_000), &timeouts, last));
+        assert!(probes.begin(Millis(9_000), &timeouts, last));
+        assert_eq!(probes.stalled_for(last), 2 * millis(timeouts.data_probe_interval()));
     }
 }

@@ -21,7 +21,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Incarnation, LinkFailure, LinkSample, Message, Millis, NodeId, SyncBody, TableId,
+    Incarnation, LinkFailure, LinkSample, LivenessTimeouts, Message, Millis, NodeId, SyncBody,
+    TableId,
 };
 use tombolo_platform::net::Stream;
 
@@ -198,15 +199,16 @@ impl Link {
         }
     }
 
-    /// Sends a data probe, at most once in an `interval`, if an answer `is_urgent` or a ping on the
+    /// Sends a data probe, at most once in its interval, if an answer `is_urgent` or a ping on the
     /// data lane is late. Returns true if the caller must flush the data lane.
-    pub(crate) fn probe_data(&self, is_urgent: bool, interval: Duration) -> bool {
+    pub(crate) fn probe_data(&self, is_urgent: bool, timeouts: &LivenessTimeouts) -> bool {
         if self.excuse.holds() {
             self.data_probes.reset();
             return false;
         }
-        let is_due = (is_urgent || self.unanswered_millis() >= millis(interval))
-            && self.data_probes.begin(steady(), millis(interval), self.activity.last_received());
+        let is_late = self.unanswered_millis() >= millis(timeouts.data_probe_interval());
+        let is_due = (is_urgent || is_late)
+            && self.data_probes.begin(steady(), timeouts, self.activity.last_received());
         if is_due {
             self.push_ping(self.ask_fresh());
             self.flush_control();
