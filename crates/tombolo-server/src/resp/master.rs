@@ -91,6 +91,20 @@ impl MasterChoice {
             Some(why) => Err(format!("no node is ready; on this node, {why}")),
         }
     }
+
+    /// Returns the name of the node that `INFO` shows as the only master to a client that needs
+    /// exactly one. Unlike [`MasterChoice::master`], it names a node even without a majority.
+    ///
+    /// That node is the default leader, unless only other nodes can serve clients. For example, the
+    /// node with the lowest name may be a Rust application without a Redis port.
+    pub(crate) fn only_primary(&self) -> String {
+        let leader = self.node.leader();
+        let candidates = self.candidates();
+        if candidates.iter().any(|candidate| candidate.node == leader) {
+            return leader;
+        }
+        candidates.into_iter().next().map_or(leader, |best| best.node)
+    }
 }
 
 /// The state of this node's majority, as a renewal of its [`Candidacy`] has found it.

@@ -35,7 +35,7 @@ use crate::resp::uses::Use;
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
 const IDLE: usize = 4_096;
 
-/// Part of the name of a client that takes only the leader for a master.
+/// Part of the name of a client that needs exactly one master among all nodes.
 const ONE_PRIMARY: &str = "one-primary";
 
 /// Size of an answer, in bytes, from which its memory is borrowed.
@@ -191,11 +191,11 @@ impl Session {
     }
 
     /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
-    /// that needs exactly one among all nodes says so in its name, and finds only the leader so.
+    /// that needs exactly one among all nodes says so in its name, and the others report `slave`.
     pub(crate) fn role(&self) -> &'static str {
-        let node = &self.shared.node;
+        let is_primary = || self.shared.master_choice.only_primary() == self.shared.node.name();
         let wants_one = self.client.details().name.contains(ONE_PRIMARY);
-        if wants_one && node.leader() != node.name() { "slave" } else { "master" }
+        if wants_one && !is_primary() { "slave" } else { "master" }
     }
 
     /// Returns a ticket without a rank.
