@@ -93,7 +93,7 @@ pub use lease_notes::{ForgottenMember, LeaseNotes};
 pub use progress::Progress;
 pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
-pub use store::{BTreeStore, Cursor, Replacement, Store, Takes};
+pub use store::{BTreeStore, BatchKind, Cursor, Replacement, Store, Takes};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
     SyncReport,

@@ -66,6 +66,29 @@ impl Cursor {
     }
 }
 
+/// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes about
+/// half a millisecond.
+pub(crate) const MAX_SHORT_BATCH: usize = 256;
+
+/// The way in which a store makes the changes of a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BatchKind {
+    /// Edits collections in place, so their readers wait until the commit.
+    Short,
+    /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
+    Long,
+    /// A short batch that can be rolled back. It must not write a clear marker.
+    Direct,
+}
+
+impl BatchKind {
+    /// Returns the kind for a batch that changes this number of records, and never rolls back.
+    #[inline]
+    pub fn of(records: usize) -> BatchKind {
+        if records <= MAX_SHORT_BATCH { BatchKind::Short } else { BatchKind::Long }
+    }
+}
+
 /// The in-memory store of one table, with a single writer.
 ///
 /// A walk over all records is made of steps that are short however many records there are, and the
@@ -83,18 +106,17 @@ pub trait Store {
         self.exchange(key, &mut |entry| gone.contains(&entry.dot), new);
     }
 
-    /// Begins a batch. Until [`Store::commit`], readers see every key unchanged, whatever
-    /// [`Store::replace`] does. The table's own reads see the changes.
-    fn begin(&mut self) {}
+    /// Begins a batch. Readers see none of its changes before [`Store::commit`], whereas the other
+    /// functions of this trait see them at once. Until the commit, the calling thread must not use
+    /// the store as a reader, because it might wait for itself.
+    fn begin(&mut self, _kind: BatchKind) {}
 
-    /// Tries to begin a batch that edits keys in place and can be rolled back. Readers of these
-    /// keys may have to wait for [`Store::commit`], so the batch must be short. It must not write a
-    /// clear marker. Returns false if the store cannot do that at the moment.
-    fn begin_edits(&mut self) -> bool {
+    /// Returns true if the store supports [`BatchKind::Direct`].
+    fn can_roll_back(&self) -> bool {
         false
     }
 
-    /// Returns the length of the undo journal since [`Store::begin_edits`].
+    /// Returns the length of the undo journal of a [direct](BatchKind::Direct) batch.
     fn savepoint(&self) -> usize {
         0
     }
@@ -105,6 +127,10 @@ pub trait Store {
     /// Shows all changes since [`Store::begin`] at once. A reader that has seen one of them sees
     /// all of them from then on.
     fn commit(&mut self) {}
+
+    /// Notes that `key` has got `value`, or else has lost an entry, and that no rollback can undo
+    /// this any more. The store wakes the clients that wait for the key.
+    fn note_change(&mut self, _key: &[u8], _value: Option<&[u8]>) {}
 
     /// Does one step of a walk, starting at `from`: calls `see` for some keys, with all entries of
     /// a key in a row. Returns the start of the next step, or `None` at the end.
@@ -190,8 +216,7 @@ pub trait Store {
         None
     }
 
-    /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline. The
-    /// changes of an open batch do not count yet.
+    /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline.
     fn hides_members(&self, _lifetime: &[u8], _time: Millis) -> bool {
         false
     }

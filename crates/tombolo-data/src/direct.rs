@@ -31,8 +31,7 @@ use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoin
 /// and it keeps every version of a record, where a staged one keeps only the last.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
 
-/// A store whose keys a direct transaction can read between [`Store::begin_edits`] and
-/// [`Store::commit`].
+/// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
 pub trait OpenKeys: Store {
     /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
     /// commit. Asking for the same key again needs no lookup.

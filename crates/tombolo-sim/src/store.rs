@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
-use tombolo_core::{Replacement, Takes, VisibleOwners};
+use tombolo_core::{BatchKind, Replacement, Takes, VisibleOwners};
 use tombolo_data::encoding::CollectionType;
 use tombolo_data::{Arrivals, Collection, KeyView, Member, OpenKeys, Seek, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
@@ -108,13 +108,17 @@ impl Store for SimStore {
         self.changes += 1;
     }
 
-    fn begin(&mut self) {
-        self.shipped.begin();
+    fn begin(&mut self, kind: BatchKind) {
+        self.journal = (kind == BatchKind::Direct).then(Vec::new);
+        self.shipped.begin(kind);
     }
 
-    fn begin_edits(&mut self) -> bool {
-        self.journal = self.shipped.begin_edits().then(Vec::new);
-        self.journal.is_some()
+    fn can_roll_back(&self) -> bool {
+        self.shipped.can_roll_back()
+    }
+
+    fn note_change(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.shipped.note_change(key, value);
     }
 
     fn savepoint(&self) -> usize {

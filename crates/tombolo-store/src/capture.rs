@@ -307,14 +307,11 @@ impl Captures {
     /// Hands to each capture what a change under `key` would destroy. Call this before the change,
     /// before the key's entry is marked as busy, and without the lock of a collection.
     #[inline]
-    pub(crate) fn keep(&self, records: &Records, key: &[u8]) {
-        self.each(|progress| progress.keep(records, key));
-    }
-
-    /// Returns true if no capture is open.
-    #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.iter().all(|progress| progress.strong_count() == 0)
+    pub(crate) fn keep(&mut self, records: &Records, key: &[u8]) {
+        if !self.0.is_empty() {
+            self.0.retain(|progress| progress.strong_count() > 0);
+            self.each(|progress| progress.keep(records, key));
+        }
     }
 
     /// Counts `bytes` of pages that were replaced while others had them.
@@ -323,7 +320,7 @@ impl Captures {
         self.each(|progress| progress.pinned += bytes);
     }
 
-    #[inline]
+    #[inline(never)]
     fn each(&self, mut change: impl FnMut(&mut Progress)) {
         for progress in self.0.iter().filter_map(Weak::upgrade) {
             let mut progress = lock(&progress);

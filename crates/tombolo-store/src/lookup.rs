@@ -1,9 +1,9 @@
 //! How readers take key entries from a table's map.
 //!
-//! While a transaction changes a key, the entry of that key is *busy*: its collection may be half
-//! edited, and the other keys of the transaction may not be visible yet. So every read by key waits
-//! until the entry is no longer busy. The reader repeats the lookup meanwhile, because the writer
-//! may replace the busy entry.
+//! While the writer edits a collection in place, the entry of that key is *busy*: the collection
+//! may be half edited, and the other keys of the batch may not be visible yet. So every read by key
+//! waits until the entry is no longer busy. The reader repeats the lookup meanwhile, because the
+//! writer may replace the busy entry. The entry of a key that has only a string is never busy.
 //!
 //! A walk promises no order between keys, and a string never changes in place. So a walk reads
 //! strings without waiting, and waits only for a collection.
@@ -14,7 +14,7 @@
 use crate::backoff::retry;
 use crate::collections::{Collection, Slot};
 use crate::map::{Map, Pin, Ref};
-use crate::record::{Rare, Record};
+use crate::record::Record;
 use std::sync::Arc;
 use tombolo_core::Millis;
 
@@ -45,8 +45,8 @@ impl Pin<'_, Record> {
     ) -> (Option<Ref<'_, Record>>, Option<Record>) {
         retry(|| match self.entry(key) {
             Some(entry) if entry.is_collection() => {
-                let collection = visible_collection(entry.try_share()?);
-                Some((Some(entry), collection))
+                let collection = entry.try_share()?;
+                Some((Some(entry), Some(collection)))
             }
             found => Some((found, None)),
         })
@@ -77,9 +77,9 @@ impl Pin<'_, Record> {
     /// key up again.
     #[inline(never)]
     fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Arc<Collection>>> {
-        let collection = visible_collection(entry.try_share()?);
-        let is_large = collection.as_ref().and_then(Slot::of).is_some();
-        let snapshot = collection.and_then(|record| Collection::at(record, now));
+        let collection = entry.try_share()?;
+        let is_large = Slot::of(&collection).is_some();
+        let snapshot = Collection::at(collection, now);
         // The pin keeps the first entry allocated, so no other one can have its address.
         let is_same = |current: Ref<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
         let is_current = !is_large || self.entry(entry.key()).is_some_and(is_same);
@@ -91,19 +91,6 @@ impl Map<Record> {
     /// Returns the collection that readers see in an entry which a walk has met.
     #[inline]
     pub(crate) fn collection_in(&self, entry: &Record) -> Option<Record> {
-        match entry.collection()?.try_share() {
-            Some(shared) => visible_collection(shared),
-            None => self.pin().entry_and_collection(entry.key()).1,
-        }
-    }
-}
-
-/// Returns the collection that readers see in the result of [`Record::try_share`].
-#[inline]
-pub(crate) fn visible_collection(shared: Record) -> Option<Record> {
-    match shared.as_rare() {
-        // The pending change owns both of its records, so neither can be lent to the writer.
-        Some(Rare::Pending(pending)) => pending.shown().cloned(),
-        _ => Some(shared),
+        entry.collection()?.try_share().or_else(|| self.pin().entry_and_collection(entry.key()).1)
     }
 }

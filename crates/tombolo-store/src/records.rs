@@ -8,7 +8,7 @@ use crate::uses::Uses;
 use crate::view::Lens;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
-use tombolo_core::{EntryRef, Millis, VisibleOwners};
+use tombolo_core::{EntryRef, LeaseId, Millis, VisibleOwners};
 use tombolo_data::Objects;
 use tombolo_data::encoding::PartKey;
 
@@ -57,13 +57,21 @@ impl Records {
         look(part.as_ref().or(entry.as_deref().and_then(Record::string)))
     }
 
-    /// Notes the beginning or the end of a change. Only the writer calls this. The changes of a
-    /// batch are hidden until it counts as a whole, so they need not disturb readers.
+    /// Returns the ordered index, if there is one and `record` belongs into it. A range must not
+    /// have to pass the grants and terms of all leases.
     #[inline]
-    pub(crate) fn count_change(&self, is_hidden: bool) {
-        if is_hidden {
-            return;
-        }
+    pub(crate) fn index_of(&self, record: &[u8]) -> Option<&Index> {
+        self.index.as_ref().filter(|_| !record.starts_with(&LeaseId::RECORDS))
+    }
+
+    /// Notes the beginning or the end of a commit of several keys. Only the writer calls this.
+    pub(crate) fn count_commit(&self) {
+        self.commits.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Notes the beginning or the end of a commit of one key. Only the writer calls this.
+    #[inline]
+    pub(crate) fn count_change(&self) {
         self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
         // The fence keeps the change behind the count of its beginning.
         fence(Ordering::Release);
@@ -77,7 +85,7 @@ impl BagRecords for Records {
 
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
         self.with_record(key, |record| {
-            record.into_iter().flat_map(Record::shown).for_each(|event| see(event.entry()));
+            record.into_iter().flat_map(Record::events).for_each(|event| see(event.entry()));
         });
     }
 

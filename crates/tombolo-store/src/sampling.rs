@@ -1,7 +1,6 @@
 //! The reader's part in eviction: it notes uses, and samples keys.
 
 use crate::collections::Collection;
-use crate::lookup::visible_collection;
 use crate::map::POSITIONS;
 use crate::reader::Reader;
 use crate::record::Record;
@@ -108,7 +107,7 @@ impl Reader {
                 });
                 let shared = entry.collection().and_then(Record::try_share);
                 let collection = shared
-                    .and_then(|shared| Collection::at(visible_collection(shared)?, now))
+                    .and_then(|shared| Collection::at(shared, now))
                     .filter(Collection::has_members);
                 unseen += usize::from(string.is_none() && collection.is_none());
                 let collection = collection.as_ref().map(|found| found.sampled(age));

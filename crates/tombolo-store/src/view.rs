@@ -205,27 +205,21 @@ impl<N: Fn() -> Millis> Look<'_, N> {
     ) -> R {
         let Some(record) = record else { return see(None) };
         match record.as_rare() {
-            None | Some(Rare::Attached(_)) => {
-                see(Some(record.entry()).filter(|entry| self.sees(entry)))
-            }
             Some(Rare::Siblings(siblings)) => {
                 self.show_of(key, siblings.iter().map(Record::entry), see)
             }
-            Some(Rare::Pending(pending)) => self.show(key, pending.shown(), see),
+            _ => see(Some(record.entry()).filter(|entry| self.sees(entry))),
         }
     }
 
     /// The visible entry of a key, as a record that outlives the read.
     pub(crate) fn take(&self, key: &[u8], record: &Record) -> Option<Kept> {
         match record.as_rare() {
-            None | Some(Rare::Attached(_)) => {
-                self.sees(&record.entry()).then(|| Kept(record.clone()))
-            }
             Some(Rare::Siblings(siblings)) => {
                 let siblings = siblings.iter().map(Record::entry);
                 self.show_of(key, siblings, |seen| seen.map(|entry| Kept::new(key, entry)))
             }
-            Some(Rare::Pending(pending)) => self.take(key, pending.shown()?),
+            _ => self.sees(&record.entry()).then(|| Kept(record.clone())),
         }
     }
 
@@ -274,12 +268,12 @@ impl<N: Fn() -> Millis> Look<'_, N> {
 
     /// True if any entry of a key is visible. The view may still hide it.
     pub(crate) fn sees_any(&self, record: &Record) -> bool {
-        record.shown().iter().any(|event| self.sees(&event.entry()))
+        record.events().iter().any(|event| self.sees(&event.entry()))
     }
 
     /// The visible entries of a key, the newest last.
     pub(crate) fn siblings(&self, record: &Record) -> Vec<Kept> {
-        let visible = record.shown().iter().filter(|event| self.sees(&event.entry()));
+        let visible = record.events().iter().filter(|event| self.sees(&event.entry()));
         let mut siblings: Vec<Kept> = visible.cloned().map(Kept).collect();
         siblings.sort_unstable_by_key(|kept| kept.entry().recency());
         siblings

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Barrier;
 use std::thread;
-use tombolo_core::Store;
+use tombolo_core::{BatchKind, Store};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{Order, allocated_records};
 
@@ -35,7 +35,7 @@ fn a_batch_that_removes_many_members_frees_their_pages_at_once() {
     let start = allocated_records();
     fields(20..1_120).for_each(|field| writer.put(&field, &[7; 1_000]));
     assert!(growth_since(start) > 1_000_000);
-    writer.store.begin();
+    writer.store.begin(BatchKind::Long);
     fields(20..1_120).for_each(|field| writer.remove(&field));
     writer.store.commit();
     assert!(growth_since(start) < ALLOWANCE, "{} bytes", growth_since(start));

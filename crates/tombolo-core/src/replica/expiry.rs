@@ -132,6 +132,7 @@ impl<S: Store> Replica<S> {
         debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");
         self.origins.expire(dot, print);
         self.tombstones.insert(dot, key, true);
+        self.store.note_change(key, None);
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
         self.with_removed_events(|this, removed| {

@@ -42,7 +42,7 @@ use crate::clock::{Clock, Dot, Origins, VersionVector};
 use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
-use crate::store::{NO_KEYS, Store};
+use crate::store::{BatchKind, NO_KEYS, Store};
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -325,8 +325,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Begins a batch: readers see none of its changes before [`Replica::commit`].
-    pub fn begin(&mut self) {
-        self.store.begin();
+    pub fn begin(&mut self, kind: BatchKind) {
+        self.store.begin(kind);
     }
 
     /// Shows all changes since [`Replica::begin`] to readers at once.
@@ -545,6 +545,7 @@ impl<S: Store> Replica<S> {
         self.recount(before, after);
         self.owners.leases.note_change(key, removed, new);
         self.regroup_key(key, kept, removed, new);
+        self.store.note_change(key, new.and_then(|entry| entry.value));
     }
 
     fn count_values(&self, key: &[u8]) -> usize {

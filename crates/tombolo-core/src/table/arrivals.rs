@@ -5,7 +5,7 @@ use crate::clock::{Dot, VersionVector};
 use crate::early::{Frame, is_in_turn};
 use crate::id::Incarnation;
 use crate::message::OpRef;
-use crate::store::Store;
+use crate::store::{BatchKind, Store};
 use crate::sync::Finished;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl<S: Store> Table<S> {
         if let Some(arrival) = self.divert(from, ops) {
             return arrival;
         }
-        self.content.replica_mut().begin();
+        self.content.replica_mut().begin(BatchKind::of(ops.len()));
         let arrival = ops.iter().fold(Arrival::InOrder, |_, op| self.apply(from, op));
         self.content.replica_mut().commit();
         arrival
@@ -89,7 +89,7 @@ impl<S: Store> Table<S> {
         if ops.len() == 1 {
             return self.apply_in_any_order(from, ops);
         }
-        self.content.replica_mut().begin();
+        self.content.replica_mut().begin(BatchKind::of(ops.len()));
         self.apply_in_any_order(from, ops);
         self.content.replica_mut().commit();
     }
@@ -154,7 +154,7 @@ impl<S: Store> Table<S> {
             return Finished::Waits;
         }
         let frames = self.early.take(in_turn);
-        self.content.replica_mut().begin();
+        self.content.replica_mut().begin(BatchKind::Long);
         // The ops go first: unlike a chunk, an op tells the ledger what its writer has discarded.
         for frame in &frames {
             let ops = frame.ops();
@@ -199,7 +199,7 @@ impl<S: Store> Table<S> {
 
     fn apply_at_once(&mut self, frames: Vec<Frame>) {
         if !frames.is_empty() {
-            self.content.replica_mut().begin();
+            self.content.replica_mut().begin(BatchKind::Long);
             frames.iter().for_each(|frame| self.apply_in_any_order(frame.from, &frame.ops()));
             self.content.replica_mut().commit();
         }

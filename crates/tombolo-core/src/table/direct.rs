@@ -15,7 +15,7 @@ use super::Table;
 use crate::entry::Change;
 use crate::message::OpRef;
 use crate::replica::NeedsStaging;
-use crate::store::Store;
+use crate::store::{BatchKind, Store};
 use crate::time::Millis;
 
 /// A state of a direct transaction to roll back to. The default is the transaction's beginning.
@@ -37,11 +37,22 @@ impl<S: Store> Table<S> {
     /// [`Table::commit_direct`], even if it has rolled all writes back.
     ///
     /// Returns false if the table is strict, has watchers or hides owners, or if the store cannot
-    /// edit in place at the moment.
+    /// roll back.
     #[inline]
     pub fn begin_direct(&mut self) -> bool {
         let replica = self.content.replica_mut();
-        !self.is_strict && replica.allows_pending_writes() && replica.store_mut().begin_edits()
+        let may_begin =
+            !self.is_strict && replica.allows_pending_writes() && replica.store().can_roll_back();
+        if may_begin {
+            replica.begin(BatchKind::Direct);
+        }
+        may_begin
+    }
+
+    /// Begins a batch of about this number of `writes`, which cannot be rolled back. The caller
+    /// makes them with [`Table::write`], and must then call [`Table::commit_direct`].
+    pub fn begin_batch(&mut self, writes: usize) {
+        self.content.replica_mut().begin(BatchKind::of(writes));
     }
 
     /// Does [`Table::write`] in a direct transaction. All its writes must have the same `now`.

@@ -7,7 +7,7 @@ use super::Table;
 use crate::clock::{Dot, DotSet};
 use crate::entry::{Change, EntryRef, Mark};
 use crate::id::Incarnation;
-use crate::store::{Cursor, Store};
+use crate::store::{BatchKind, Cursor, Store};
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -36,7 +36,7 @@ impl<S: Store> Table<S> {
         self.make_room_for(changes.len());
         let is_batch = changes.len() > 1;
         if is_batch {
-            self.content.replica_mut().begin();
+            self.content.replica_mut().begin(BatchKind::of(changes.len()));
         }
         for (key, change) in changes {
             let dot = Dot { origin: Incarnation::LOG, seq: self.logged() + 1 };

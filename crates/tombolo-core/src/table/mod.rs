@@ -32,7 +32,7 @@ use crate::progress::Peers;
 use crate::replica::{Replica, Written};
 use crate::roster::Roster;
 use crate::stability::Stability;
-use crate::store::Store;
+use crate::store::{MAX_SHORT_BATCH, Store};
 use crate::sync::{Responses, Syncs};
 use crate::time::Millis;
 use alloc::sync::Arc;
@@ -186,10 +186,11 @@ impl<S: Store> Table<S> {
     pub fn write_batch<'c>(
         &mut self,
         now: Millis,
-        changes: impl IntoIterator<Item = (&'c [u8], Change<'c>)>,
+        changes: impl IntoIterator<Item = (&'c [u8], Change<'c>), IntoIter: Clone>,
         mut wrote: impl FnMut(&'c [u8], Change<'c>, &Written<'_>),
     ) {
-        self.content.replica_mut().begin();
+        let changes = changes.into_iter();
+        self.begin_batch(changes.clone().take(MAX_SHORT_BATCH + 1).count());
         for (key, change) in changes {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.

@@ -232,7 +232,7 @@ impl ExportReader {
         let found = ClientLease::read(lease, &|key, see| {
             let entry = map.entry(key);
             let string = entry.as_deref().and_then(Record::string);
-            string.into_iter().flat_map(Record::shown).for_each(|it| see(it.entry()));
+            string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
         });
         found.map_or(self.now, |lease| lease.until)
     }

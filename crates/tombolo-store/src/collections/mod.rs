@@ -26,9 +26,8 @@ pub(crate) use cleared::Cleared;
 pub use collection::Collection;
 pub(crate) use large::Bounds;
 pub(crate) use open::{Closed, OpenCollection};
-pub(crate) use small::edit as edit_small;
 pub use stored::Parts;
-pub(crate) use stored::{Changed, Slot, Standing, Stored, events, growth};
+pub(crate) use stored::{Slot, Standing, Stored, events, growth};
 
 use crate::heap::Compaction;
 use crate::map::Map;
@@ -47,7 +46,8 @@ use tombolo_data::{Collection as _, Due};
 pub struct Collections {
     /// The key entries of the table, also those without a collection.
     map: Arc<Map<Record>>,
-    /// Number of entries with a collection. While it is 0, readers skip the lookup.
+    /// Number of entries with a collection, plus one during a commit. While it is 0,
+    /// readers skip the lookup.
     items: AtomicUsize,
     /// Number of keys without a string that have members which readers see.
     shown: AtomicUsize,
@@ -91,39 +91,56 @@ impl Collections {
             self.items.store(items + exists - existed, Ordering::Release);
         }
         let [before, after] = standings.map(Option::unwrap_or_default);
-        // `Standing::of` omits an unchanged deadline, which matters if the string changes.
-        let may_be_noted = |it: Standing| it.deadline.is_some() || had_string != has_string;
         // A counter that was set has a string too, and is one key with it.
-        let counted = !had_string && self.counts(key, before, may_be_noted(before));
+        let counted = !had_string && self.counts(key, before);
         if before.deadline != after.deadline {
             self.deadlines.write().change(key, before.deadline, after.deadline);
         }
-        let counts = !has_string && self.counts(key, after, may_be_noted(after));
+        let counts = !has_string && self.counts(key, after);
         adjust(&self.shown, counted.into(), counts.into());
     }
 
     /// Returns true if a collection with this standing is a key, unless it has a string.
-    /// `may_be_noted` is false if the collection has no deadline, which saves a lock.
-    fn counts(&self, key: &[u8], standing: Standing, may_be_noted: bool) -> bool {
-        let is_noted = || may_be_noted && self.deadlines.read().is_noted(key);
+    fn counts(&self, key: &[u8], standing: Standing) -> bool {
+        let is_noted = || standing.deadline.is_some() && self.deadlines.read().is_noted(key);
         standing.shows && (standing.is_late || !is_noted())
     }
 
-    /// Stops counting the collection in the key entry `entry`, if it has expired at `now`. Returns
-    /// its deadline, only once. Only the writer calls this.
-    pub(crate) fn note_expiry(&self, entry: &Record, now: Millis) -> Option<Millis> {
-        let key = entry.key();
+    /// Keeps readers from skipping their lookups until [`Collections::end_commit`]. The commit can
+    /// then count a collection at any time before or after readers see its change.
+    #[inline]
+    pub(crate) fn begin_commit(&self) {
+        self.items.store(self.items.load(Ordering::Relaxed) + 1, Ordering::Release);
+    }
+
+    #[inline]
+    pub(crate) fn end_commit(&self) {
+        self.items.store(self.items.load(Ordering::Relaxed) - 1, Ordering::Release);
+    }
+
+    /// Stops counting the collection `key`, if it has expired at `now`. Returns its deadline, only
+    /// once. Only the writer calls this.
+    ///
+    /// `standing` and `has_string` describe the key as the table counts it. `current` returns the
+    /// collection at `now`.
+    pub(crate) fn note_expiry(
+        &self,
+        key: &[u8],
+        standing: Standing,
+        has_string: bool,
+        now: Millis,
+        current: impl FnOnce() -> Option<Collection>,
+    ) -> Option<Millis> {
+        let deadline = standing.deadline.filter(|deadline| *deadline <= now)?;
         if self.deadlines.read().is_noted(key) {
             return None;
         }
-        let found = Collection::at(entry.clone(), now)?;
-        let deadline = found.lifetime()?.deadline;
-        if deadline > now || !found.has_hidden_members() {
+        // An open batch may have overwritten the members that were shown until the deadline.
+        let had_members = standing.shows && !standing.is_late;
+        if !had_members && !current()?.has_hidden_members() {
             return None;
         }
-        let standing = Standing::of_record(entry);
-        let has_string = entry.string().is_some_and(Record::has_value);
-        let counts = || !has_string && self.counts(key, standing, standing.deadline.is_some());
+        let counts = || !has_string && self.counts(key, standing);
         let counted = counts();
         self.deadlines.write().note(key);
         adjust(&self.shown, counted.into(), counts().into());
@@ -156,8 +173,7 @@ impl Collections {
     /// Returns true if a key has records of a collection, visible or not.
     #[inline]
     pub fn has(&self, key: &[u8]) -> bool {
-        let has_collection = |entry: &Record| entry.is_collection() && !entry.shown().is_empty();
-        !self.is_empty() && self.map.pin().entry(key).as_deref().is_some_and(has_collection)
+        !self.is_empty() && self.map.pin().entry(key).as_deref().is_some_and(Record::is_collection)
     }
 
     /// The collection of a key as it is at `now`. `None` if the key has no members, and no lifetime

@@ -5,7 +5,8 @@
 //! [`Closed::release`]. In between, an edit changes only the bytes of its row.
 //!
 //! A reader that got its snapshot earlier shares the memory. The first edit then copies what is
-//! shared, so that snapshots never change.
+//! shared, so that snapshots never change. A [clone](OpenCollection::open_clone) works in the same
+//! way: the map keeps the old collection like such a snapshot, and no reader waits.
 
 use super::cleared::Cleared;
 use super::collection::Collection;
@@ -30,8 +31,8 @@ pub(crate) struct OpenCollection {
     /// The standing that the table has counted. For a small collection the first edit sets it.
     counted: Option<Standing>,
     is_edited: bool,
-    /// True if an edit has made the collection large, so that the map does not have its slot yet.
-    is_enlarged: bool,
+    /// True if the map does not have the slot: it is that of a clone, or the collection was small.
+    has_new_slot: bool,
 }
 
 /// A collection after its last edit, which readers do not see yet.
@@ -64,6 +65,32 @@ impl OpenCollection {
         self.record = Some(entry.clone());
         self.large = Some(large);
         self.counted = Some(counted);
+    }
+
+    /// Does [`OpenCollection::open`] for a clone of the collection, which takes constant time.
+    pub(crate) fn open_clone(&mut self, entry: &Record) {
+        if Slot::of(entry).is_none() {
+            self.record = Some(entry.clone());
+            return;
+        }
+        self.open(&Slot::copy(entry.key(), Some(entry)));
+        self.has_new_slot = true;
+    }
+
+    /// Returns a record with the present content, which further edits do not change. Until that
+    /// record is dropped, they copy the pages that they change.
+    pub(crate) fn snapshot(&self) -> Option<Record> {
+        let (record, large) = self.parts()?;
+        let Some(large) = large else { return Some(record.copy_of_collection(None)) };
+        let copy = Slot::copy(record.key(), Some(record));
+        Slot::of(&copy)?.put_back(Arc::new(large.clone()), standing(record.key(), large));
+        Some(copy)
+    }
+
+    /// Returns the standing from before the edits. `None` if the key had no collection.
+    pub(crate) fn counted(&self) -> Option<Standing> {
+        let unedited = self.parts().filter(|_| !self.is_edited);
+        self.counted.or_else(|| Some(Standing::of_small(unedited?.0)))
     }
 
     /// Returns true if the key had no collection when it was opened, and has not got one since.
@@ -166,7 +193,7 @@ impl OpenCollection {
     /// Replaces the small collection by an equal large one, and takes that out.
     #[cold]
     fn enlarge(&mut self, key: &[u8]) -> &mut Arc<Large> {
-        self.is_enlarged = true;
+        self.has_new_slot = true;
         let copy = Slot::copy(key, self.record.as_ref());
         let record = self.record.insert(copy);
         self.large.insert(Slot::of(record).expect("the copy is large").take().0)
@@ -182,7 +209,7 @@ impl OpenCollection {
         let before = self.counted?;
         let after = match self.large.as_deref() {
             None if record.is_busy() => Standing::of_small(record),
-            Some(large) if !self.is_enlarged && !large.has_copied() => {
+            Some(large) if !self.has_new_slot && !large.has_copied() => {
                 Small::of_large(record.key(), large).err()?;
                 standing(record.key(), large)
             }
@@ -215,14 +242,16 @@ impl OpenCollection {
             }
             (Some(record), Some(mut large)) => {
                 let mut counted = before.unwrap_or_default();
-                let Changed { shrunk, copied, .. } = Changed::of(&record, &mut large, &mut counted);
+                let Changed { shrunk, copied } = Changed::of(&record, &mut large, &mut counted);
                 closed.standings[1] = match &shrunk {
                     Some(small) => small.as_ref().map(Standing::of_record),
                     None => Some(counted),
                 };
-                closed.replacement = shrunk.or(self.is_enlarged.then(|| Some(record.clone())));
+                closed.replacement = shrunk.or(self.has_new_slot.then(|| Some(record.clone())));
                 closed.copied = copied;
-                closed.loan = Some(Loan::Large(record, large, counted));
+                let loan = Loan::Large(record, large, counted);
+                // Readers find a new slot only once the map has it, so they need not wait for it.
+                if self.has_new_slot { loan.end() } else { closed.loan = Some(loan) }
             }
         }
         closed
@@ -243,6 +272,12 @@ impl OpenCollection {
 }
 
 impl Closed {
+    /// Returns true if readers wait for [`Closed::release`].
+    #[inline]
+    pub(crate) fn is_lent(&self) -> bool {
+        self.loan.is_some()
+    }
+
     /// Returns the record for a key whose string changes, so that it needs a new entry anyway.
     pub(crate) fn take_record(&mut self) -> Option<Record> {
         if let Some(replacement) = self.replacement.take() {

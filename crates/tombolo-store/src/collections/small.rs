@@ -127,12 +127,6 @@ impl<'a> Small<'a> {
         self.members_of().filter(|of| is_plain && !may_expire(*of))
     }
 
-    /// Returns true if both have the same lifetime for sure.
-    pub(super) fn has_lifetime_of(self, other: Small<'_>) -> bool {
-        self.lifetimes == other.lifetimes
-            && (self.lifetimes.is_empty() || self.anchor == other.anchor)
-    }
-
     /// The rows of this kind.
     #[inline]
     pub(super) fn rows(self, kind: Kind) -> Rows<'a> {

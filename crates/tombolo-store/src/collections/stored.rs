@@ -1,18 +1,19 @@
 //! Collections as the map holds them, and as the core reads them: all events, whatever they mean.
 //!
 //! The record of a small collection has its pages. That of a large one has a [`Slot`], whose
-//! content changes in place under a short lock.
+//! content the writer takes out to change it in place.
 
 use super::cleared::Cleared;
 use super::large::Large;
+use super::open::OpenCollection;
 use super::rows::Rows;
 use super::shelf::{Shelf, State};
-use super::small::{Small, edit};
+use super::small::Small;
 use crate::backoff::retry;
 use crate::heap::Compaction;
 use crate::page::{Address, Kind, Row};
 use crate::record::{Attachment, Gone, Rare, Record};
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::RwLock;
 use std::any::Any;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -49,25 +50,6 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Returns the standings of a collection before and after its record is replaced. They leave
-    /// out a deadline that has no effect on the difference.
-    #[inline]
-    pub(crate) fn of(records: [Option<&Record>; 2]) -> [Standing; 2] {
-        let [before, after] =
-            records.map(|it| it.filter(|it| Slot::of(it).is_none()).map(Small::of));
-        let is_alike = before.zip(after).is_some_and(|(before, after)| {
-            before.shows() == after.shows() && before.has_lifetime_of(after)
-        });
-        records.map(|record| match record {
-            Some(record) if is_alike => Standing {
-                shows: Small::of(record).shows(),
-                bytes: record.collection_length(),
-                ..Standing::default()
-            },
-            record => record.map(Standing::of_record).unwrap_or_default(),
-        })
-    }
-
     pub(crate) fn of_record(record: &Record) -> Standing {
         Slot::of(record).map_or_else(|| Standing::of_small(record), |slot| slot.0.read().counted)
     }
@@ -152,12 +134,6 @@ impl Slot {
         self.get().is_cleared(part, event)
     }
 
-    /// Locks the collection for changes that readers see as a whole.
-    #[inline]
-    pub(crate) fn change(&self) -> Changing<'_> {
-        Changing(self.0.write())
-    }
-
     /// Moves some pages that `compaction` names, from `from` on: the number of a tree, and a rank.
     /// Returns the place at which to go on.
     pub(crate) fn compact(
@@ -173,7 +149,6 @@ impl Slot {
 }
 
 impl Attachment for Slot {
-    /// Takes the slot's lock. So the writer must drop a [`Changing`] before it replaces the record.
     fn bytes(&self) -> usize {
         self.0.read().counted.bytes
     }
@@ -190,48 +165,22 @@ pub(super) fn standing(key: &[u8], large: &Large) -> Standing {
     }
 }
 
-/// The lock of a large collection. Readers see no change until it is dropped.
-pub(crate) struct Changing<'a>(RwLockWriteGuard<'a, Held>);
-
 /// The result of changes of a large collection.
-pub(crate) struct Changed {
-    /// The standing before and after.
-    pub(crate) standings: [Standing; 2],
+pub(super) struct Changed {
     /// Bytes of replaced pages that a reader or a capture keeps.
     pub(crate) copied: usize,
     /// The record to take the place of the slot's, if the collection has become small or empty.
     pub(crate) shrunk: Option<Option<Record>>,
 }
 
-impl Changing<'_> {
-    /// Does what [`Large::replace`] describes.
-    #[inline]
-    pub(crate) fn replace(
-        &mut self,
-        part: PartKey<'_>,
-        gone: &mut Gone<'_>,
-        new: &[EntryRef<'_>],
-        cleared: &mut Cleared,
-    ) {
-        Arc::make_mut(self.0.large.as_mut().expect(TAKEN_ONCE)).replace(part, gone, new, cleared);
-    }
-
-    /// Sums up the changes of the collection in `record`.
-    pub(crate) fn finish(&mut self, record: &Record) -> Changed {
-        let Held { large, counted } = &mut *self.0;
-        Changed::of(record, large.as_mut().expect(TAKEN_ONCE), counted)
-    }
-}
-
 impl Changed {
     /// Sums up the changes of `large`, which belongs to `record`, and updates its standing.
     #[inline]
     pub(super) fn of(record: &Record, large: &mut Arc<Large>, counted: &mut Standing) -> Changed {
-        let after = standing(record.key(), large);
+        *counted = standing(record.key(), large);
         let shrunk = Small::of_large(record.key(), large).ok();
         shrunk.iter().flatten().for_each(|small| small.continue_use(record));
         Changed {
-            standings: [std::mem::replace(counted, after), after],
             copied: if large.has_copied() { Arc::make_mut(large).take_copied() } else { 0 },
             shrunk,
         }
@@ -249,16 +198,15 @@ pub(crate) fn events(found: &Record, part: PartKey<'_>, see: &mut dyn FnMut(Entr
     }
 }
 
-/// Measures `changes` of the collection `key`, by making them to a copy. Returns the bytes that it
-/// gains for certain, and those that the structure of its trees gains beside them.
-pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'_>]) -> (i64, i64) {
+/// Measures `changes` of the collection `found`, by making them to a copy. Returns the bytes that
+/// it gains for certain, and those that the structure of its trees gains beside them.
+pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64, i64) {
     let bytes = |it: Option<&Record>| it.map_or(0, |it| Standing::of_record(it).bytes as i64);
     let before = bytes(found.as_ref());
-    let is_large = found.as_ref().and_then(Slot::of).is_some();
-    let mut copy = if is_large { Some(Slot::copy(key, found.as_ref())) } else { found };
+    let mut copy = OpenCollection::default();
+    found.iter().for_each(|found| copy.open_clone(found));
     let rows: i64 = changes.iter().map(|change| try_out(&mut copy, change)).sum();
-    let changed = copy.as_ref().and_then(|it| Some(Slot::of(it)?.change().finish(it)));
-    let after = changed.and_then(|changed| changed.shrunk).unwrap_or(copy);
+    let after = copy.close().replacement.flatten();
     let growth = bytes(after.as_ref()) - before;
     match after.as_ref().and_then(Slot::of) {
         None => (growth, 0),
@@ -272,7 +220,7 @@ pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'
 
 /// Makes `change` to the collection in `copy`, which nobody else has. Returns about the bytes that
 /// its rows gain.
-fn try_out(copy: &mut Option<Record>, change: &Replacement<'_>) -> i64 {
+fn try_out(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     let part = PartKey::parse(change.key).expect("it belongs to the collection");
     let size = |event: &EntryRef<'_>| (CELL + Row::new(&Address::of(part), event).size()) as i64;
     let mut rows = change.new.iter().map(size).sum();
@@ -281,12 +229,7 @@ fn try_out(copy: &mut Option<Record>, change: &Replacement<'_>) -> i64 {
     };
     let mut gone = Gone::Chosen(&mut takes);
     for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None)) {
-        if copy.as_ref().and_then(Slot::of).is_none() && edit(copy, part, &mut gone, new).is_err() {
-            *copy = Some(Slot::copy(part.key, copy.as_ref()));
-        }
-        if let Some(slot) = copy.as_ref().and_then(Slot::of) {
-            slot.change().replace(part, &mut gone, new.as_slice(), &mut Cleared::default());
-        }
+        copy.edit(part, None, &mut gone, new, &mut Cleared::default());
         gone = Gone::These(&[]);
     }
     drop(gone);

@@ -61,6 +61,12 @@ pub(crate) unsafe trait Keyed: Send + Sync + Sized {
         self.key() == key
     }
 
+    /// Returns the item that readers get in place of this one, if any. That must be `self`, or an
+    /// item with the same key that `self` owns. The writer always gets `self`.
+    fn shown(&self) -> Option<&Self> {
+        Some(self)
+    }
+
     /// An upper estimate of the bytes that dropping the item frees, including all that it owns
     /// through pointers.
     fn owned_bytes(&self) -> usize;
@@ -98,6 +104,15 @@ impl<T: Keyed> Ref<'_, T> {
         // dropped.
         let item = ManuallyDrop::new(unsafe { T::from_raw(raw) });
         Ref { item, borrowed: PhantomData }
+    }
+
+    /// Returns the result of [`Keyed::shown`].
+    #[inline]
+    fn into_shown(self) -> Option<Self> {
+        // SAFETY: The shown item lives as long as the borrowed one, and `Keyed` allows several
+        // copies of an item. `ManuallyDrop` keeps this copy from being dropped.
+        let item = ManuallyDrop::new(unsafe { std::ptr::read(self.item.shown()?) });
+        Some(Ref { item, borrowed: PhantomData })
     }
 }
 
@@ -310,7 +325,7 @@ impl<T: Keyed> Pin<'_, T> {
         let is = |item| is(&*unsafe { Ref::<T>::new(item) });
         let (_, item) = array.find(self.map.within(hash), load, is)?;
         // SAFETY: As above. The lifetime of the reference is that of the pin.
-        Some(unsafe { Ref::new(item) })
+        unsafe { Ref::<T>::new(item) }.into_shown()
     }
 
     /// Prefetches the group of slots for a hash.
@@ -380,7 +395,9 @@ impl<T: Keyed> Pin<'_, T> {
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
         let array = self.array(self.map.shard_of(from));
         // SAFETY: As in `get`.
-        self.map.step(from, array, load, is_wanted, |item| unsafe { Ref::new(item) })
+        let step = self.map.step(from, array, load, is_wanted, |item| unsafe { Ref::new(item) });
+        let items = step.items.filter_map(|(position, item)| Some((position, item.into_shown()?)));
+        Step { items, next: step.next }
     }
 
     #[inline]
@@ -587,6 +604,15 @@ impl<T: Keyed> Place<'_, T> {
         // SAFETY: The item was in the map when this entry was created, and only this writer could
         // change that.
         self.found.map(|found| unsafe { Ref::new(found.item) })
+    }
+
+    /// Stores `item`, or else removes the present one.
+    #[inline]
+    pub(crate) fn set(self, item: Option<T>) {
+        match item {
+            Some(item) => self.put(item),
+            None => self.remove(),
+        }
     }
 
     /// Stores an item, which must have the key of this entry.

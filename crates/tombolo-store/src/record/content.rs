@@ -1,6 +1,6 @@
-//! Content of a key: usually a single event, but there can also be siblings or a pending batch.
+//! Content of a key: usually a single event, but there can also be siblings.
 
-use super::memory::{Pending, Rare, Record};
+use super::memory::{Rare, Record};
 use std::slice;
 use tombolo_core::{Dot, EntryRef, Takes};
 
@@ -27,46 +27,23 @@ impl Gone<'_> {
 }
 
 impl Record {
-    /// The events after the last change, even if its batch is not committed. For the writer.
+    /// The events of a string.
     pub(crate) fn events(&self) -> &[Record] {
         match self.as_rare() {
-            None | Some(Rare::Attached(_)) => slice::from_ref(self),
             Some(Rare::Siblings(siblings)) => siblings,
-            Some(Rare::Pending(pending)) => pending.after.as_ref().map_or(&[], Record::events),
+            _ => slice::from_ref(self),
         }
     }
 
-    /// The events that readers see.
-    pub(crate) fn shown(&self) -> &[Record] {
-        match self.as_rare() {
-            Some(Rare::Pending(pending)) => pending.shown().map_or(&[], Record::events),
-            _ => self.events(),
-        }
-    }
-
-    /// Returns true if readers may find a value: of a batch, before its commit or after.
+    /// Returns true if any event of a string has a value.
     pub(crate) fn has_value(&self) -> bool {
-        match self.as_rare() {
-            None | Some(Rare::Attached(_)) => self.entry().value.is_some(),
-            Some(Rare::Siblings(siblings)) => siblings.iter().any(Record::has_value),
-            Some(Rare::Pending(Pending { before, after, .. })) => {
-                before.iter().chain(after).any(Record::has_value)
-            }
-        }
+        self.events().iter().any(|event| event.entry().value.is_some())
     }
 
-    /// Number of bytes of the values, with their keys, after the last change.
+    /// Number of bytes of the values, with their keys.
     pub(crate) fn size(&self) -> usize {
         let values = self.events().iter().filter(|event| event.entry().value.is_some());
         values.map(Record::length).sum()
-    }
-
-    /// The record that is left once its batch is committed.
-    pub(crate) fn settled(&self) -> Option<Record> {
-        match self.as_rare() {
-            Some(Rare::Pending(pending)) => pending.after.clone(),
-            _ => Some(self.clone()),
-        }
     }
 
     /// The content after removing the events `gone` from `old` and adding `new`. `None` if nothing

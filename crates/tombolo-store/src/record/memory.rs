@@ -16,7 +16,7 @@ mod pages;
 mod rare;
 
 pub(crate) use pages::{Edit, Filler};
-pub(crate) use rare::{Attachment, Pending, Rare};
+pub(crate) use rare::{Attachment, Rare};
 
 use crate::block;
 use crate::heap::Compaction;
@@ -468,6 +468,14 @@ unsafe impl Keyed for Record {
     #[inline]
     fn has_key(&self, key: &[u8]) -> bool {
         Record::has_key(self, key)
+    }
+
+    #[inline]
+    fn shown(&self) -> Option<&Record> {
+        match self.as_rare() {
+            Some(Rare::Pending(pending)) => pending.shown(),
+            _ => Some(self),
+        }
     }
 
     #[inline]

@@ -9,7 +9,7 @@ use super::ConcurrentStore;
 use crate::collections::owners_in;
 use std::mem;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, LeaseId, Replacement, Store, Takes};
+use tombolo_core::{EntryRef, LeaseId, Replacement, Store};
 
 /// Approximate memory of an object in the index, beside three copies of its record's key.
 const INDEX_OVERHEAD: usize = 60;
@@ -21,23 +21,27 @@ impl ConcurrentStore {
         self.records.bag.is_some() && !record.starts_with(&LeaseId::RECORDS)
     }
 
-    /// Does [`Store::exchange`] for an object of a bag.
-    pub(super) fn exchange_object(
-        &mut self,
-        record: &[u8],
-        takes: &mut Takes<'_>,
-        new: Option<EntryRef<'_>>,
-    ) {
-        let before = owners_in(&|see| self.entries(record, see));
-        if self.batch.is_open {
+    /// Notes that `record` is about to be edited.
+    #[inline]
+    pub(super) fn note_bag_change(&mut self, record: &[u8]) {
+        if self.is_object(record) {
+            let before = owners_in(&|see| self.entries(record, see));
             self.bag_changes.note_record(record, before);
-            return self.exchange_record(record, takes, new);
         }
-        let records = Arc::clone(&self.records);
-        let mut state = records.bag.as_ref().expect("the table is a bag").lock_for_change();
-        self.exchange_record(record, takes, new);
-        let visible = records.lens.owners();
-        state.update(record, &before, &|see| self.entries(record, see), visible.as_deref());
+    }
+
+    /// Calls `publish`, which shows the open keys to readers, and makes the index follow.
+    #[inline(always)]
+    pub(super) fn with_bag_index(&mut self, publish: impl FnOnce(&mut Self)) {
+        let records = self.records.bag.is_some().then(|| Arc::clone(&self.records));
+        let state = records.as_ref().and_then(|it| Some(it.bag.as_ref()?.lock_for_change()));
+        publish(self);
+        if let Some(mut state) = state {
+            let replaced = mem::take(&mut self.bag_changes).apply(&mut state, &*self.records);
+            // The lock is released before a replaced index is freed.
+            drop(state);
+            drop(replaced);
+        }
     }
 
     /// Does the part of a commit that readers need not wait for.

@@ -1,31 +1,35 @@
 //! The write handle of a table.
+//!
+//! Every change opens its key (`open_keys.rs`), edits it (`editing.rs`), and is shown to readers by
+//! a commit (`commit.rs`). Start with `editing.rs`.
 
 mod bags;
-mod batch;
+mod commit;
 mod compacting;
 mod editing;
+mod journal;
 mod open_keys;
 mod parts;
 mod totals;
-
-pub(crate) use totals::KeyTotals;
+mod walking;
 
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, Slot, Standing};
+use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, Slot};
 use crate::index::Index;
 use crate::map::{Map, Writer};
 use crate::reader::Reader;
-use crate::record::{Gone, Record};
+use crate::record::Record;
 use crate::records::Records;
 use crate::uses::{self, Uses};
 use crate::view::Lens;
-use batch::Batch;
+use commit::TableChanges;
 use compacting::Moving;
-use open_keys::Edits;
+use journal::Journal;
+use open_keys::OpenKeyList;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, LeaseId, Millis, Original};
+use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original};
 use tombolo_core::{Replacement, Store, Takes, VersionVector, VisibleOwners};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Subject};
@@ -80,14 +84,15 @@ impl Records {
         let store = ConcurrentStore {
             records: Arc::clone(&records),
             writer,
-            batch: Batch::default(),
-            edits: Edits::default(),
+            batch: None,
+            open: OpenKeyList::default(),
+            journal: Journal::default(),
+            at_commit: TableChanges::default(),
             bag_changes: BagChanges::default(),
             moving: Moving::default(),
             arrivals: Arrivals::default(),
             captures: Captures::default(),
             cleared: Cleared::default(),
-            is_committing: false,
         };
         (store, Reader::new(records))
     }
@@ -98,15 +103,16 @@ impl Records {
 pub struct ConcurrentStore {
     records: Arc<Records>,
     writer: Writer<Record>,
-    batch: Batch,
-    edits: Edits,
+    /// `None` outside of a batch.
+    batch: Option<BatchKind>,
+    open: OpenKeyList,
+    journal: Journal,
+    at_commit: TableChanges,
     bag_changes: BagChanges,
     moving: Moving,
     arrivals: Arrivals,
     captures: Captures,
     cleared: Cleared,
-    /// True while the changes of a batch are stored.
-    is_committing: bool,
 }
 
 impl ConcurrentStore {
@@ -118,7 +124,7 @@ impl ConcurrentStore {
     /// Begins a capture of the table as it is now, in constant time. The capture fails once it
     /// holds `room` bytes of what writers have replaced.
     pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
-        assert!(!self.batch.is_open, "a capture holds whole batches");
+        assert!(self.batch.is_none(), "a capture holds whole batches");
         self.captures.begin(&self.records, grain, room)
     }
 
@@ -129,67 +135,6 @@ impl ConcurrentStore {
     /// something to free.
     pub fn free_removed(&mut self) {
         self.writer.free_removed();
-    }
-
-    /// Does [`Store::exchange`] outside of a direct transaction.
-    #[inline(never)]
-    fn exchange_without_journal(
-        &mut self,
-        key: &[u8],
-        takes: &mut Takes<'_>,
-        new: Option<EntryRef<'_>>,
-    ) {
-        match self.is_object(key) {
-            true => self.exchange_object(key, takes, new),
-            false => self.exchange_record(key, takes, new),
-        }
-    }
-
-    /// Does [`Store::exchange`], except for the index of a bag.
-    #[inline]
-    fn exchange_record(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let gone = &mut Gone::Chosen(takes);
-        let part = PartKey::parse(key);
-        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
-        self.arrivals.note(key, new.and_then(|entry| entry.value));
-        match part {
-            Some(part) => self.replace_part(key, part, gone, new),
-            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
-            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
-        }
-    }
-
-    /// Replaces the string of `key` with the result of `change`. The key keeps its collection.
-    fn change(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
-        let place = self.writer.place(key);
-        let entry = place.get();
-        let old = entry.as_deref().and_then(Record::string);
-        let collection = entry.as_deref().and_then(Record::collection);
-        let new = change(old);
-        let latest = |collection: &Record| collection.events().first().map(Standing::of_record);
-        let standing = collection.map(|collection| latest(collection).unwrap_or_default());
-        let before = KeyTotals::new(old, standing);
-        let after = KeyTotals::new(new.as_ref(), standing);
-        self.records.count_change(self.is_committing);
-        match Record::key_entry(new, collection.cloned()) {
-            Some(entry) => place.put(entry),
-            None => place.remove(),
-        }
-        self.account(key, before, after);
-        self.index_string(key, before.has_string(), after.has_string());
-        self.records.count_change(self.is_committing);
-    }
-
-    /// Updates the ordered index for a change of the string `key`. `was` and `is` are true if the
-    /// string has a value before and after the change.
-    #[inline]
-    fn index_string(&self, key: &[u8], was: bool, is: bool) {
-        // A range must not have to pass the grants and terms of all leases.
-        match self.records.index.as_ref().filter(|_| !key.starts_with(&LeaseId::RECORDS)) {
-            Some(index) if is && !was => index.insert(key),
-            Some(index) if was && !is => index.remove(key),
-            _ => {}
-        }
     }
 }
 
@@ -207,65 +152,58 @@ impl Default for ConcurrentStore {
     }
 }
 
-impl ConcurrentStore {
-    /// Updates the table's totals for a change of `key`. Does not read the map.
-    ///
-    /// Readers skip the lookup of a collection while the table counts none. So if the key gains a
-    /// collection record, call this function before the change, or any other change of its
-    /// transaction, becomes visible.
-    #[inline]
-    pub(crate) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
-        self.records.account(key, before, after);
-    }
-}
-
 impl Store for ConcurrentStore {
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        if self.edits.is_open && self.edited_versions(key, see) {
-            return;
-        }
-        if let Some(record) = self.batch.get(key) {
-            record.into_iter().flat_map(Record::events).for_each(|event| see(event.entry()));
-        } else if let Some(part) = PartKey::parse(key) {
-            self.with_collection(part.key, |found| collections::events(found, part, see));
-        } else if let Some(record) = self.writer.get(key).as_deref().and_then(Record::string) {
-            record.events().iter().for_each(|event| see(event.entry()));
+    fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        let Some(part) = PartKey::parse(record) else {
+            let mut see_all = |string: Option<&Record>| {
+                string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
+            };
+            return match self.opened(record) {
+                Some(open) => see_all(open.string.as_ref()),
+                None => see_all(self.writer.get(record).as_deref().and_then(Record::string)),
+            };
+        };
+        if let Some(open) = self.opened(part.key) {
+            open.collection.versions(part, see);
+        } else if let Some(found) = self.stored_collection(part.key) {
+            collections::events(&found, part, see);
         }
     }
 
     #[inline]
     fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        if self.edits.is_open {
-            return self.edit(key, takes, new);
-        }
-        self.exchange_without_journal(key, takes, new);
-    }
-
-    fn begin(&mut self) {
-        debug_assert!(!self.batch.is_open, "batches do not overlap");
-        self.batch.is_open = true;
+        self.edit(key, takes, new);
     }
 
     #[inline]
-    fn begin_edits(&mut self) -> bool {
-        self.try_begin_edits()
+    fn begin(&mut self, kind: BatchKind) {
+        debug_assert!(self.batch.is_none(), "batches do not overlap");
+        self.batch = Some(kind);
+    }
+
+    #[inline]
+    fn can_roll_back(&self) -> bool {
+        true
     }
 
     #[inline]
     fn savepoint(&self) -> usize {
-        self.journal_length()
+        self.journal.len()
     }
 
     fn roll_back(&mut self, savepoint: usize) {
-        self.undo_edits(savepoint);
+        debug_assert_eq!(self.batch, Some(BatchKind::Direct), "no other batch has a journal");
+        self.journal.undo(savepoint, &mut self.open, &mut self.cleared);
     }
 
+    #[inline]
     fn commit(&mut self) {
-        if self.edits.is_open {
-            return self.commit_edits();
-        }
-        self.prepare_bag_commit();
-        self.commit_batch();
+        self.commit_open_keys();
+    }
+
+    #[inline]
+    fn note_change(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.arrivals.note(key, value);
     }
 
     fn reindex_step(&mut self, most: usize) -> bool {
@@ -282,9 +220,7 @@ impl Store for ConcurrentStore {
             let Some(key) = collection(&run[0]) else {
                 return run.iter().map(|change| change.growth_as_record(self)).sum();
             };
-            let mut found = None;
-            self.with_collection(key, |record| found = Some(record.clone()));
-            let (certain, beside) = collections::growth(key, found, run);
+            let (certain, beside) = collections::growth(self.current_collection(key), run);
             structure(key, beside);
             certain
         };
@@ -303,8 +239,8 @@ impl Store for ConcurrentStore {
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
         let Some(part) = PartKey::parse(key) else { return false };
-        if let Some(open) = self.edited_collection(part.key) {
-            return open.is_cleared(part, entry);
+        if let Some(open) = self.opened(part.key) {
+            return open.collection.is_cleared(part, entry);
         }
         let found = self.stored_collection(part.key);
         found.as_deref().and_then(Slot::of).is_some_and(|slot| slot.is_cleared(part, entry))
@@ -342,7 +278,7 @@ impl Store for ConcurrentStore {
     }
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
-        let found = PartKey::parse(lifetime).and_then(|part| self.stored_collection(part.key));
+        let found = PartKey::parse(lifetime).and_then(|part| self.current_collection(part.key));
         found.is_some_and(|found| collections::hides_members(&found, time))
     }
 
@@ -356,9 +292,7 @@ impl Store for ConcurrentStore {
 
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
-        let found = self.stored_collection(key);
-        let noted = found.and_then(|entry| self.records.collections.note_expiry(&entry, time));
-        let Some(deadline) = noted else { return false };
+        let Some(deadline) = self.note_deadline(key, time) else { return false };
         // A string that has expired earlier only waits for the sweep.
         let last = Millis(deadline.0.saturating_sub(1));
         let mut is_alone = true;
@@ -387,27 +321,19 @@ impl Store for ConcurrentStore {
     }
 
     fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
-        let owners = owners.cloned().map(Arc::new);
-        if self.batch.is_open {
-            self.batch.owners = Some(owners);
-            if self.records.bag.is_some() {
-                self.bag_changes.note_owners(turned);
-            }
-            return;
+        self.at_commit.owners = Some(owners.cloned().map(Arc::new));
+        if self.records.bag.is_some() {
+            self.bag_changes.note_owners(turned);
         }
-        let bag = self.records.bag.as_ref().map(BagIndex::lock_for_change);
-        self.records.count_change(false);
-        self.records.lens.show_owners(owners);
-        self.records.count_change(false);
-        if let Some(mut bag) = bag {
-            bag.follow_owners(turned, &*self.records);
+        if self.batch.is_none() {
+            self.commit_open_keys();
         }
     }
 
     fn show_hidden_keys(&mut self, count: Option<usize>) {
         let count = count.unwrap_or(usize::MAX);
-        if self.batch.is_open {
-            self.batch.hidden_keys = Some(count);
+        if self.batch.is_some() {
+            self.at_commit.hidden_keys = Some(count);
         } else {
             self.records.hidden_keys.store(count, Ordering::Relaxed);
         }

@@ -1,35 +1,36 @@
-//! The state of a direct transaction in the store: its open keys, and its undo journal.
+//! The keys that the writer has opened since the last commit.
 //!
-//! `editing.rs` explains how they are used. A key that was only read is closed when the next one is
-//! opened, so only changed keys make their readers wait until the commit.
+//! One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
+//! changes the open keys, and `commit.rs` shows them to readers.
+//!
+//! A key that was only read is closed when the next one is opened, so only changed keys can make
+//! their readers wait until the commit.
 
-use crate::collections::{Bounds, OpenCollection};
-use crate::map::Writer;
+use crate::collections::OpenCollection;
 use crate::page::RowCursor;
 use crate::record::Record;
 use hashbrown::HashTable;
 use std::ops::Range;
-use tombolo_core::EntryRef;
-use tombolo_data::Arrivals;
 
 /// Number of open keys up to which a search compares them all, which is faster than an index.
 const UNINDEXED_KEYS: usize = 8;
 
-/// Number of items for which each list keeps its memory after a transaction.
-const KEPT_ITEMS: usize = 64;
+/// Number of items for which a list keeps its memory after a commit.
+pub(super) const KEPT_ITEMS: usize = 64;
 
-/// Bytes for which each buffer keeps its memory after a transaction.
-const KEPT_BYTES: usize = 16 << 10;
+/// Bytes for which a buffer keeps its memory after a commit.
+pub(super) const KEPT_BYTES: usize = 16 << 10;
 
-/// The state of a direct transaction. It is empty between two of them.
+/// The open keys, each with a number. The list is empty between two batches.
 #[derive(Default)]
-pub(super) struct Edits {
-    pub(super) is_open: bool,
+pub(super) struct OpenKeyList {
     /// The keys that were changed. The last one may have been read only.
     pub(super) keys: Vec<OpenKey>,
     /// The bytes of these keys.
     pub(super) key_bytes: Vec<u8>,
-    /// The numbers of the changed keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    /// The numbers of the keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    ///
+    /// Invariant: the index lacks no such key but `current`.
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
@@ -37,42 +38,18 @@ pub(super) struct Edits {
     ///
     /// Invariant: it lies in the collection of `current`, which was not edited since.
     pub(super) cursor: RowCursor,
-    pub(super) journal: Journal,
 }
 
+/// The content of a key, with the edits so far.
 pub(super) struct OpenKey {
+    /// The place of the key in [`OpenKeyList::key_bytes`].
     pub(super) bytes: Range<usize>,
     pub(super) hash: u64,
     pub(super) string: Option<Record>,
     pub(super) is_string_changed: bool,
     pub(super) collection: OpenCollection,
-}
-
-/// What it takes to undo the edits of a transaction, the oldest first.
-#[derive(Default)]
-pub(super) struct Journal {
-    pub(super) edits: Vec<Undo>,
-    /// The saved versions, each with the range of its value.
-    pub(super) versions: Vec<(EntryRef<'static>, Option<Range<usize>>)>,
-    /// The keys of the edited records, and the values.
-    pub(super) bytes: Vec<u8>,
-}
-
-/// The journal's entry for one edit.
-pub(super) struct Undo {
-    /// The number of the open key.
-    pub(super) key: usize,
-    /// The key of the record. It is empty for a string, which has that of the open key.
-    pub(super) record: Range<usize>,
-    pub(super) before: Before,
-    /// The new value, if the record has one and a client watches any key.
-    pub(super) arrived: Option<Range<usize>>,
-}
-
-pub(super) enum Before {
-    String(Option<Record>),
-    /// The versions of a collection's record, and the bounds of the collection if it was large.
-    Versions(Range<usize>, Option<Bounds>),
+    /// True once the commit has put a pending entry for this key into the map.
+    pub(super) is_pending: bool,
 }
 
 /// Appends `piece` to `bytes`, and returns its range there.
@@ -82,79 +59,58 @@ pub(super) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
     bytes.len() - piece.len()..bytes.len()
 }
 
-impl Journal {
-    /// Saves the value of `new` for [`Undo::arrived`], if a client watches any key.
+impl OpenKeyList {
+    /// Returns the number of `key`, if that is the key that was opened last.
     #[inline]
-    pub(super) fn save_arrival(
-        &mut self,
-        arrivals: &Arrivals,
-        new: Option<&EntryRef<'_>>,
-    ) -> Option<Range<usize>> {
-        let watched = new.filter(|_| !arrivals.is_empty())?;
-        Some(append(&mut self.bytes, watched.value?))
-    }
-}
-
-impl OpenKey {
-    #[inline]
-    fn is_changed(&self) -> bool {
-        self.is_string_changed || self.collection.is_edited()
-    }
-}
-
-impl Edits {
-    /// Returns the number of `key` among the open keys, and opens it if it is none of them.
-    #[inline]
-    pub(super) fn open(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
-        if self.keys.get(self.current).is_none_or(|open| self.key_bytes[open.bytes.clone()] != *key)
-        {
-            self.current = self.open_other(map, key);
-        }
-        self.current
+    pub(super) fn current(&self, key: &[u8]) -> Option<usize> {
+        let open = self.keys.get(self.current)?;
+        (self.key_bytes[open.bytes.clone()] == *key).then_some(self.current)
     }
 
+    /// Returns the number of `key`, if that is open and not the [current](Self::current) key.
     #[inline(never)]
-    fn open_other(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
-        self.cursor.clear();
-        let hash = map.hash(key);
-        if !self.keys.is_empty() {
-            self.close_unchanged();
-            if let Some(number) = self.find(hash, key) {
-                return number;
-            }
-        }
-        let bytes = append(&mut self.key_bytes, key);
-        let collection = OpenCollection::default();
-        self.keys.push(OpenKey { bytes, hash, string: None, is_string_changed: false, collection });
-        if let Some((open, entry)) = self.keys.last_mut().zip(map.get_hashed(hash, key)) {
-            open.string = entry.string().cloned();
-            entry.collection().into_iter().for_each(|collection| open.collection.open(collection));
-        }
-        self.keys.len() - 1
-    }
-
-    /// Finds a changed key. Adds the keys to the index that it lacks.
-    #[inline(never)]
-    fn find(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
-        let Edits { keys, key_bytes, index, .. } = self;
-        for number in UNINDEXED_KEYS + index.len()..keys.len() {
-            index.insert_unique(keys[number].hash, number, |other| keys[*other].hash);
-        }
+    pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        let OpenKeyList { keys, key_bytes, index, .. } = self;
         let is = |at: &usize| keys[*at].hash == hash && key_bytes[keys[*at].bytes.clone()] == *key;
         (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
     }
 
-    /// Returns the open key `key`, if there is one.
+    /// Leaves the current key, and makes `key` the current one if it is open. Returns its number
+    /// then. After `None`, the caller must [push](Self::push) the key.
     #[inline]
-    pub(super) fn get(&self, key: &[u8]) -> Option<&OpenKey> {
-        let is = |open: &&OpenKey| self.key_bytes[open.bytes.clone()] == *key;
-        self.keys.get(self.current).filter(is).or_else(|| self.keys.iter().find(is))
+    pub(super) fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
+        self.cursor.clear();
+        if self.keys.is_empty() {
+            return None;
+        }
+        self.close_unchanged();
+        let OpenKeyList { keys, index, .. } = self;
+        for number in UNINDEXED_KEYS + index.len()..keys.len() {
+            index.insert_unique(keys[number].hash, number, |other| keys[*other].hash);
+        }
+        self.find(hash, key).inspect(|number| self.current = *number)
+    }
+
+    /// Adds `key` without any content, as the current key. Returns its number.
+    #[inline]
+    pub(super) fn push(&mut self, hash: u64, key: &[u8]) -> usize {
+        self.current = self.keys.len();
+        self.keys.push(OpenKey {
+            bytes: append(&mut self.key_bytes, key),
+            hash,
+            string: None,
+            is_string_changed: false,
+            collection: OpenCollection::default(),
+            is_pending: false,
+        });
+        self.current
     }
 
     /// Gives the last key back to its readers, if it was only read.
     #[inline]
     pub(super) fn close_unchanged(&mut self) {
-        if self.keys.last().is_some_and(|last| !last.is_changed()) {
+        let is_changed = |open: &OpenKey| open.is_string_changed || open.collection.is_edited();
+        if self.keys.last().is_some_and(|last| !is_changed(last)) {
             self.close_last();
         }
     }
@@ -167,26 +123,19 @@ impl Edits {
         self.keys.truncate(self.keys.len() - 1);
     }
 
+    /// Forgets the keys after their commit.
     #[inline]
     pub(super) fn clear(&mut self) {
-        let Edits { keys, key_bytes, index, journal: Journal { edits, versions, bytes }, .. } =
-            self;
-        let is_large = edits.capacity().max(versions.capacity()) > KEPT_ITEMS
-            || keys.capacity() > KEPT_ITEMS
-            || key_bytes.capacity().max(bytes.capacity()) > KEPT_BYTES;
-        if is_large {
+        if self.keys.capacity() > KEPT_ITEMS || self.key_bytes.capacity() > KEPT_BYTES {
             return self.free_memory();
         }
-        keys.clear();
-        key_bytes.clear();
-        index.clear();
-        edits.clear();
-        versions.clear();
-        bytes.clear();
+        self.keys.clear();
+        self.key_bytes.clear();
+        self.index.clear();
     }
 
     #[cold]
     fn free_memory(&mut self) {
-        *self = Edits::default();
+        *self = OpenKeyList::default();
     }
 }

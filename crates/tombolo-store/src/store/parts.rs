@@ -1,104 +1,40 @@
-//! Changes of the records of collections.
+//! The core's questions about collections. The answers include the edits of an open batch.
 
-use super::{ConcurrentStore, KeyTotals};
-use crate::collections::{Changed, Collection, Standing};
+use super::ConcurrentStore;
+use crate::collections::{Collection, Standing};
 use crate::map::Ref;
-use crate::record::{Gone, Record};
-use tombolo_core::{EntryRef, Millis, Store};
+use crate::record::Record;
+use tombolo_core::{Millis, Store};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::{Announcement, Collection as _};
 
 impl ConcurrentStore {
-    /// Returns the entry of `key` in the map, if it has a collection. Ignores an open batch, and
-    /// does not wait for a busy entry.
+    /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
+    /// may be busy, and the caller must not read the collection.
     #[inline]
     pub(super) fn stored_collection(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
         self.writer.get(key).filter(|entry| entry.is_collection())
     }
 
-    /// Calls `look` with the record of the collection `key`, as an open batch has left it.
-    #[inline]
-    pub(super) fn with_collection(&self, key: &[u8], look: impl FnOnce(&Record)) {
-        match self.batch.draft(key) {
-            Some(draft) => _ = draft.map(look),
-            None => _ = self.stored_collection(key).as_deref().map(look),
+    /// Returns the record of the collection `key`, with the edits so far.
+    pub(super) fn current_collection(&self, key: &[u8]) -> Option<Record> {
+        match self.opened(key) {
+            Some(open) => open.collection.snapshot(),
+            None => self.stored_collection(key).as_deref().cloned(),
         }
     }
 
-    /// Does [`Store::exchange`](tombolo_core::Store::exchange) for the record `part`, whose key is
-    /// `key`.
-    #[inline]
-    pub(super) fn replace_part(
-        &mut self,
-        key: &[u8],
-        part: PartKey<'_>,
-        gone: &mut Gone<'_>,
-        new: Option<EntryRef<'_>>,
-    ) {
-        // A range shows only the keys that readers see, so a key may enter the index early.
-        let has_value = new.is_some_and(|new| new.value.is_some());
-        self.records.index.iter().filter(|_| has_value).for_each(|index| index.insert(key));
-        let may_leave = !has_value && self.records.index.is_some();
-        if self.batch.is_open {
-            self.batch.unlisted.extend(may_leave.then(|| key.into()));
-            return self.replace_part_in_batch(key, part, gone, new);
-        }
-        self.edit_and_commit(part, gone, new);
-        if may_leave {
-            self.unlist(key);
-        }
-    }
-
-    /// Updates the table's totals for a change of the large collection `key` within its slot.
-    #[inline]
-    pub(super) fn account_in_place(&self, key: &[u8], standings: [Standing; 2]) {
-        let entry = self.writer.get(key);
-        let string = entry.as_deref().and_then(Record::string);
-        let [before, after] = standings.map(|standing| KeyTotals::new(string, Some(standing)));
-        self.account(key, before, after);
-    }
-
-    /// Does what follows changes of the large collection `key` once its lock is released.
-    #[inline]
-    pub(super) fn end_change(&mut self, key: &[u8], Changed { copied, shrunk, .. }: Changed) {
-        if copied > 0 {
-            self.captures.pin(copied);
-        }
-        // Both records show the same, so readers may find either.
-        if let Some(small) = shrunk {
-            self.put_collection(key, |_| small);
-        }
-    }
-
-    /// Replaces the collection of `key` with the result of `change`, and updates the table's
-    /// totals. The key keeps its string.
-    #[inline]
-    pub(super) fn put_collection(
-        &mut self,
-        key: &[u8],
-        change: impl FnOnce(Option<&Record>) -> Option<Record>,
-    ) {
-        let place = self.writer.place(key);
-        let entry = place.get();
-        let string = entry.as_deref().and_then(Record::string);
-        let old = entry.as_deref().and_then(Record::collection);
-        let new = change(old);
-        // A pending change counts as its result.
-        let [before, after] = Standing::of([old, new.as_ref()].map(|it| it?.events().first()));
-        let before = KeyTotals::new(string, old.map(|_| before));
-        let after = KeyTotals::new(string, new.as_ref().map(|_| after));
-        // The table counts the collection for as long as readers can find it.
-        let stays = new.is_some();
-        if stays {
-            self.records.account(key, before, after);
-        }
-        match Record::key_entry(string.cloned(), new) {
-            Some(entry) => place.put(entry),
-            None => place.remove(),
-        }
-        if !stays {
-            self.account(key, before, after);
-        }
+    /// Does [`Store::note_expiry`] for the collection `key`, and returns the deadline that has
+    /// passed. That is the deadline which the table counts, whatever an open batch has written.
+    pub(super) fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
+        let entry = self.stored_collection(key)?;
+        let counted = match self.opened(key) {
+            Some(open) => open.collection.counted()?,
+            None => Standing::of_record(&entry),
+        };
+        let has_string = entry.string().is_some_and(Record::has_value);
+        let current = || Collection::at(self.current_collection(key)?, now);
+        self.records.collections.note_expiry(key, counted, has_string, now, current)
     }
 
     /// Does [`Store::announce_expiry`].
@@ -108,9 +44,7 @@ impl ConcurrentStore {
         records: &[&[u8]],
         time: Millis,
     ) -> Option<Vec<u8>> {
-        let mut hash = None;
-        self.with_collection(key, |record| hash = Collection::at(record.clone(), time));
-        let hash = hash?;
+        let hash = Collection::at(self.current_collection(key)?, time)?;
         let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
         if fields.peek().is_none() {
             return Some(Vec::new());
@@ -138,12 +72,5 @@ impl ConcurrentStore {
                 && !self.is_cleared(record, &entry);
         });
         counts.then(|| part.member_name())
-    }
-
-    /// Takes the record `key` of a collection out of the ordered index, if it has no value.
-    pub(super) fn unlist(&self, key: &[u8]) {
-        let mut has_value = false;
-        self.entries(key, &mut |entry| has_value |= entry.value.is_some());
-        self.records.index.iter().filter(|_| !has_value).for_each(|index| index.remove(key));
     }
 }

@@ -1,8 +1,7 @@
 //! The totals of a table: its bytes, its numbers of keys, and the deadlines of its collections.
 //!
-//! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. Whoever
-//! changes a key passes its totals from before and after the change to
-//! `ConcurrentStore::account`.
+//! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. The commit
+//! passes the totals from before and after the change of a key to `Records::account`.
 //!
 //! A key counts once, whatever its entry holds. For example, after `SET hits 10` and `INCR hits`,
 //! the key counts as a string. If the string is then removed, the key counts as a collection.
@@ -63,16 +62,10 @@ impl KeyTotals {
     pub(crate) fn has_string(&self) -> bool {
         self.shape.has_string
     }
-
-    /// Returns true if the key has a collection record.
-    #[inline]
-    pub(crate) fn has_collection(&self) -> bool {
-        self.shape.collection.is_some()
-    }
 }
 
 impl Records {
-    /// Does `ConcurrentStore::account`, for a caller that has borrowed the map's writer.
+    /// Updates the table's totals for a change of `key`. Does not read the map.
     #[inline(always)]
     pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
         adjust(&self.bytes, before.bytes, after.bytes);

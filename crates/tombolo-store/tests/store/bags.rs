@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
 use tombolo_data::{BagSnapshot, Objects, Records as _};
 use tombolo_store::{Order, Reader, Records, Shown, View};
 
@@ -43,7 +43,7 @@ fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
         });
         let mut first = 0;
         for end in ends {
-            store.begin();
+            store.begin(BatchKind::of((end - first) as usize));
             (first..end)
                 .for_each(|it| store.replace(&record(it), &[], Some(event(1, it + 1, b""))));
             store.commit();

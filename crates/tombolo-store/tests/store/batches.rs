@@ -2,8 +2,10 @@
 
 use crate::common::{NOW, Writer, beside, read};
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::{Store, VisibleOwners};
-use tombolo_store::{Order, Reader};
+use tombolo_core::{BatchKind, Store, VisibleOwners};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+use tombolo_data::{OpenKeys, Records};
+use tombolo_store::{Grain, Order, Reader};
 
 const KEYS: [&[u8]; 5] = [b"a", b"b", b"c", b"a key that is too long to lie in the entry", b"z"];
 
@@ -30,13 +32,13 @@ fn in_order(reader: &Reader) -> Vec<Vec<u8>> {
 fn the_visible_owners_change_with_the_commit() {
     let (mut writer, reader) = Writer::open(Order::Ordered);
     writer.put(b"a", b"old");
-    let version = tombolo_data::Records::version(&reader);
-    writer.store.begin();
+    let version = Records::version(&reader);
+    writer.store.begin(BatchKind::Short);
     writer.store.show_owners(Some(&VisibleOwners::default()), &[]);
     assert!(read(&reader, b"a").is_some());
     writer.store.commit();
     assert!(read(&reader, b"a").is_none());
-    assert_ne!(tombolo_data::Records::version(&reader), version);
+    assert_ne!(Records::version(&reader), version);
 }
 
 #[test]
@@ -44,7 +46,7 @@ fn a_batch_is_invisible_before_its_commit() {
     let (mut writer, reader) = Writer::open(Order::Ordered);
     writer.put(b"a", b"old");
     writer.put(b"b", b"old");
-    writer.store.begin();
+    writer.store.begin(BatchKind::Short);
     writer.put(b"a", b"new");
     writer.remove(b"b");
     writer.put(b"c", b"new");
@@ -72,7 +74,7 @@ fn a_batch_is_invisible_before_its_commit() {
 fn a_reader_of_a_committed_record_never_sees_an_older_one_beside_it() {
     let (mut writer, reader) = Writer::open(Order::Hashed);
     let mut write = |round: u64| {
-        writer.store.begin();
+        writer.store.begin(BatchKind::Short);
         for key in KEYS {
             writer.put(key, &round.to_be_bytes());
         }
@@ -97,7 +99,7 @@ fn keys_added_and_removed_in_a_batch_change_together_in_ranges_too() {
     // one.
     let key = |round: u64| [b"k", &round.to_be_bytes()[..]].concat();
     let mut write = |round: u64| {
-        writer.store.begin();
+        writer.store.begin(BatchKind::Short);
         writer.put(b"last", &round.to_be_bytes());
         writer.put(&key(round), b"");
         if round > 0 {
@@ -119,7 +121,7 @@ fn keys_added_and_removed_in_a_batch_change_together_in_ranges_too() {
 fn a_key_that_stays_through_batches_is_never_missed() {
     let (mut writer, reader) = Writer::open(Order::Ordered);
     let mut write = |round: u64| {
-        writer.store.begin();
+        writer.store.begin(BatchKind::Short);
         writer.put(b"stays", &round.to_be_bytes());
         writer.remove(b"goes");
         writer.put(b"goes", b"and comes back in the same batch");
@@ -130,4 +132,105 @@ fn a_key_that_stays_through_batches_is_never_missed() {
         assert!(read(&reader, b"stays").is_some() && read(&reader, b"goes").is_some());
         assert_eq!(in_order(&reader), [&b"goes"[..], b"stays"]);
     });
+}
+
+/// Numbers of fields that make a small hash and a large one.
+const SIZES: [usize; 2] = [2, 600];
+
+fn field(key: &[u8], name: usize) -> Vec<u8> {
+    PartKey::member(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
+}
+
+fn put_fields(writer: &mut Writer, key: &[u8], count: usize) {
+    let value = CollectionType::Hash.stored(1, b"value");
+    (0..count).for_each(|name| writer.put(&field(key, name), &value));
+}
+
+fn count(reader: &Reader, key: &[u8]) -> usize {
+    reader.collection(key, NOW).map_or(0, |hash| hash.count())
+}
+
+/// The reader is on the writer's thread, so it would wait for ever if it waited at all.
+#[test]
+fn readers_do_not_wait_for_the_collections_of_a_long_batch() {
+    for size in SIZES {
+        let (mut writer, reader) = Writer::open(Order::Hashed);
+        put_fields(&mut writer, b"grows", size);
+        put_fields(&mut writer, b"goes", size);
+        writer.store.begin(BatchKind::Long);
+        put_fields(&mut writer, b"grows", size + 1);
+        (0..size).for_each(|name| writer.remove(&field(b"goes", name)));
+        assert_eq!([count(&reader, b"grows"), count(&reader, b"goes")], [size, size]);
+        writer.store.commit();
+        assert_eq!([count(&reader, b"grows"), count(&reader, b"goes")], [size + 1, 0]);
+    }
+}
+
+#[test]
+fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
+    let kinds = [BatchKind::Short, BatchKind::Long, BatchKind::Direct];
+    for (size, kind) in SIZES.into_iter().flat_map(|size| kinds.map(|kind| (size, kind))) {
+        let (mut writer, _) = Writer::open(Order::Hashed);
+        // More keys than a search compares one by one.
+        let keys: Vec<_> = (0..20_u8).map(|number| [number]).collect();
+        put_fields(&mut writer, &keys[0], size);
+        let lifetime = PartKey::lifetime(&keys[0]).to_bytes();
+        let expiring = Lifetime { deadline: NOW, ..Lifetime::default() };
+        writer.put(&lifetime, &expiring.to_bytes());
+        writer.store.begin(kind);
+        (0..size).for_each(|name| writer.remove(&field(&keys[0], name)));
+        keys[1..].iter().for_each(|key| put_fields(&mut writer, key, 1));
+        assert!(!writer.store.hides_members(&lifetime, NOW));
+        assert!(writer.store.note_expiry(&lifetime, NOW), "the hash had fields at its deadline");
+        let mut records = 0;
+        writer.store.walk_all(&mut |_, _| records += 1);
+        assert_eq!(records, keys.len());
+        for key in &keys[1..] {
+            assert_eq!(writer.store.open_collection(key, NOW).map(|hash| hash.count()), Some(1));
+        }
+        writer.store.commit();
+    }
+}
+
+#[test]
+fn a_key_that_a_batch_turns_from_a_string_into_a_hash_is_never_missing() {
+    for (size, kind) in SIZES.into_iter().zip([BatchKind::Long, BatchKind::Short]) {
+        let (mut writer, reader) = Writer::open(Order::Hashed);
+        let mut write = |round: u64| {
+            writer.store.begin(kind);
+            writer.put(b"other", b"");
+            if round.is_multiple_of(2) {
+                writer.put(b"key", b"text");
+                (0..size).for_each(|name| writer.remove(&field(b"key", name)));
+            } else {
+                writer.remove(b"key");
+                put_fields(&mut writer, b"key", size);
+            }
+            writer.store.commit();
+        };
+        write(0);
+        beside(write, || {
+            reader.key(b"key", NOW, &mut |string, hash| {
+                let fields = hash.map_or(0, |hash| hash.count());
+                assert_eq!(fields, if string.is_some() { 0 } else { size });
+            });
+        });
+    }
+}
+
+#[test]
+fn a_rollback_leaves_a_capture_and_the_ordered_index_as_they_were() {
+    let (mut writer, reader) = Writer::open(Order::Ordered);
+    writer.put(b"a", b"old");
+    put_fields(&mut writer, b"hash", 1);
+    let before = in_order(&reader);
+    let capture = writer.store.capture(Grain::Keys, usize::MAX);
+    writer.store.begin(BatchKind::Direct);
+    writer.remove(b"a");
+    writer.remove(&field(b"hash", 0));
+    writer.put(b"b", b"new");
+    assert_eq!(capture.map(Result::unwrap).count(), 2, "a capture does not wait for open keys");
+    writer.store.roll_back(0);
+    writer.store.commit();
+    assert_eq!(in_order(&reader), before);
 }

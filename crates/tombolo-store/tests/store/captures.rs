@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{EntryRef, Incarnation, Store, VisibleOwners};
+use tombolo_core::{BatchKind, EntryRef, Incarnation, Store, VisibleOwners};
 use tombolo_data::encoding::{Objects, PartKey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
@@ -71,7 +71,7 @@ proptest! {
                 open.push((begin(&mut writer, *grain, usize::MAX), Content::new(), model.clone()));
             }
             if writes.len() > 1 {
-                writer.store.begin();
+                writer.store.begin([BatchKind::Short, BatchKind::Long, BatchKind::Direct][number % 3]);
             }
             for (key, length) in writes {
                 if let Some(length) = length {

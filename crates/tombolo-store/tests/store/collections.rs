@@ -2,7 +2,9 @@
 
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
-use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store};
+use tombolo_core::{
+    BatchKind, Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store,
+};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 use tombolo_data::{Collection, Records};
 use tombolo_store::{Order, Reader, visits};
@@ -185,7 +187,7 @@ fn members_change_together_with_the_other_keys_of_a_batch() {
     let mut write = |round: u64| {
         let value = round.to_be_bytes();
         let stored = CollectionType::Hash.stored(1, &value);
-        writer.store.begin();
+        writer.store.begin([BatchKind::Short, BatchKind::Long][round as usize % 2]);
         writer.put(&field(b"one", b"a"), &stored);
         writer.put(b"string", &value);
         writer.put(&field(b"other", b"a"), &stored);

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
+    BTreeStore, BatchKind, Cursor, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
 };
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, Order, Records, SHARDS};
@@ -34,8 +34,8 @@ impl Store for OrderedStore {
         self.0.exchange(key, takes, new);
     }
 
-    fn begin(&mut self) {
-        self.0.begin();
+    fn begin(&mut self, kind: BatchKind) {
+        self.0.begin(kind);
     }
 
     fn commit(&mut self) {
@@ -279,7 +279,7 @@ fn an_open_batch_returns_its_own_changes<S: Store + Default>() {
     let mut store = S::default();
     put(&mut store, b"a", &[], &value_of(dot(1, 1)));
     put(&mut store, b"b", &[], &value_of(dot(1, 2)));
-    store.begin();
+    store.begin(BatchKind::Short);
     put(&mut store, b"a", &[dot(1, 1)], &value_of(dot(1, 3)));
     put(&mut store, b"a", &[], &value_of(dot(2, 1)));
     store.replace(b"b", &[dot(1, 2)], None);
@@ -358,8 +358,8 @@ proptest! {
         let mut open = false;
         for step in &history {
             if step.turns {
-                let turn = if open { Store::commit } else { Store::begin };
-                turn(&mut concurrent);
+                let kind = [BatchKind::Short, BatchKind::Long, BatchKind::Direct][given.len() % 3];
+                if open { concurrent.commit() } else { concurrent.begin(kind) }
                 open = !open;
             }
             let key = key_of(step.key);

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Writer, read};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use tombolo_core::{Cursor, Store};
+use tombolo_core::{BatchKind, Cursor, Store};
 use tombolo_data::Records;
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::time::ClockOffset;
@@ -34,11 +34,12 @@ fn parts(reader: &Reader, key: &[u8]) -> (Option<Vec<u8>>, usize) {
 
 #[test]
 fn a_key_with_both_parts_counts_once_and_each_part_changes_by_itself() {
-    for (size, in_batch) in SIZES.into_iter().flat_map(|size| [(size, false), (size, true)]) {
+    let batches = [None, Some(BatchKind::Short), Some(BatchKind::Long)];
+    for (size, batch) in SIZES.into_iter().flat_map(|size| batches.map(|batch| (size, batch))) {
         let (mut writer, reader) = Writer::open(Order::Hashed);
         let mut change = |change: &dyn Fn(&mut Writer)| {
-            if in_batch {
-                writer.store.begin();
+            if let Some(kind) = batch {
+                writer.store.begin(kind);
             }
             change(&mut writer);
             writer.store.commit();

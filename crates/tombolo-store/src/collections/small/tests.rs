@@ -1,6 +1,7 @@
 use super::*;
 use crate::collections::{Collection, Slot};
 use proptest::prelude::*;
+use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Mark, Original, Stamp};
 use tombolo_data::Collection as _;
 use tombolo_data::Part;
@@ -74,6 +75,14 @@ fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug
     Some((found.of(), found.count(), found.lifetime(), found.fingerprint(), shown, remains, values))
 }
 
+/// Edits a large collection in its slot, and leaves it large however few rows it has.
+fn edit_large(record: &Record, part: PartKey<'_>, gone: &mut Gone<'_>, new: Option<EntryRef<'_>>) {
+    let slot = Slot::of(record).unwrap();
+    let (mut large, counted) = slot.take();
+    Arc::make_mut(&mut large).replace(part, gone, new.as_slice(), &mut Cleared::default());
+    slot.put_back(large, counted);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -89,15 +98,11 @@ proptest! {
             let part = PartKey { role, key: b"key", name: &name };
             let new = new.as_ref().map(Entry::as_ref);
             let gone = || if write.keeps_siblings { Gone::These(&[]) } else { Gone::ALL };
-            let mut changing = Slot::of(&large).unwrap().change();
-            changing.replace(part, &mut gone(), new.as_slice(), &mut Cleared::default());
-            drop(changing);
+            edit_large(&large, part, &mut gone(), new);
             let mut gone = gone();
             if edit(&mut record, part, &mut gone, new).is_err() {
                 let copy = Slot::copy(b"key", record.as_ref());
-                let mut changing = Slot::of(&copy).unwrap().change();
-                changing.replace(part, &mut gone, new.as_slice(), &mut Cleared::default());
-                drop(changing);
+                edit_large(&copy, part, &mut gone, new);
                 prop_assert_eq!(reading(&copy, time), reading(&large, time));
                 break;
             }

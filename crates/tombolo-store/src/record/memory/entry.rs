@@ -17,16 +17,14 @@
 //! stored another one. A record that was replaced stays busy for ever, so nobody sees the
 //! unfinished edits in it.
 //!
-//! The same mark makes the keys of one transaction visible together: the writer stores all new
-//! entries as busy, and only then clears their marks.
-//!
 //! Invariant: of a collection in the map, readers use only the key, the level of use and the string
 //! until `try_share` has succeeded. These never change in place.
 
 use super::{BUSY, COLLECTION, Extra, Header, REFERENCES, Record, STRING, USE, string_at};
 use crate::record::Rare;
 use std::mem;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 impl Record {
     /// Creates the record of a collection whose content is not in its value: a large collection,
@@ -34,6 +32,31 @@ impl Record {
     pub(crate) fn rare_collection(key: &[u8], rare: Rare) -> Record {
         let rare = Some(Box::into_raw(Box::new(rare)));
         Record::allocate(Header::empty(), Extra::Collection { rare, string: None }, key, 0, |_| ())
+    }
+
+    /// Creates an entry that shows `before` to readers until `is_committed` is set, and then
+    /// `after`.
+    pub(crate) fn pending(
+        key: &[u8],
+        before: Option<Record>,
+        after: Option<Record>,
+        is_committed: &Arc<AtomicBool>,
+    ) -> Record {
+        // A scan of collections passes over the entries that are not marked as one.
+        let has_collection = before.iter().chain(&after).any(Record::is_collection);
+        let rare = Rare::pending(before, after, is_committed);
+        if has_collection { Record::rare_collection(key, rare) } else { Record::rare(key, rare) }
+    }
+
+    /// Returns the entry that takes the place of a pending one, which shows `self`.
+    ///
+    /// The pending entry owns `self` until its readers have left. A small collection is copied,
+    /// because it could not be [lent](Record::lend) meanwhile, and each commit would renew that.
+    pub(crate) fn for_map(&self) -> Record {
+        if self.is_collection() && self.as_rare().is_none() {
+            return self.copy_of_collection(self.string().cloned());
+        }
+        self.clone()
     }
 
     /// Returns the entry of a key with this string and this collection, or `None` without both.
@@ -135,22 +158,5 @@ impl Record {
         // Nobody else can change the references of a lent record. A concurrent use may get lost.
         self.header().count.store(count - 1 - BUSY, Ordering::Release);
         mem::forget(self);
-    }
-
-    /// Marks a new entry as busy, before it is stored in the map.
-    pub(crate) fn into_busy(self) -> Record {
-        // Another owner of a busy collection would take it for a loan, and edit it in place.
-        let entry = if self.is_collection() && self.is_shared() {
-            self.copy_of_collection(self.string().cloned())
-        } else {
-            self
-        };
-        entry.header().count.fetch_or(BUSY, Ordering::Relaxed);
-        entry
-    }
-
-    /// Clears the mark of [`Record::into_busy`].
-    pub(crate) fn clear_busy(&self) {
-        self.header().count.fetch_and(!BUSY, Ordering::Release);
     }
 }

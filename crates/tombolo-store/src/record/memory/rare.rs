@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) enum Rare {
     /// Siblings. Each record has one event.
     Siblings(Box<[Record]>),
-    /// A change that belongs to a batch.
+    /// The entry of a key during the commit of several keys. Readers get one of its two entries.
     Pending(Pending),
     /// No event, but an object that belongs to the key: a large collection.
     Attached(Arc<dyn Attachment>),
@@ -23,11 +23,11 @@ pub(crate) trait Attachment: Any + Send + Sync {
     fn bytes(&self) -> usize;
 }
 
-/// The content of a key before and after a batch. Neither of the two is pending itself.
+/// The entries of a key before and after a batch. Neither of the two is pending itself.
 #[derive(Clone)]
 pub(crate) struct Pending {
-    pub(in crate::record) before: Option<Record>,
-    pub(in crate::record) after: Option<Record>,
+    before: Option<Record>,
+    after: Option<Record>,
     /// True once the batch is committed. All keys of a batch share this flag.
     committed: Arc<AtomicBool>,
 }
@@ -55,8 +55,12 @@ impl Rare {
     pub(in crate::record) fn owned_bytes(&self) -> usize {
         match self {
             Rare::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
-            // `after` does not count, because it takes the place of the pending record in the map.
-            Rare::Pending(pending) => pending.before.as_ref().map_or(0, Record::owned_bytes),
+            // The map gets what `after` owns, but perhaps a copy of the record itself.
+            Rare::Pending(Pending { before, after, .. }) => {
+                let collection = after.as_ref().and_then(Record::collection);
+                before.as_ref().map_or(0, Record::owned_bytes)
+                    + collection.map_or(0, Record::length)
+            }
             Rare::Attached(attachment) => attachment.bytes(),
         }
     }

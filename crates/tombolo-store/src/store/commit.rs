@@ -1,0 +1,225 @@
+//! The commit: shows the edits of the open keys to readers, and updates the table's totals.
+//!
+//! One key needs one step: the map gets its new entry, or its collection stops being busy.
+//!
+//! Several keys must change together, although the map changes one slot at a time. Suppose that a
+//! batch sets the string `s`, and edits the hash `h` in place:
+//!
+//! 1. The map gets a *pending* entry for `s`. That has the old entry, the new one, and a flag which
+//!    tells readers which of them to take. `h` needs no such entry, because its readers wait.
+//! 2. One atomic store sets the flag, which all pending entries share. Then `h` is released.
+//! 3. The new entry of `s` replaces the pending one.
+//!
+//! Invariant: a reader that has seen one change of a batch sees all of them from then on. No reader
+//! waits for a key that has only a string, or whose collection was edited in a clone.
+
+use super::ConcurrentStore;
+use super::totals::KeyTotals;
+use crate::collections::{Closed, adjust};
+use crate::map::{Keyed, Place};
+use crate::record::Record;
+use crate::records::Records;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tombolo_core::{BatchKind, Store, VisibleOwners};
+
+/// The changes of a batch that belong to no key, and wait for the commit.
+#[derive(Default)]
+pub(super) struct TableChanges {
+    /// The visible owners, if the batch changes them.
+    pub(super) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The value of `Records::hidden_keys`, if the batch changes it.
+    pub(super) hidden_keys: Option<usize>,
+    /// The records that may have to leave the ordered index.
+    pub(super) unlisted: Vec<Box<[u8]>>,
+}
+
+/// An open key after its last edit.
+struct ClosedKey {
+    number: usize,
+    collection: Closed,
+    /// `Some` if the map must get another entry for the key, or must lose the one that it has.
+    entry: Option<Option<Record>>,
+}
+
+impl Records {
+    /// Replaces the entry of a key that has no collection by `string`. Returns whether the key has
+    /// a value, before and after.
+    #[inline(always)]
+    pub(super) fn publish_string(
+        &self,
+        place: Place<'_, Record>,
+        key: &[u8],
+        string: Option<Record>,
+    ) -> [bool; 2] {
+        let before = KeyTotals::new(place.get().as_deref(), None);
+        let after = KeyTotals::new(string.as_ref(), None);
+        self.count_change();
+        place.set(string);
+        self.account(key, before, after);
+        self.count_change();
+        [before.has_string(), after.has_string()]
+    }
+}
+
+impl ConcurrentStore {
+    /// Does [`Store::commit`].
+    pub(super) fn commit_open_keys(&mut self) {
+        self.open.close_unchanged();
+        if self.open.keys.len() > 1 || self.at_commit.owners.is_some() {
+            self.publish_together();
+        } else {
+            self.with_bag_index(ConcurrentStore::publish_one);
+        }
+        self.batch = None;
+        self.open.clear();
+        self.journal.clear();
+        if let Some(count) = self.at_commit.hidden_keys.take() {
+            self.records.hidden_keys.store(count, Ordering::Relaxed);
+        }
+        if !self.at_commit.unlisted.is_empty() {
+            self.unlist();
+        }
+    }
+
+    /// Takes those of the edited records out of the ordered index that have no value.
+    #[cold]
+    fn unlist(&mut self) {
+        for record in mem::take(&mut self.at_commit.unlisted) {
+            let mut has_value = false;
+            self.entries(&record, &mut |entry| has_value |= entry.value.is_some());
+            if let Some(index) = self.records.index.as_ref().filter(|_| !has_value) {
+                index.remove(&record);
+            }
+        }
+    }
+
+    /// Shows the change of the only open key, if there is one.
+    #[inline(always)]
+    fn publish_one(&mut self) {
+        let Some(open) = self.open.keys.first_mut() else { return };
+        if open.collection.is_absent() {
+            let key = &self.open.key_bytes[open.bytes.clone()];
+            let place = self.writer.place_hashed(open.hash, key);
+            self.records.publish_string(place, key, open.string.take());
+        } else if !open.is_string_changed
+            && let Some([before, after]) = open.collection.accept_resizing()
+        {
+            self.records.count_change();
+            adjust(&self.records.bytes, before, after);
+            open.collection.release_unchanged();
+            self.records.count_change();
+        } else {
+            self.publish_entry();
+        }
+    }
+
+    /// Does [`ConcurrentStore::publish_one`] for any change of the key.
+    #[inline(never)]
+    fn publish_entry(&mut self) {
+        self.records.count_change();
+        self.records.collections.begin_commit();
+        let closed = self.close_key(0);
+        self.release_key(closed);
+        self.records.collections.end_commit();
+        self.records.count_change();
+    }
+
+    /// Shows the changes of several keys, and those of the visible owners, at once.
+    #[inline(never)]
+    fn publish_together(&mut self) {
+        self.prepare_bag_commit();
+        // A read of several keys is repeated if it overlaps with a commit, at last under the
+        // table's lock. Only a direct transaction is short enough to include its totals in that.
+        let is_direct = self.batch == Some(BatchKind::Direct);
+        if is_direct {
+            self.records.count_commit();
+        }
+        self.records.collections.begin_commit();
+        let mut is_committed = None;
+        let mut busy_keys = Vec::new();
+        for number in 0..self.open.keys.len() {
+            let mut closed = self.close_key(number);
+            self.store_pending(&mut closed, &mut is_committed);
+            if closed.entry.is_some() || closed.collection.is_lent() {
+                busy_keys.push(closed);
+            } else {
+                self.release_key(closed);
+            }
+        }
+        self.with_bag_index(|store| {
+            if !is_direct {
+                store.records.count_commit();
+            }
+            if let Some(owners) = store.at_commit.owners.take() {
+                store.records.lens.show_owners(owners);
+            }
+            is_committed.inspect(|flag| flag.store(true, Ordering::Release));
+            busy_keys.into_iter().for_each(|closed| store.release_key(closed));
+            store.records.count_commit();
+        });
+        for open in self.open.keys.iter().filter(|open| open.is_pending) {
+            let key = &self.open.key_bytes[open.bytes.clone()];
+            let place = self.writer.place_hashed(open.hash, key);
+            let entry = place.get().and_then(|pending| pending.shown().map(Record::for_map));
+            place.set(entry);
+        }
+        self.records.collections.end_commit();
+    }
+
+    /// Moves the new entry of a key into the map as a pending one, unless the key's readers wait.
+    #[inline]
+    fn store_pending(&mut self, closed: &mut ClosedKey, flag: &mut Option<Arc<AtomicBool>>) {
+        if closed.entry.is_none() {
+            return;
+        }
+        let open = &mut self.open.keys[closed.number];
+        let key = &self.open.key_bytes[open.bytes.clone()];
+        let place = self.writer.place_hashed(open.hash, key);
+        let before = place.get();
+        if before.as_deref().is_some_and(Record::is_busy) {
+            return;
+        }
+        let before = before.as_deref().cloned();
+        let after = closed.entry.take().flatten();
+        open.is_pending = before.is_some() || after.is_some();
+        if open.is_pending {
+            place.put(Record::pending(key, before, after, flag.get_or_insert_default()));
+        }
+    }
+
+    /// Ends the edits of an open key, and counts them in the table's totals.
+    #[inline(always)]
+    fn close_key(&mut self, number: usize) -> ClosedKey {
+        let open = &mut self.open.keys[number];
+        let key = &self.open.key_bytes[open.bytes.clone()];
+        let mut collection = open.collection.close();
+        let [old_standing, new_standing] = collection.standings;
+        let after = KeyTotals::new(open.string.as_ref(), new_standing);
+        let (before, replacement) = if open.is_string_changed {
+            let old = self.writer.get_hashed(open.hash, key);
+            let before = KeyTotals::new(old.as_deref().and_then(Record::string), old_standing);
+            (before, Some(collection.take_record()))
+        } else {
+            (KeyTotals::new(open.string.as_ref(), old_standing), collection.replacement.take())
+        };
+        self.records.account(key, before, after);
+        let entry = replacement.map(|record| Record::key_entry(open.string.take(), record));
+        ClosedKey { number, collection, entry }
+    }
+
+    /// Gives the map the key's new entry if it has one, and lets the key's readers go on.
+    #[inline(always)]
+    fn release_key(&mut self, ClosedKey { number, collection, entry }: ClosedKey) {
+        if let Some(entry) = entry {
+            let open = &self.open.keys[number];
+            let key = &self.open.key_bytes[open.bytes.clone()];
+            self.writer.place_hashed(open.hash, key).set(entry);
+        }
+        let copied = collection.release();
+        if copied > 0 {
+            self.captures.pin(copied);
+        }
+    }
+}
