@@ -218,16 +218,19 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let sized = all.clone().map(|(record, _, change)| (record, change));
         self.make_room(sized, &|key| changes.has_key(key))?;
         let pieces = announced.as_deref().map_or(0, |it| announcements::pieces(it).count());
-        let late = self.late_keys(changes, pieces, began, now);
+        let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
+        let last = Stamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
+        let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
         let in_time = all.filter_map(|(record, kind, change)| match &late {
-            Some(late) => Some((record, late.amend(record, kind, change, me)?)),
-            None => Some((record, change)),
+            Some(Some(late)) => Some((record, late.amend(record, kind, change, me)?)),
+            _ => Some((record, change)),
         });
-        let is_atomic = changes.len() + pieces > 1 || changes.collections().len() > 0;
+        let times = [began, now];
+        let is_batch = writes > 1 || changes.collections().len() > 0;
         Ok(match announced {
-            None => self.replay([began, now], in_time, is_atomic, request),
+            None => self.replay(times, in_time, is_batch.then_some(writes), request),
             Some(all) => {
-                self.replay([began, now], announcements::around(all, in_time), true, request)
+                self.replay(times, announcements::around(all, in_time), Some(writes), request)
             }
         })
     }
@@ -240,28 +243,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         request.map_or(self.table.me(), |request| request.id.origin)
     }
 
-    /// Returns the changed collections that expire between the time when their transaction `began`
-    /// and its last write. The replay begins at `now`, with `pieces` announcements.
-    fn late_keys<'c>(
-        &self,
-        changes: &'c ChangeList,
-        pieces: usize,
-        began: Millis,
-        now: Millis,
-    ) -> Option<LateKeys<'c>> {
-        if changes.collections().len() == 0 {
-            return None;
-        }
-        // Such a range tombstone may turn into a delete of each element.
-        let is_wide = |part: &PartKey<'_>| {
+    /// Returns the number of deletes that the replay may write in place of range tombstones, for a
+    /// transaction that `began` at that time.
+    fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
+        let is_too_wide = |part: &PartKey<'_>| {
             part.role == Role::Cleared && table_writer::reaches_unseen_writes(self.table, *part)
         };
-        let wide = changes.records().filter_map(PartKey::parse).filter(is_wide);
-        let deleted = wide.filter_map(|part| self.records.collection(part.key, began));
-        let deletes: usize = deleted.map(|found| found.entries().count()).sum();
-        let later_writes = (changes.len() + pieces + deletes - 1) as u64;
-        let last = Stamp(self.next_stamp(now).0.saturating_add(later_writes)).millis();
-        (last > began).then(|| LateKeys::find(changes, self.records, began, last))?
+        let tombstones = changes.records().filter_map(PartKey::parse).filter(is_too_wide);
+        let deleted = tombstones.filter_map(|part| self.records.collection(part.key, began));
+        deleted.map(|found| found.entries().count()).sum()
     }
 
     /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
@@ -305,7 +295,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
         let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
         let prepared = self.prepare(strings);
-        Ok(prepared.map(|()| self.replay([self.now; 2], changes, false, None)))
+        Ok(prepared.map(|()| self.replay([self.now; 2], changes, None, None)))
     }
 
     /// Makes room for strings that [`Writer::put`] is about to write.
@@ -326,22 +316,22 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Writes the changes of a transaction that `began` at that time, with timestamps from `now` on,
     /// and sends their ops. Returns the sequence number of the last write.
     ///
-    /// Unless the replay `is_atomic`, readers see each change at once. It must then have only
-    /// strings, and at most one if it executes a `request`.
+    /// With `batch`, which is about the number of writes, readers see all changes together. Without
+    /// it they see each at once. The changes must then be strings, and only one for a `request`.
     #[inline]
     fn replay<'c>(
         &mut self,
         [began, now]: [Millis; 2],
         changes: impl Changes<'c>,
-        is_atomic: bool,
+        batch: Option<usize>,
         request: Option<Answered<'_>>,
     ) -> Option<u64> {
         assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
         let before = self.table.last_written();
         let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, buffers, cleaner, recent, evictor, .. } = keyspace;
-        if is_atomic {
-            table.begin_batch();
+        if let Some(writes) = batch {
+            table.begin_batch(writes);
         }
         let ops = OpSender::new(*outbox, rules, recent, evictor, request);
         let mut writer = TableWriter::new(table, buffers, began, Replay { now, ops });
@@ -354,10 +344,10 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
         let finished = writer.finish(&mut |key, found| cleaner.note(key, found, began));
         finished.expect("a final write cannot fail");
-        if is_atomic {
-            table.commit_batch();
+        if batch.is_some() {
+            table.commit_direct(|_| ());
         }
-        self.end_commit(before, is_atomic, request)
+        self.end_commit(before, batch.is_some(), request)
     }
 
     /// Ends a commit whose writes follow the sequence number `before`: remembers the `request` that

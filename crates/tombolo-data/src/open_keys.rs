@@ -8,8 +8,7 @@ use crate::encoding::CollectionType;
 use crate::records::{Collection, Member};
 use tombolo_core::{EntryRef, Millis, Store};
 
-/// A store whose keys a direct transaction can read between [`Store::begin_edits`] and
-/// [`Store::commit`].
+/// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
 pub trait OpenKeys: Store {
     /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
     /// commit. Asking for the same key again needs no lookup.
@@ -52,7 +51,7 @@ impl Seek<'_> {
     }
 }
 
-/// The content of a key that a direct transaction has opened.
+/// The content of a key that the writer has opened.
 #[derive(Clone, Copy)]
 pub struct KeyView<'a> {
     /// The string, unless it has expired or has siblings.

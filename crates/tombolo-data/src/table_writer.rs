@@ -258,7 +258,7 @@ pub(crate) fn reaches_unseen_writes<S: Store>(table: &Table<S>, tombstone: PartK
 
 /// Returns true if `change` adds an element or an increment to a collection.
 #[inline]
-pub(crate) fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
+fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
     part.role.of().is_some() && matches!(change, Change::Put { value, .. } if !part.is_reset(value))
 }
 
