@@ -313,8 +313,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.make_room(changes_of(strings.clone(), None), &is_spared)
     }
 
-    /// Writes the changes of a transaction that `began` at that time, with timestamps from `now` on,
-    /// and sends their ops. Returns the sequence number of the last write.
+    /// Writes the changes of a transaction that `began` at that time, with timestamps from `now`
+    /// on, and sends their ops. Returns the sequence number of the last write.
     ///
     /// With `batch`, which is about the number of writes, readers see all changes together. Without
     /// it they see each at once. The changes must then be strings, and only one for a `request`.

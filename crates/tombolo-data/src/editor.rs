@@ -129,7 +129,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         if self.state >= state { self.read() } else { Ok(()) }
     }
 
-    /// Returns the collection, unless it has no members of the editor's type. Also returns the meter.
+    /// Returns the collection, unless it has no members of the editor's type, and the meter.
     #[inline]
     fn found(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
         let of = self.of;

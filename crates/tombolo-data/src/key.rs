@@ -258,7 +258,6 @@ impl Transaction<'_> {
                 copy.put(member.name(), &stored, member.expires)?;
             }
         }
-        drop(copy);
         if let Some(deadline) = members.deadline() {
             self.set_deadline(to, Some(deadline))?;
         }

@@ -268,7 +268,6 @@ impl Transaction<'_> {
                 if **other == *key && list.count()? == 1 {
                     return Ok(list.elements()?.iter().next().map(|only| only.value().to_vec()));
                 }
-                drop(list);
                 let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
                 self.list_mut(other)?.push(End::Right, popped.as_deref().into_iter())?;
                 return Ok(popped);

@@ -7,7 +7,7 @@ use crate::error::TransactionError;
 use crate::time::ClockOffset;
 use crate::usage::Usage;
 use std::ops::{Bound, ControlFlow, Range};
-use std::{borrow::Cow, sync::Arc, time::SystemTime};
+use std::{any::Any, borrow::Cow, sync::Arc, time::SystemTime};
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VisibleOwners};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
@@ -96,8 +96,9 @@ pub trait Records {
     /// whose fields have all expired has no members.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// Returns the clone of a collection that has no records.
-    fn empty_clone(&self) -> Box<dyn KeyClone>;
+    /// Returns a clone of `found` to edit, which shares its pages until they are edited. `found`
+    /// must be a result of [`Records::collection`]. `None` gives a clone without records.
+    fn clone_of(&self, found: Option<&dyn Collection>) -> Box<dyn KeyClone>;
 
     /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
     /// table evicts by use.
@@ -236,7 +237,7 @@ pub(crate) fn each_object(
 ///
 /// Members that the [`Lifetime`] hides, and sums that were reset, are *remains*. The other members
 /// may be of several types after a split. The methods on members concern the first type.
-pub trait Collection: Send + Sync {
+pub trait Collection: Any + Send + Sync {
     /// The key of the collection.
     fn key(&self) -> &[u8];
 
@@ -354,9 +355,6 @@ pub trait Collection: Send + Sync {
 
     /// Returns a view that later edits of the table do not change.
     fn snapshot(&self) -> Arc<dyn Collection>;
-
-    /// Returns a clone to edit. It shares its pages with this view until they are edited.
-    fn to_clone(&self) -> Box<dyn KeyClone>;
 }
 
 /// A staged transaction's private clone of one key's collection. The store edits it with the same

@@ -8,7 +8,7 @@
 //!
 //! For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
 //! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
-//! never applied to the clone. A string needs no clone, because its last change is its entire state.
+//! never applied to the clone. A string needs no clone, because its last change is its state.
 //!
 //! Invariant: a clone is the stored collection, with all changes before its
 //! [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that it would invalidate.

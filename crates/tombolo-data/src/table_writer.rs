@@ -6,12 +6,10 @@
 //! applies these rules, and both kinds of transactions use it: a direct one for each edit, and a
 //! staged one in the replay of its change list.
 //!
-//! | when | rule |
-//! |---|---|
-//! | a TTL record is written | it gets its creation time ([`TableWriter::with_creation_time`]) |
-//! | a range tombstone is written | it ends at the version vector ([`TableWriter::write_tombstone`]) |
-//! | the transaction ends | a key that gained an element may repeat its TTL record ([`TableWriter::repeat_ttl`]) |
-//! | the transaction ends | the garbage collector learns of keys that lost an element |
+//! - A TTL record gets its creation time ([`TableWriter::with_creation_time`]).
+//! - A range tombstone ends at the version vector ([`TableWriter::write_tombstone`]).
+//! - At the end, a key that has gained an element may get its TTL record once more
+//!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost one.
 //!
 //! The two kinds differ only in their [`WriteMode`]: whether a write may still be rolled back.
 

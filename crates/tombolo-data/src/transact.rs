@@ -7,8 +7,8 @@
 //! staged one. Otherwise it fails from then on, and `transact` runs it a second time.
 //!
 //! Memory is handled in the same way. A direct transaction may write as many bytes as the table is
-//! sure to have, and is staged beyond that. Near the node's limit, its commit evicts afterwards, for
-//! the bytes that the table has gained.
+//! sure to have, and is staged beyond that. Near the node's limit, its commit evicts afterwards,
+//! for the bytes that the table has gained.
 
 use crate::commit::{Answered, OpSender, Refusal, Writer};
 use crate::direct::{Direct, OpenTable, Undoable};

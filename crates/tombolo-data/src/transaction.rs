@@ -567,7 +567,7 @@ impl<'a> Transaction<'a> {
         });
     }
 
-    /// Does [`Transaction::read_stored_key`] with one read of the collection, and one of the string.
+    /// Does [`Transaction::read_stored_key`] with separate reads of collection and string.
     #[inline(never)]
     fn read_key_in_parts(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
         // The read of the string borrows the entire transaction, so the clone is taken out of it.
@@ -672,7 +672,7 @@ impl<'a> Transaction<'a> {
         let Transaction { records, start, reads, version, staged, latest, meter, .. } = self;
         let cloned = staged.as_mut()?.open(key, || {
             let stored = find_stored((*records, start), (reads, version), latest, key);
-            stored.map_or_else(|| records.empty_clone(), |stored| stored.to_clone())
+            records.clone_of(stored.as_deref())
         });
         Some((cloned, meter.as_ref()))
     }

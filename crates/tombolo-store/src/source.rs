@@ -100,8 +100,8 @@ impl data::Records for Reader {
         Some(Arc::new(self.collections().get(key, now)?))
     }
 
-    fn empty_clone(&self) -> Box<dyn data::KeyClone> {
-        Box::<ClonedCollection>::default()
+    fn clone_of(&self, found: Option<&dyn data::Collection>) -> Box<dyn data::KeyClone> {
+        Box::new(found.map(ClonedCollection::of).unwrap_or_default())
     }
 
     fn note_use(&self, found: &dyn data::Collection) {

@@ -22,6 +22,7 @@ mod tests;
 use crate::encoding::{Bytes, CollectionType, PartKey, Role};
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
+use std::collections::BTreeSet;
 use std::iter::successors;
 use std::ops::Range;
 use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
@@ -112,6 +113,13 @@ pub(crate) struct StagedChange {
     collection: Option<u32>,
     previous_of_record: Option<u32>,
     previous_of_collection: Option<u32>,
+}
+
+impl StagedChange {
+    /// Returns the index of the previous change of the record, unless it is below `first`.
+    fn previous_from(&self, first: usize) -> Option<usize> {
+        self.previous_of_record.map(|index| index as usize).filter(|index| *index >= first)
+    }
 }
 
 /// The bytes that [`ChangeList::patch`] has overwritten in a change from before the savepoint.
@@ -387,22 +395,42 @@ impl ChangeList {
     /// Drops each change after the savepoint that a later one supersedes.
     pub(crate) fn compact(&mut self) {
         let first = self.savepoint.changes.max(self.logged);
-        let previous = |change: &StagedChange| {
-            change.previous_of_record.map(|index| index as usize).filter(|index| *index >= first)
-        };
-        if self.changes[first..].iter().any(|change| previous(change).is_some()) {
-            let mut is_kept = vec![true; self.changes.len() - first];
-            for (offset, later) in self.changes[first..].iter().enumerate().rev() {
-                let chain = successors(previous(later), |index| previous(&self.changes[*index]));
-                let is_later_kept = is_kept[offset];
-                for index in chain.take_while(|_| is_later_kept) {
-                    is_kept[index - first] &= !self.supersedes(later, self.changes[index].kind);
-                }
-            }
+        if self.changes[first..].iter().any(|change| change.previous_from(first).is_some()) {
+            let is_kept = self.needed_changes(first);
             let changes = self.unlink_after(first).into_iter().zip(is_kept);
             changes.filter(|(_, is_kept)| *is_kept).for_each(|(change, _)| self.link(change));
         }
         self.savepoint.compacted_size = self.size_since_savepoint();
+    }
+
+    /// Returns false for each change from the index `first` on that a later one supersedes.
+    fn needed_changes(&self, first: usize) -> Vec<bool> {
+        let mut is_needed = vec![true; self.changes.len() - first];
+        // The collections that a later range tombstone deletes.
+        let mut deleted = BTreeSet::new();
+        for (offset, later) in self.changes[first..].iter().enumerate().rev() {
+            if self.role_of(later) == Some(Role::Cleared) {
+                deleted.insert(later.collection);
+            }
+            if !is_needed[offset] {
+                continue;
+            }
+            // A tombstone does not cover the dot of an element that its own transaction has put.
+            // After such a put, every node would have to search the collection for survivors.
+            let supersedes_all = later.kind == Kind::Delete && deleted.contains(&later.collection);
+            let previous = |index: &usize| self.changes[*index].previous_from(first);
+            for index in successors(later.previous_from(first), previous) {
+                if supersedes_all || self.supersedes(later, self.changes[index].kind) {
+                    is_needed[index - first] = false;
+                }
+            }
+        }
+        is_needed
+    }
+
+    fn role_of(&self, change: &StagedChange) -> Option<Role> {
+        change.collection?;
+        PartKey::parse(self.with_record(change).0).map(|part| part.role)
     }
 
     /// Returns true if the change `later` makes an `earlier` change of the same record needless.
@@ -416,9 +444,8 @@ impl ChangeList {
             // A put leaves the copies of other owners.
             (Kind::Put(_), _) if self.keeps_copies => false,
             // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).
-            (Kind::Put(_), Kind::Delete) if later.collection.is_some() => {
-                let role = PartKey::parse(self.with_record(later).0).map(|part| part.role);
-                role != Some(Role::Member(CollectionType::Stream))
+            (Kind::Put(_), Kind::Delete) => {
+                self.role_of(later) != Some(Role::Member(CollectionType::Stream))
             }
             (kind, _) => matches!(kind, Kind::Put(_)),
         }

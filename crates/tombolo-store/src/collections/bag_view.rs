@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{Incarnation, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, Tally, composite};
-use tombolo_data::{BagSnapshot, Collection, KeyClone, Member, Objects, Part, ShownObject};
+use tombolo_data::{BagSnapshot, Collection, Member, Objects, Part, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of expired objects after which one page of a scan of a key ends.
@@ -351,8 +351,4 @@ impl Collection for BagObjects {
     }
 
     fn note_use(&self) {}
-
-    fn to_clone(&self) -> Box<dyn KeyClone> {
-        unreachable!("a transaction applies its writes to a bag by `BagSnapshot::set`")
-    }
 }

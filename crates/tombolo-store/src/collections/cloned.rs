@@ -8,6 +8,7 @@ use super::cleared::Cleared;
 use super::collection::Collection;
 use super::open::OpenCollection;
 use crate::record::Gone;
+use std::any::Any;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{PartKey, Role};
 use tombolo_data::{self as data, KeyClone};
@@ -21,9 +22,11 @@ pub(crate) struct ClonedCollection {
 }
 
 impl ClonedCollection {
-    /// Returns a clone of `snapshot`.
-    pub(super) fn of(snapshot: Collection) -> ClonedCollection {
-        ClonedCollection { open: OpenCollection::detached(snapshot), now: Millis(0) }
+    /// Returns a clone of `snapshot`, which a reader of this store must have returned.
+    pub(crate) fn of(snapshot: &dyn data::Collection) -> ClonedCollection {
+        let snapshot: Option<&Collection> = (snapshot as &dyn Any).downcast_ref();
+        let open = OpenCollection::detached(snapshot.expect("the store has made it").clone());
+        ClonedCollection { open, now: Millis(0) }
     }
 }
 

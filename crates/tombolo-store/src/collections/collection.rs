@@ -1,6 +1,5 @@
 //! A consistent snapshot of one collection.
 
-use super::cloned::ClonedCollection;
 use super::large::Large;
 use super::members::Members;
 use super::shelf::{Shelf, State};
@@ -446,10 +445,5 @@ impl data::Collection for Collection {
             false => self.record.clone(),
         };
         Arc::new(Collection { record, form: self.form.clone(), ..*self })
-    }
-
-    fn to_clone(&self) -> Box<dyn data::KeyClone> {
-        debug_assert!(!self.record.is_busy(), "only a snapshot is cloned");
-        Box::new(ClonedCollection::of(self.clone()))
     }
 }

@@ -161,8 +161,8 @@ impl Node {
     /// begin with `tombolo.` are reserved.
     ///
     /// The other requests of the table wait for the procedure. If another writer changes a key that
-    /// it has read, it runs again with a new transaction. So it must have no effects besides its
-    /// writes. If it panics, nothing is written.
+    /// it has read, or if it cannot edit its keys in place, it runs again with a new transaction.
+    /// So it must have no effects besides its writes. If it panics, nothing is written.
     ///
     /// Do not keep a [`Node`] or a table in the procedure: the node would never end. Nor use one,
     /// because the procedure may run under their locks.
