@@ -7,18 +7,16 @@
 //! staged one. Otherwise it fails from then on, and `transact` runs it a second time.
 //!
 //! Memory is handled in the same way. A direct transaction may write as many bytes as the table is
-//! sure to have, and is staged beyond that. Near the node's limit, its commit evicts afterwards,
-//! for the bytes that the table has gained.
+//! sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot
+//! run while a direct transaction has open keys.
 
 use crate::commit::{Answered, OpSender, Refusal, Writer};
 use crate::direct::{Direct, OpenTable, Undoable};
 use crate::keyspace::Keyspace;
 use crate::open_keys::OpenKeys;
 use crate::rules::{Order, Pressure};
-use crate::subject::Subject;
 use crate::table_writer::TableWriter;
 use crate::transaction::{Draft, Transaction};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tombolo_core::{Incarnation, Request};
 
@@ -105,11 +103,11 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.commit_for(*draft, request)
     }
 
-    /// Returns the bytes that a direct transaction may write. Its commit cannot be refused, so it
-    /// gets none if a write passes only after an eviction.
+    /// Returns the bytes that a direct transaction may write. Its commit can neither evict nor be
+    /// refused, so it gets none under memory pressure.
     #[inline]
     fn free_bytes(&self) -> usize {
-        if self.pressure > Pressure::Short {
+        if self.pressure > Pressure::None {
             return 0;
         }
         match self.keyspace.rules.max_bytes {
@@ -163,24 +161,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     #[inline(never)]
     fn commit_direct(&mut self, request: Option<Answered<'_>>) -> Option<u64> {
         let before = self.table.last_written();
-        let Writer { table, keyspace, outbox, records, pressure, .. } = self;
+        let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, recent, evictor, .. } = keyspace;
         let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
-        // The bytes of the table before the commit, and the keys that an eviction must spare.
-        let mut growth = (*pressure > Pressure::None).then(|| (records.bytes(), BTreeSet::new()));
-        table.commit_direct(|op| {
-            ops.add(op);
-            if let Some((_, keys)) = &mut growth {
-                keys.insert(Box::<[u8]>::from(Subject::of(op.key).key));
-            }
-        });
-        let last = self.end_commit(before, true, request);
-        if let Some((bytes_before, keys)) = growth {
-            let gained = self.records.bytes().saturating_sub(bytes_before);
-            if gained > 0 {
-                self.evict_for(gained, &|key| keys.contains(key));
-            }
-        }
-        last
+        table.commit_direct(|op| ops.add(op));
+        self.end_commit(before, true, request)
     }
 }

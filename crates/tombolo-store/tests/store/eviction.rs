@@ -116,9 +116,9 @@ impl Cache {
 
 impl Cache {
     /// Puts a string as a command does. Returns true if the transaction has stayed direct.
-    fn transact(&mut self, pressure: Pressure, key: &[u8]) -> Result<bool, Refusal> {
+    fn transact(&mut self, key: &[u8]) -> Result<bool, Refusal> {
         let put = |at: &mut Transaction<'_>| at.put(key, VALUE, None).map(|()| at.is_direct());
-        let done = self.with(pressure, &(), |writer| writer.transact(Order::Table, put));
+        let done = self.with(Pressure::None, &(), |writer| writer.transact(Order::Table, put));
         done.unwrap().map(|(is_direct, _)| is_direct)
     }
 }
@@ -127,25 +127,10 @@ impl Cache {
 fn a_table_with_a_limit_edits_in_place_until_it_is_full_and_never_exceeds_the_limit() {
     let limit = 100 * RECORD;
     let mut cache = Cache::new(Evict::NoEviction, Some(limit));
-    let results: Vec<_> =
-        (0..200).map(|it| cache.transact(Pressure::None, &key(b'c', it))).collect();
+    let results: Vec<_> = (0..200).map(|it| cache.transact(&key(b'c', it))).collect();
     assert!(results[..90].iter().all(|result| *result == Ok(true)));
     assert_eq!(results[199], Err(Refusal::MemoryFull));
     assert!(cache.reader.bytes() as u64 <= limit);
-}
-
-#[test]
-fn a_direct_write_near_the_limit_of_the_node_evicts_other_keys_only_if_it_grows() {
-    let mut cache = Cache::new(Evict::AllKeysLru, None);
-    cache.fill(b'c', 0..1_000);
-    assert_eq!(cache.transact(Pressure::Short, &key(b'c', 0)), Ok(true));
-    assert_eq!(cache.keyspace.take_evicted(), 0);
-    for number in 0..100 {
-        let before = cache.reader.bytes();
-        assert_eq!(cache.transact(Pressure::Short, &key(b'n', number)), Ok(true));
-        assert!(cache.reader.bytes() < before);
-        assert_eq!(cache.read(b'n', number..number + 1), 1);
-    }
 }
 
 #[test]
