@@ -14,6 +14,7 @@ use crate::executed::Executed;
 use crate::feed::Feed;
 use crate::foreign::Foreign;
 use crate::id::Incarnation;
+use crate::key_cursor::RecordKey;
 use crate::message::{OpRef, SyncEnd};
 use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, NeedsStaging, Reclaimer, Replica, Sweep, Written};
@@ -216,50 +217,45 @@ impl<S: Store> Content<S> {
         self.feed.on_new_policy(&self.conflicts.siblings().keys(), &self.replica);
     }
 
-    /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
-    /// value.
+    /// Writes `record` (rule 2). See [`Replica::write`].
     #[inline]
-    pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
+    pub fn write(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<Option<Written<'_>>, NeedsStaging> {
+        let key = record.encoded;
+        // These changes begin by freeing other events, which a direct transaction cannot undo.
+        let is_direct = self.replica.is_direct();
         match change {
-            // A renewal names the newest value of the key as its original.
-            Change::Renew { .. } => self.free(key),
+            Change::Reclaim { .. } if is_direct => return Err(NeedsStaging),
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
+            // A renewal names the newest value of the key as its original.
+            Change::Renew { .. } if self.replica.cleared(key).is_empty() => {}
+            Change::Renew { .. } if is_direct => return Err(NeedsStaging),
+            Change::Renew { .. } => self.free(key),
             Change::Put { .. } | Change::Delete | Change::Withdraw { .. } | Change::Retract => {}
         }
         self.replica.begin_change(now);
         self.settle_before_change(key);
         self.tell_expiry_of(key, now);
         self.feed.before_change(key, now, &self.replica);
-        let event = self.replica.write(now, key, change);
+        let event = self.replica.write(now, record, change)?;
         if let Some(event) = &event {
             self.follow_event(key, event);
         }
         self.replica.end_change();
-        Some(self.replica.written(&event?))
+        Ok(event.map(|event| self.replica.written(&event)))
     }
 
-    /// Writes `key` in a direct transaction. See [`Replica::write_pending`].
+    /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.
     #[inline]
-    pub fn write_pending(
-        &mut self,
-        now: Millis,
-        key: &[u8],
-        change: Change<'_>,
-    ) -> Result<(), NeedsStaging> {
-        // `Content::write` begins these changes by freeing other events, which cannot be undone.
-        match change {
-            Change::Reclaim { .. } => Err(NeedsStaging),
-            Change::Renew { .. } if !self.replica.cleared(key).is_empty() => Err(NeedsStaging),
-            _ => self.replica.write_pending(now, key, change),
-        }
-    }
-
-    /// Completes the pending writes of a direct transaction, and passes their ops to `wrote`.
-    #[inline]
-    pub fn commit_pending(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
-        // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
+    pub fn commit(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
         let Content { replica, renewals, .. } = self;
-        replica.commit_pending(|replica, op| {
+        replica.commit();
+        // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
+        replica.count_pending(|replica, op| {
             renewals.on_event(op.key, &op.entry, replica);
             wrote(op);
         });

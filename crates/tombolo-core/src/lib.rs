@@ -32,6 +32,7 @@ mod feed;
 mod foreign;
 pub mod glob;
 mod id;
+mod key_cursor;
 mod lease;
 mod lease_notes;
 mod list;
@@ -68,7 +69,7 @@ pub use entry::{
 pub use error::{AdminError, DeclareError, TableConfigMismatch};
 pub use feed::{BacklogReader, ChangeKind, KeyChange, ShrinkChange, TooOld};
 pub use id::{Incarnation, NodeId, TableId};
-
+pub use key_cursor::{KeyCursor, RecordKey};
 pub use lease::{Duty, Relay, Served};
 pub use list::some_of;
 pub use liveness::{
@@ -93,7 +94,7 @@ pub use lease_notes::{ForgottenMember, LeaseNotes};
 pub use progress::Progress;
 pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
-pub use store::{BTreeStore, BatchKind, Cursor, Replacement, Store, Takes};
+pub use store::{BTreeStore, BatchKind, Cursor, Replacement, Store};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
     SyncReport,

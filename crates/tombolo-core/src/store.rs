@@ -4,6 +4,7 @@ use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
 use crate::entry::{Entry, EntryRef, Original};
 use crate::id::Incarnation;
+use crate::key_cursor::{KeyCursor, RecordKey};
 use crate::time::Millis;
 use crate::visible_owners::VisibleOwners;
 use alloc::boxed::Box;
@@ -17,9 +18,6 @@ const OVERHEAD: usize = 48;
 
 /// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
 const LEASE_OVERHEAD: usize = 64;
-
-/// A function that returns true for the entries to remove.
-pub type Takes<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
 
 /// A change of one key that a sync would make.
 #[derive(Debug)]
@@ -97,14 +95,19 @@ pub trait Store {
     /// Calls `see` for every entry of `key`.
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Removes the entries of `key` that `takes` chooses and adds `new`, atomically: readers see
-    /// either the old entries or the new ones. `takes` gets each entry once.
-    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>);
-
-    /// Does [`Store::exchange`] for the entries named in `gone`.
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
-        self.exchange(key, &mut |entry| gone.contains(&entry.dot), new);
+    /// Splits the encoded key of a record into the key of clients, a role and a name.
+    fn locate(encoded: &[u8]) -> RecordKey<'_>
+    where
+        Self: Sized,
+    {
+        RecordKey::string(encoded)
     }
+
+    /// Opens a key of clients, to change its records. Within a batch, opening the same key again
+    /// needs no lookup.
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's
+    where
+        Self: Sized;
 
     /// Begins a batch. Readers see none of its changes before [`Store::commit`], whereas the other
     /// functions of this trait see them at once. Until the commit, the calling thread must not use
@@ -300,6 +303,27 @@ fn reference_step(key: &[u8]) -> u64 {
     key.iter().map(|byte| u64::from(*byte)).sum::<u64>() % REFERENCE_STEPS
 }
 
+/// The reference store keeps each record by itself, so it is the cursor of all its keys.
+impl KeyCursor for &mut BTreeStore {
+    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.entries(record.encoded, see);
+    }
+
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let mut entries = self.keys.remove(record.encoded).unwrap_or_default();
+        entries.retain(|entry| !takes(&entry.as_ref()));
+        entries.extend(new.map(|entry| entry.to_entry()));
+        if !entries.is_empty() {
+            self.keys.insert(record.encoded.into(), entries);
+        }
+    }
+}
+
 impl Store for BTreeStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
         for entry in self.keys.get(key).into_iter().flatten() {
@@ -307,13 +331,8 @@ impl Store for BTreeStore {
         }
     }
 
-    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let mut entries = self.keys.remove(key).unwrap_or_default();
-        entries.retain(|entry| !takes(entry.as_ref()));
-        entries.extend(new.map(|entry| entry.to_entry()));
-        if !entries.is_empty() {
-            self.keys.insert(key.into(), entries);
-        }
+    fn open_key<'s>(&'s mut self, _key: &'s [u8]) -> impl KeyCursor + 's {
+        self
     }
 
     fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {

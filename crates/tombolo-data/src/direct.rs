@@ -25,7 +25,8 @@ use crate::records::{Collection, Member};
 use crate::slots::{Reusable, Slots};
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{self, Writes};
-use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
+use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, RecordKey, Savepoint};
+use tombolo_core::{Store, Table};
 
 /// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
 /// and it keeps every version of a record, where a staged one keeps only the last.
@@ -98,8 +99,12 @@ trait DirectTable {
     ) -> Option<Member<'_>>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
-    fn write(&mut self, now: Millis, record: &[u8], change: Change<'_>)
-    -> Result<(), NeedsStaging>;
+    fn write(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging>;
     fn savepoint(&self) -> Savepoint;
     fn roll_back(&mut self, savepoint: Savepoint);
     /// Undoes all writes, and ends the direct transaction.
@@ -140,8 +145,13 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
         self.table.store()
     }
 
-    fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Result<(), NeedsStaging> {
-        self.table.write_direct(now, key, change)
+    fn write(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        self.table.write_record(now, record, change).map(drop)
     }
 
     fn savepoint(&self) -> Savepoint {
@@ -169,7 +179,7 @@ impl<S: Store> OpenTable<'_, S> {
 #[cold]
 fn abort<S: Store>(table: &mut Table<S>) {
     table.roll_back(Savepoint::default());
-    table.commit_direct(|_| ());
+    table.commit(|_| ());
 }
 
 impl<S: Store> Drop for OpenTable<'_, S> {
@@ -314,7 +324,7 @@ impl<'a> Direct<'a> {
         change: Change<'_>,
     ) -> Result<(), NeedsStaging> {
         self.admit(key.len(), change.value())?;
-        self.table.write(now, key, change)
+        self.table.write(now, &PartKey::locate(key), change)
     }
 
     /// Writes a record of a collection.
@@ -331,7 +341,6 @@ impl<'a> Direct<'a> {
     ) -> Result<(), NeedsStaging> {
         let value = change.value();
         self.admit(part.encoded_length(), value)?;
-        part.encode(&mut self.buffers.record);
         match part.role {
             Role::Cleared => return Err(NeedsStaging),
             Role::Lifetime => change = self.dated(now, part.key, change),
@@ -343,7 +352,7 @@ impl<'a> Direct<'a> {
         if writes::may_leave_garbage(part, value) {
             self.note_shrunk(part.key);
         }
-        self.table.write(now, &self.buffers.record, change)
+        self.table.write(now, &part.to_record(&mut self.buffers.record), change)
     }
 
     /// Checks that the transaction may write `value` to a record whose key has this length.
@@ -372,13 +381,13 @@ impl<'a> Direct<'a> {
     }
 
     /// Gives a new lifetime its birth, as [`lifetimes::date`] does at the commit of staged writes.
-    /// The buffer must have the key of the lifetime's record.
     #[inline(never)]
     fn dated<'c>(&mut self, now: Millis, key: &[u8], change: Change<'c>) -> Change<'c> {
         let Change::Put { value, expires, .. } = change else { return change };
         let oldest = self.collection(key, now).and_then(Collection::oldest);
         let me = self.me;
-        let record = &self.buffers.record;
+        let record = &mut self.buffers.record;
+        PartKey::lifetime(key).encode(record);
         let original = Some(lifetimes::birth(self.table.store(), record, oldest, now, me));
         Change::Renew { value, expires, owner: me, original }
     }

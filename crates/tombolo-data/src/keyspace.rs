@@ -62,7 +62,7 @@ impl Keyspace {
 
     /// Notes that this node's write `seq` has given `record` this value, for `WATCH` on other
     /// nodes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn note_write(&mut self, record: &[u8], value: Option<&[u8]>, seq: u64) {
         if self.rules.is_ordered
             && let Some(key) = value.and_then(|value| Subject::arrival(record, value))

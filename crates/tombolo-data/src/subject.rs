@@ -77,11 +77,22 @@ impl<'a> Subject<'a> {
     /// Returns the key that gains something when `record` gets `value`: a string, a member, an
     /// increment or an expiry. `None` for removals, for folds, which the upkeep writes, and for
     /// the records of a stream's groups.
-    #[inline]
+    #[inline(always)]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
-        let subject = Subject::of(record);
-        let gains = !subject.is_removal(value) && !subject.is_fold(value) && !subject.is_of_group();
-        gains.then_some(subject.key)
+        use CollectionType::{Hash, List, Set, SortedSet};
+        match PartKey::parse(record) {
+            None => Some(record),
+            // Most writes are these, and their values do not matter.
+            Some(PartKey { role: Role::Member(Hash | SortedSet | Set | List), key, .. }) => {
+                Some(key)
+            }
+            Some(part) => Subject::of(record).gains(value).then_some(part.key),
+        }
+    }
+
+    #[inline(never)]
+    fn gains(self, value: &[u8]) -> bool {
+        !self.is_removal(value) && !self.is_fold(value) && !self.is_of_group()
     }
 
     /// Returns true if the record belongs to a consumer group. Redis does not count those for

@@ -120,7 +120,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         keyspace.buffers.record.reset();
         let mut last = None;
         let mut count = 0;
-        table.commit_direct(|op| {
+        table.commit(|op| {
             keyspace.note_write(op.key, op.entry.value, op.entry.dot.seq);
             outbox.add(op);
             last = Some(op.entry.dot.seq);

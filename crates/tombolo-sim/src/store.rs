@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
-use tombolo_core::{BatchKind, Replacement, Takes, VisibleOwners};
+use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, VisibleOwners};
 use tombolo_data::encoding::CollectionType;
 use tombolo_data::{Arrivals, Collection, KeyView, Member, OpenKeys, Seek, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
@@ -87,25 +87,73 @@ impl OpenKeys for SimStore {
     }
 }
 
+/// A cursor of the shipping store, whose every answer is compared with the reference store. The
+/// shipping store finds a record by its role and name, and the reference store by its encoded key.
+struct CheckedCursor<'s, C> {
+    shipped: C,
+    reference: &'s mut BTreeStore,
+    journal: &'s mut Option<Vec<SavedKey>>,
+    changes: &'s mut u64,
+}
+
+/// Returns the entries of `record`, in the order of their dots.
+fn sorted_entries(store: &impl Store, record: &[u8]) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    store.entries(record, &mut |entry| entries.push(entry.to_entry()));
+    entries.sort_by_key(|entry| entry.dot);
+    entries
+}
+
+/// Removes a `version` that the shipping store has passed from the `expected` ones.
+fn cross_off(expected: &mut Vec<Entry>, version: &EntryRef<'_>) {
+    let at = expected.iter().position(|it| it.as_ref() == *version);
+    expected.swap_remove(at.expect("the store passes each entry that it had once"));
+}
+
+impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
+    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        let mut expected = sorted_entries(&*self.reference, record.encoded);
+        self.shipped.versions(record, &mut |version| {
+            cross_off(&mut expected, &version);
+            see(version);
+        });
+        assert!(expected.is_empty(), "the store passes all entries of the key");
+    }
+
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let mut expected = sorted_entries(&*self.reference, record.encoded);
+        if let Some(journal) = self.journal {
+            journal.push((record.encoded.into(), expected.clone()));
+        }
+        let mut gone = Vec::new();
+        let checked = |version: &EntryRef<'_>| {
+            cross_off(&mut expected, version);
+            takes(version).then(|| gone.push(version.dot)).is_some()
+        };
+        self.shipped.exchange(record, checked, new);
+        assert!(expected.is_empty(), "the store passes all entries of the key");
+        self.reference.exchange(record, |version| gone.contains(&version.dot), new);
+        *self.changes += 1;
+    }
+}
+
 impl Store for SimStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
         self.shipped.entries(key, see);
     }
 
-    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let mut expected = Vec::new();
-        self.reference.entries(key, &mut |entry| expected.push(entry.to_entry()));
-        self.journal.iter_mut().for_each(|journal| journal.push((key.into(), expected.clone())));
-        let mut gone = Vec::new();
-        let mut checked = |entry: EntryRef<'_>| {
-            let at = expected.iter().position(|it| it.as_ref() == entry);
-            expected.swap_remove(at.expect("the store passes each entry that it had once"));
-            takes(entry).then(|| gone.push(entry.dot)).is_some()
-        };
-        self.shipped.exchange(key, &mut checked, new);
-        assert!(expected.is_empty(), "the store passes all entries of the key");
-        self.reference.replace(key, &gone, new);
-        self.changes += 1;
+    fn locate(encoded: &[u8]) -> RecordKey<'_> {
+        ConcurrentStore::locate(encoded)
+    }
+
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
+        let SimStore { shipped, reference, journal, changes, .. } = self;
+        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes }
     }
 
     fn begin(&mut self, kind: BatchKind) {
@@ -130,17 +178,14 @@ impl Store for SimStore {
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
         self.sights.extend((!undone.is_empty()).then_some(Sight::DirectRollback));
         for (key, entries) in undone.iter().rev() {
-            self.reference.exchange(key, &mut |_| true, None);
-            entries.iter().for_each(|entry| self.reference.replace(key, &[], Some(entry.as_ref())));
+            let record = RecordKey::string(key);
+            let mut cursor = self.reference.open_key(key);
+            cursor.exchange(&record, |_| true, None);
+            entries.iter().for_each(|it| cursor.exchange(&record, |_| false, Some(it.as_ref())));
         }
         for (key, _) in &undone {
-            let [shipped, reference] =
-                [&self.shipped as &dyn Store, &self.reference].map(|store| {
-                    let mut entries = Vec::new();
-                    store.entries(key, &mut |entry| entries.push(entry.to_entry()));
-                    entries.sort_by_key(|entry| entry.dot);
-                    entries
-                });
+            let shipped = sorted_entries(&self.shipped, key);
+            let reference = sorted_entries(&self.reference, key);
             assert_eq!(shipped, reference, "a rollback restores the entries of each key");
         }
     }

@@ -3,7 +3,8 @@
 //! While the writer edits a collection in place, the entry of that key is *busy*: the collection
 //! may be half edited, and the other keys of the batch may not be visible yet. So every read by key
 //! waits until the entry is no longer busy. The reader repeats the lookup meanwhile, because the
-//! writer may replace the busy entry. The entry of a key that has only a string is never busy.
+//! writer may replace the busy entry. A key that has only a string is busy only during the
+//! commit of a direct transaction with several keys.
 //!
 //! A walk promises no order between keys, and a string never changes in place. So a walk reads
 //! strings without waiting, and waits only for a collection.

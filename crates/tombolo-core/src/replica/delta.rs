@@ -150,10 +150,12 @@ impl Delta {
         self.events.push(event);
     }
 
+    #[inline]
     pub(super) fn removes(&self, dot: Dot) -> bool {
         self.removed.contains(&dot)
     }
 
+    #[inline]
     pub(super) fn removed_events(&self) -> &[Removed] {
         &self.events
     }

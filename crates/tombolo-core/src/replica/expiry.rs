@@ -1,7 +1,7 @@
 //! Removal of expired values, and of records whose owner was superseded (rules 9 and 10).
 
 use super::deferral::Deferral;
-use super::{Removed, Replica};
+use super::{Removed, Replica, key_writer};
 use crate::clock::Dot;
 use crate::entry::{EntryRef, fingerprint_of};
 use crate::message::OpRef;
@@ -127,8 +127,8 @@ impl<S: Store> Replica<S> {
         // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
         // value.
         self.delta.remove(Removed { print: Some(print), ..Removed::of(key, &tombstone.as_ref()) });
-        self.record_values(key, None);
-        self.store.replace(key, &[dot], Some(tombstone.as_ref()));
+        key_writer::open(&mut self.store, &mut self.delta, &S::locate(key))
+            .replace(Some(tombstone.as_ref()));
         debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");
         self.origins.expire(dot, print);
         self.tombstones.insert(dot, key, true);

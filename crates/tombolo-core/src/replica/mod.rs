@@ -2,8 +2,8 @@
 //!
 //! The replica holds the store, the causal context ([`Origins`]), the clock, the tombstones, the
 //! owners and the rules of each epoch, which one function changes together. No other module changes
-//! the store. Each change of a key leaves a [`Delta`], from which the ledger and the feed learn of
-//! the change.
+//! the store. Each change of a key goes through `key_writer.rs`, and leaves a [`Delta`], from which
+//! the ledger and the feed learn of the change.
 
 mod basis;
 mod deferral;
@@ -12,10 +12,10 @@ mod expiry;
 mod hidden_keys;
 mod horizon;
 mod key_groups;
+mod key_writer;
 mod leases;
 mod owners;
 mod pending;
-mod pending_list;
 mod precedence;
 mod reclaimed;
 mod reclaiming;
@@ -31,8 +31,8 @@ pub use expiry::{End, Sweep};
 use horizon::Horizon;
 use key_groups::KeyGroups;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
-pub use pending_list::NeedsStaging;
-use pending_list::PendingWrites;
+pub use pending::NeedsStaging;
+use pending::PendingWrites;
 pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
 pub use write::Written;
@@ -42,6 +42,7 @@ use crate::clock::{Clock, Dot, Origins, VersionVector};
 use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
+use crate::key_cursor::RecordKey;
 use crate::store::{BatchKind, NO_KEYS, Store};
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
@@ -87,6 +88,8 @@ pub struct Replica<S> {
     /// True if records, their owners or `seen` changed.
     stirred: bool,
     delta: Delta,
+    /// True during a direct transaction, whose local writes are `pending` until its commit.
+    is_direct: bool,
     pending: PendingWrites,
 }
 
@@ -117,6 +120,7 @@ impl<S: Store> Replica<S> {
             skips: 0,
             stirred: false,
             delta: Delta::default(),
+            is_direct: false,
             pending: PendingWrites::default(),
         }
     }
@@ -325,12 +329,16 @@ impl<S: Store> Replica<S> {
     }
 
     /// Begins a batch: readers see none of its changes before [`Replica::commit`].
+    #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
+        self.is_direct = kind == BatchKind::Direct;
         self.store.begin(kind);
     }
 
     /// Shows all changes since [`Replica::begin`] to readers at once.
+    #[inline]
     pub fn commit(&mut self) {
+        self.is_direct = false;
         self.store.commit();
     }
 
@@ -422,11 +430,11 @@ impl<S: Store> Replica<S> {
         // If no entry can beat the event, and none is recorded, the key is looked up once.
         let is_plain = !self.remembers_deletes() && !self.delta.is_recording();
         let Replica { store, delta, precedence, .. } = self;
-        let mut takes = |entry: EntryRef<'_>| {
+        let record = &S::locate(key);
+        let takes = |entry: &EntryRef<'_>| {
             let replaced = replaces.contains(&entry.dot);
-            let loses = put.is_some_and(|event| precedence.beats(&event, &entry));
+            let loses = put.is_some_and(|event| precedence.beats(&event, entry));
             if replaced || loses {
-                delta.remove(Removed::of(key, &entry));
                 // An event that the writer had seen is simply overwritten. The ledger gets only
                 // unseen events, and those that an outcome replaces.
                 if !replaced || by_outcome {
@@ -438,14 +446,14 @@ impl<S: Store> Replica<S> {
             if by_outcome && entry.value.is_some() {
                 left = Some(entry.to_entry());
             }
-            if put.is_some_and(|event| precedence.beats(&entry, &event)) {
+            if put.is_some_and(|event| precedence.beats(entry, &event)) {
                 beaten_by = Some(entry.to_entry());
             }
             false
         };
         match is_plain && (put.is_some() || !replaces.is_empty()) {
-            true => store.exchange(key, &mut takes, put),
-            false => store.entries(key, &mut |entry| _ = takes(entry)),
+            true => key_writer::open(store, delta, record).take(takes, put),
+            false => key_writer::open(store, delta, record).choose(takes),
         }
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
@@ -464,22 +472,20 @@ impl<S: Store> Replica<S> {
             self.delta.discard(winner.or(left.as_ref().map(Entry::as_ref)), lost, by_outcome);
         }
         if !is_plain {
-            self.substitute(key, kept, put.filter(|_| beaten_by.is_none()));
+            self.substitute(record, kept, put.filter(|_| beaten_by.is_none()));
         } else if put.is_some() || !self.delta.removed().is_empty() {
             self.count(key, kept, put);
         }
     }
 
-    /// Removes the dots of the delta from `key` and adds `new`, in the store and in all derived
-    /// state. `kept` is the number of the key's values that stay.
-    fn substitute(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
+    /// Removes the dots of the delta from `record` and adds `new`, in the store and in all derived
+    /// state. `kept` is the number of the record's values that stay.
+    fn substitute(&mut self, record: &RecordKey<'_>, kept: usize, new: Option<EntryRef<'_>>) {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
         }
-        // This reads the old entries, so it must run before the store changes.
-        self.record_values(key, new);
-        self.store.replace(key, self.delta.removed(), new);
-        self.count(key, kept, new);
+        key_writer::open(&mut self.store, &mut self.delta, record).replace(new);
+        self.count(record.encoded, kept, new);
     }
 
     /// Does the same as [`Replica::substitute`] for a store that has changed already.
@@ -562,14 +568,6 @@ impl<S: Store> Replica<S> {
         self.delta.count_values(before, after);
     }
 
-    /// Records the values of `key` before and after the pending change, if the table is watched.
-    fn record_values(&mut self, key: &[u8], new: Option<EntryRef<'_>>) {
-        if self.delta.is_recording() {
-            let before = self.values(key);
-            self.delta.record(before, new);
-        }
-    }
-
     /// Removes the events of `key` that lose against its other events under the current rules.
     pub fn judge_anew(&mut self, key: &[u8]) {
         self.delta.clear();
@@ -606,7 +604,7 @@ impl<S: Store> Replica<S> {
         let is_seen = theirs.dot.seq <= self.origins.seen(theirs.dot.origin);
         if let Some(mine) = worse.filter(|_| is_seen) {
             self.delta.remove(mine);
-            self.substitute(key, kept, Some(theirs));
+            self.substitute(&S::locate(key), kept, Some(theirs));
         }
     }
 }

@@ -9,16 +9,12 @@
 //! A.7 and A.8, and append "A.7 replaces B.3" and "A.8" to the pending list. The commit makes A.7
 //! and A.8 live and B.3 dead. A rollback truncates the list, so the next write gets A.7 again.
 //!
-//! Invariant: the dots of the pending writes follow [`Replica::last_written`] without a gap.
+//! Invariant: the dots of the pending writes follow the last counted write without a gap.
 
-use super::Replica;
 use super::delta::Removed;
-use super::pending_list::{NeedsStaging, PendingWrite, PendingWrites};
-use crate::entry::{Change, EntryRef};
-use crate::message::OpRef;
-use crate::store::Store;
+use crate::entry::EntryRef;
 use crate::time::Millis;
-use core::{mem, slice};
+use alloc::vec::Vec;
 
 /// Number of writes for which the list keeps its memory after a transaction.
 const KEPT_WRITES: usize = 64;
@@ -26,109 +22,96 @@ const KEPT_WRITES: usize = 64;
 /// Bytes of keys and values for which the list keeps its memory after a transaction.
 const KEPT_BYTES: usize = 16 << 10;
 
-impl<S: Store> Replica<S> {
-    /// Returns true if no derived state has to see a key right before it changes, as the feed and
-    /// the index of leases do.
+/// A local write that the store has, and that the derived state does not count yet. The replica's
+/// delta has the events that the write has removed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Edit<'c> {
+    pub(super) event: EntryRef<'c>,
+    /// False for a delete that leaves no tombstone.
+    pub(super) is_stored: bool,
+    /// Number of the key's values that stay beside the event.
+    pub(super) kept: usize,
+}
+
+/// The writes that are in the store, but not in the derived state yet.
+#[derive(Default, Debug)]
+pub(super) struct PendingWrites {
+    writes: Vec<PendingWrite>,
+    /// The key and the value of each write, one after the other.
+    bytes: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct PendingWrite {
+    /// The write. The value of its event is empty, and stands for the one in `bytes`.
+    edit: Edit<'static>,
+    removed: Option<Removed>,
+    key_end: usize,
+    value_end: usize,
+}
+
+/// Error for a write that a direct transaction cannot make, because its effects cannot wait for the
+/// commit or cannot be undone. The caller must roll the transaction back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NeedsStaging;
+
+impl PendingWrites {
     #[inline]
-    pub fn allows_pending_writes(&self) -> bool {
-        !self.delta.is_recording()
-            && !self.owners.are_watched()
-            && !self.has_leases()
-            && !self.is_bag
-            && self.deferral.is_none()
+    pub(super) fn len(&self) -> usize {
+        self.writes.len()
     }
 
-    /// Returns the number of pending writes.
-    #[inline]
-    pub fn pending_writes(&self) -> usize {
-        self.pending.len()
-    }
-
-    /// Does the store's part of [`Replica::write`], and appends the rest to the pending list.
+    /// Appends the write `edit` of `key`, which has replaced the events `removed`.
     ///
     /// # Errors
     ///
-    /// [`NeedsStaging`] if `key` has siblings, or if the write's HLC timestamp is after `now`.
-    #[inline]
-    pub fn write_pending(
+    /// [`NeedsStaging`] if the key had siblings, because the conflict log must follow that at once.
+    /// Also if the event's HLC timestamp is after `now`. An element could then escape a deadline
+    /// that has not passed at `now`.
+    #[inline(always)]
+    pub(super) fn push(
         &mut self,
         now: Millis,
         key: &[u8],
-        change: Change<'_>,
+        Edit { event, is_stored, kept }: Edit<'_>,
+        removed: &[Removed],
     ) -> Result<(), NeedsStaging> {
-        debug_assert!(self.allows_pending_writes(), "no entry outlasts a put, or is recorded");
-        let Change::Put { value, expires, owner } = change else {
-            return self.write_pending_over_entries(now, key, change);
-        };
-        self.time = now;
-        let event = self.new_value(now, value, expires, owner);
-        let mut removed = None;
-        let mut has_siblings = false;
-        let mut takes = |entry: EntryRef<'_>| {
-            has_siblings = removed.replace(Removed::of(key, &entry)).is_some();
-            true
-        };
-        self.store.exchange(key, &mut takes, Some(event));
-        if has_siblings {
+        if kept > 0 || removed.len() > 1 || event.stamp.millis() > now {
             return Err(NeedsStaging);
         }
-        self.pending.push(now, key, (event, true), removed)
+        self.bytes.extend_from_slice(key);
+        let key_end = self.bytes.len();
+        self.bytes.extend_from_slice(event.value.unwrap_or_default());
+        let event = EntryRef { value: event.value.map(|_| &[][..]), ..event };
+        self.writes.push(PendingWrite {
+            edit: Edit { event, is_stored, kept },
+            removed: removed.first().copied(),
+            key_end,
+            value_end: self.bytes.len(),
+        });
+        Ok(())
     }
 
-    /// Does [`Replica::write_pending`] for a change that depends on the entries of `key`.
-    #[inline(never)]
-    fn write_pending_over_entries(
-        &mut self,
-        now: Millis,
-        key: &[u8],
-        change: Change<'_>,
-    ) -> Result<(), NeedsStaging> {
-        let Some(edit) = self.edit(now, key, change) else { return Ok(()) };
-        let removed = self.delta.removed_events();
-        if edit.kept > 0 || removed.len() > 1 {
-            return Err(NeedsStaging);
-        }
-        self.pending.push(now, key, (edit.event, edit.is_stored), removed.first().copied())
-    }
-
-    /// Drops all pending writes but the first `count`. The caller must roll the store back too.
-    pub fn truncate_pending(&mut self, count: usize) {
-        let PendingWrites { writes, bytes } = &mut self.pending;
-        writes.truncate(count);
-        bytes.truncate(writes.last().map_or(0, |last| last.value_end));
-        // A commit without writes leaves the list as it is.
-        if count == 0 {
-            writes.shrink_to(KEPT_WRITES);
-            bytes.shrink_to(KEPT_BYTES);
-        }
-    }
-
-    /// Counts each pending write in the derived state, and then passes its op to `follow`. Of the
-    /// replica's delta, only the numbers of values describe that write meanwhile.
-    #[inline]
-    pub fn commit_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
-        if self.pending.writes.is_empty() {
-            return;
-        }
-        let PendingWrites { mut writes, mut bytes } = mem::take(&mut self.pending);
+    /// Passes each write to `see`, with its key and the events that it has replaced.
+    #[inline(always)]
+    pub(super) fn for_each(&self, mut see: impl FnMut(&[u8], Edit<'_>, &[Removed])) {
         let mut start = 0;
-        for PendingWrite { event, is_stored, removed, key_end, value_end } in &writes {
-            let key = &bytes[start..*key_end];
-            let value = event.value.map(|_| &bytes[*key_end..*value_end]);
-            let replaces = removed.as_ref().map_or(&[][..], |old| slice::from_ref(&old.dot));
-            let entry = EntryRef { value, ..*event };
-            let mut op = OpRef { key, entry, replaces, after: &[], request: None };
+        for PendingWrite { edit, removed, key_end, value_end } in &self.writes {
+            let (key, value) = self.bytes[start..*value_end].split_at(key_end - start);
+            let event = EntryRef { value: edit.event.value.map(|_| value), ..edit.event };
+            see(key, Edit { event, is_stored: edit.is_stored, kept: 0 }, removed.as_slice());
             start = *value_end;
-            self.basis.on_write(self.me, &self.origins);
-            self.count_change(key, 0, removed.as_slice(), is_stored.then_some(&op.entry));
-            self.cover_own(event.dot);
-            op.after = self.basis.after();
-            follow(self, &op);
         }
-        if writes.capacity() <= KEPT_WRITES && bytes.capacity() <= KEPT_BYTES {
-            writes.clear();
-            bytes.clear();
-            self.pending = PendingWrites { writes, bytes };
+    }
+
+    /// Drops all writes but the first `count`.
+    #[inline]
+    pub(super) fn truncate(&mut self, count: usize) {
+        self.writes.truncate(count);
+        self.bytes.truncate(self.writes.last().map_or(0, |last| last.value_end));
+        let is_large = self.writes.capacity() > KEPT_WRITES || self.bytes.capacity() > KEPT_BYTES;
+        if count == 0 && is_large {
+            *self = PendingWrites::default();
         }
     }
 }

@@ -1,15 +1,22 @@
 //! Local writes (rule 2) and the outcomes of conflicts (rule 8).
+//!
+//! A write has two halves. The first changes the store, and the second counts that change in the
+//! derived state. Usually the second half follows at once. In a direct transaction it waits for the
+//! commit, so that a rollback has nothing to undo there (`pending.rs`).
 
-use super::pending_list::Edit;
-use super::{Removed, Replica};
+use super::pending::{Edit, NeedsStaging};
+use super::precedence::Precedence;
+use super::{Replica, key_writer};
 use crate::atomic::RequestRef;
-use crate::clock::Dot;
+use crate::clock::{Clock, Dot};
 use crate::entry::{Change, EntryRef, Mark};
 use crate::id::Incarnation;
+use crate::key_cursor::RecordKey;
 use crate::message::OpRef;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
 use alloc::vec::Vec;
+use core::{mem, slice};
 
 /// A local write, with the fields that its op carries to the peers.
 #[derive(Debug)]
@@ -59,75 +66,161 @@ fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation)
     entry.value == change.value() && entry.owner() != owner
 }
 
+/// Creates the event of the next local write.
+struct EventSource<'r> {
+    dot: Dot,
+    now: Millis,
+    clock: &'r mut Clock,
+    precedence: &'r Precedence,
+}
+
+impl EventSource<'_> {
+    #[inline(always)]
+    fn event(self, value: Option<&[u8]>, expires: Option<Millis>, mark: Mark) -> EntryRef<'_> {
+        let EventSource { dot, now, clock, precedence } = self;
+        // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
+        // after a stamp from the far future.
+        if !precedence.last_writer_wins() {
+            clock.rewind_to(now);
+        }
+        // Omit the owner if it is this process, which the dot names already.
+        let owner = mark.owner.filter(|owner| *owner != dot.origin);
+        EntryRef { dot, stamp: clock.next(now), mark: Mark { owner, ..mark }, expires, value }
+    }
+}
+
 impl<S: Store> Replica<S> {
-    /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
-    /// value.
+    /// Writes `record` (rule 2), and returns the event once it is counted. That leaves `None` for a
+    /// write of a direct transaction, and for a delete of a record without a value, which does
+    /// nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`], only in a direct transaction.
+    #[inline(always)]
     pub fn write<'c>(
         &mut self,
         now: Millis,
-        key: &[u8],
+        record: &RecordKey<'_>,
         change: Change<'c>,
-    ) -> Option<EntryRef<'c>> {
-        let Edit { event, is_stored, kept } = self.edit(now, key, change)?;
+    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
+        self.time = now;
+        self.delta.clear();
+        match change {
+            Change::Put { value, expires, owner } if self.needs_one_pass() => {
+                let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
+                let event = self.next_event(now).event(Some(value), expires, mark);
+                key_writer::open(&mut self.store, &mut self.delta, record)
+                    .take(|_| true, Some(event));
+                self.count_or_defer(record, Edit { event, is_stored: true, kept: 0 })
+            }
+            _ => self.write_other(now, record, change),
+        }
+    }
+
+    /// Returns true if a write can remove each entry as it meets it: no entry outlasts the write,
+    /// and no watcher needs the old values.
+    #[inline]
+    fn needs_one_pass(&self) -> bool {
+        !self.owners.are_watched() && !self.delta.is_recording()
+    }
+
+    /// Handles the changes that [`Replica::write`] keeps out of line.
+    #[inline(never)]
+    fn write_other<'c>(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'c>,
+    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
+        let edit = match change {
+            Change::Delete if self.needs_one_pass() && !self.remembers_deletes() => {
+                self.delete(now, record).map(|event| Edit { event, is_stored: false, kept: 0 })
+            }
+            _ => self.write_over_entries(now, record, change),
+        };
+        let Some(edit) = edit else { return Ok(None) };
+        self.count_or_defer(record, edit)
+    }
+
+    /// Does the second half of a write, or appends it to the pending list.
+    #[inline(always)]
+    fn count_or_defer<'c>(
+        &mut self,
+        record: &RecordKey<'_>,
+        edit: Edit<'c>,
+    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
+        if self.is_direct {
+            self.pending.push(self.time, record.encoded, edit, self.delta.removed_events())?;
+            return Ok(None);
+        }
+        let Edit { event, is_stored, kept } = edit;
         self.basis.on_write(self.me, &self.origins);
-        self.count(key, kept, is_stored.then_some(event));
+        self.count(record.encoded, kept, is_stored.then_some(event));
         if event.value.is_none() && event.expires.is_some() {
             self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
         }
-        self.cover_own(event.dot);
-        Some(event)
+        // A dot that is covered and not live counts as dead, so `seen` advances last.
+        self.origins.advance(self.me, event.dot.seq);
+        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
+        Ok(Some(event))
     }
 
-    /// Does the first half of a write: changes the store, and describes the change in the delta.
+    /// Returns true if no derived state has to see a key right before it changes, as the feed and
+    /// the index of leases do.
     #[inline]
-    pub(super) fn edit<'c>(
-        &mut self,
-        now: Millis,
-        key: &[u8],
-        change: Change<'c>,
-    ) -> Option<Edit<'c>> {
-        self.time = now;
-        self.delta.clear();
-        // Unless an entry may outlast the write or is recorded, the key is looked up once.
-        let is_plain = !self.owners.are_watched() && !self.delta.is_recording();
-        match change {
-            Change::Put { value, expires, owner } if is_plain => {
-                let event = self.new_value(now, value, expires, owner);
-                self.take(key, |_| true, Some(event));
-                Some(Edit { event, is_stored: true, kept: 0 })
-            }
-            Change::Delete if is_plain && !self.remembers_deletes() => {
-                Some(Edit { event: self.delete(now, key)?, is_stored: false, kept: 0 })
-            }
-            _ => self.write_over_entries(now, key, change),
+    pub fn allows_direct(&self) -> bool {
+        !self.delta.is_recording()
+            && !self.owners.are_watched()
+            && !self.has_leases()
+            && !self.is_bag
+            && self.deferral.is_none()
+            && self.store.can_roll_back()
+    }
+
+    /// Returns true during a direct transaction.
+    #[inline]
+    pub fn is_direct(&self) -> bool {
+        self.is_direct
+    }
+
+    /// Returns the number of pending writes.
+    #[inline]
+    pub fn pending_writes(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Drops all pending writes but the first `count`. The caller must roll the store back too.
+    pub fn truncate_pending(&mut self, count: usize) {
+        self.pending.truncate(count);
+    }
+
+    /// Counts each pending write in the derived state, and then passes its op to `follow`. Of the
+    /// replica's delta, only the numbers of values describe that write meanwhile.
+    #[inline]
+    pub fn count_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
+        if self.pending_writes() == 0 {
+            return;
         }
+        // `seen` advances first, or a write that replaces an earlier one of the same transaction
+        // would remember that as removed ahead. Nobody asks for dead dots before the loop ends.
+        self.origins.advance(self.me, self.next_dot().seq - 1);
+        let mut pending = mem::take(&mut self.pending);
+        pending.for_each(|key, Edit { event, is_stored, kept }, removed| {
+            let replaces = removed.first().map_or(&[][..], |old| slice::from_ref(&old.dot));
+            let mut op = OpRef { key, entry: event, replaces, after: &[], request: None };
+            self.basis.on_write(self.me, &self.origins);
+            self.count_change(key, kept, removed, is_stored.then_some(&op.entry));
+            op.after = self.basis.after();
+            follow(self, &op);
+        });
+        pending.truncate(0);
+        self.pending = pending;
     }
 
-    /// Advances `seen` to a write of this process. That must come after the write was counted,
-    /// because a dot that is covered and not live counts as dead.
+    /// Deletes `record` without a tombstone, if it has a visible value.
     #[inline]
-    pub(super) fn cover_own(&mut self, dot: Dot) {
-        self.origins.advance(self.me, dot.seq);
-        debug_assert_eq!(self.last_written(), dot.seq, "own dots have no gap");
-    }
-
-    /// Moves the entries of `key` that `takes` chooses from the store to the delta, and adds `new`.
-    #[inline]
-    fn take(
-        &mut self,
-        key: &[u8],
-        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
-        new: Option<EntryRef<'_>>,
-    ) {
-        let Replica { store, delta, .. } = self;
-        let mut takes = |entry: EntryRef<'_>| {
-            takes(&entry).then(|| delta.remove(Removed::of(key, &entry))).is_some()
-        };
-        store.exchange(key, &mut takes, new);
-    }
-
-    /// Deletes `key` without a tombstone, if it has a visible value.
-    fn delete(&mut self, now: Millis, key: &[u8]) -> Option<EntryRef<'static>> {
+    fn delete(&mut self, now: Millis, record: &RecordKey<'_>) -> Option<EntryRef<'static>> {
         let mut newest = None;
         let mut has_expired = false;
         let is_visible = |entry: &EntryRef<'_>| {
@@ -136,12 +229,15 @@ impl<S: Store> Replica<S> {
             has_expired |= !is_visible;
             is_visible
         };
-        self.take(key, is_visible, None);
-        let mark = Mark { epoch: self.epoch(), original: Some(newest?), ..Mark::default() };
+        let mut writer = key_writer::open(&mut self.store, &mut self.delta, record);
+        writer.take(is_visible, None);
+        let original = Some(newest?);
         if has_expired {
-            self.take(key, |_| true, None);
+            writer.take(|_| true, None);
         }
-        Some(self.new_event(now, None, None, mark))
+        drop(writer);
+        let mark = Mark { epoch: self.epoch(), original, ..Mark::default() };
+        Some(self.next_event(now).event(None, None, mark))
     }
 
     /// Returns true if a write of the entry's key does not see the entry, and so keeps it.
@@ -149,47 +245,51 @@ impl<S: Store> Replica<S> {
         self.owners.hides_from_writers(entry.owner())
     }
 
-    /// Makes a write that depends on the entries of `key`.
+    /// Makes a write that depends on the entries of `record`.
+    #[inline(never)]
     fn write_over_entries<'c>(
         &mut self,
         now: Millis,
-        key: &[u8],
+        record: &RecordKey<'_>,
         change: Change<'c>,
     ) -> Option<Edit<'c>> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
         let spared = match change {
-            Change::Reclaim { .. } => self.store.winner_of(key),
+            Change::Reclaim { .. } => self.store.winner_of(record.encoded),
             // A reset must not expire with the increments that it has not seen.
-            Change::Renew { value, .. } => self.store.reset_beside(key, value),
+            Change::Renew { value, .. } => self.store.reset_beside(record.encoded, value),
             _ => None,
         };
-        let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
+        let dot = self.next_dot();
+        let reclaims = self.reclaims();
+        let Replica { store, delta, clock, owners, precedence, is_bag, .. } = self;
         let keeps_copies = *is_bag && owners.are_watched();
-        store.entries(key, &mut |entry| {
+        let mut writer = key_writer::open(store, delta, record);
+        writer.choose(|entry| {
             let hidden = owners.hides_from_writers(entry.owner());
             let stays = match change {
                 Change::Withdraw { owner } => entry.owner() != owner,
-                _ => hidden || keeps_copies && is_copy_of_another(&entry, change, *me),
+                _ => hidden || keeps_copies && is_copy_of_another(entry, change, dot.origin),
             };
             if stays && !precedence.removes_unseen(entry.mark.epoch) || spared == Some(entry.dot) {
                 // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
                 // remove it.
                 kept += usize::from(entry.value.is_some());
-                return;
+                return false;
             }
             visible |= !stays && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
             meant = meant.max(Some((entry.is_visible(now), entry.original(), entry.mark.epoch)));
-            delta.remove(Removed::of(key, &entry));
+            true
         });
         let newest = meant.map(|(_, original, _)| original);
         let epoch = match (change, meant) {
             // In a later epoch, these would rank above the writes that have replaced the value.
             (Change::Renew { .. } | Change::Retract, Some((.., epoch))) => epoch,
-            _ => self.epoch(),
+            _ => precedence.epoch(),
         };
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
@@ -201,20 +301,20 @@ impl<S: Store> Replica<S> {
             Change::Reclaim { .. } if meant.is_none() => return None,
             Change::Retract => (None, None, newest),
             Change::Reclaim { deadline } => {
-                ((self.reclaims() && spared.is_none()).then_some(deadline), None, None)
+                ((reclaims && spared.is_none()).then_some(deadline), None, None)
             }
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
             Change::Delete | Change::Withdraw { .. } => {
-                (None, None, newest.filter(|_| !self.remembers_deletes()))
+                (None, None, newest.filter(|_| !precedence.removes_older(epoch)))
             }
         };
         let mark = Mark { epoch, owner, original, outcome: false };
-        let event = self.new_event(now, change.value(), expires, mark);
+        let event =
+            EventSource { dot, now, clock, precedence }.event(change.value(), expires, mark);
         // No need for `merge`: no event of the key has a higher stamp.
-        let stored = self.precedence.to_keep(event);
-        self.record_values(key, stored);
-        self.store.replace(key, self.delta.removed(), stored);
+        let stored = precedence.to_keep(event);
+        writer.replace(stored);
         Some(Edit { event, is_stored: stored.is_some(), kept })
     }
 
@@ -231,7 +331,7 @@ impl<S: Store> Replica<S> {
     ) -> EntryRef<'v> {
         self.time = now;
         self.basis.on_write(self.me, &self.origins);
-        let event = self.new_event(now, value, expires, Mark { outcome: true, ..mark });
+        let event = self.next_event(now).event(value, expires, Mark { outcome: true, ..mark });
         // Advance `seen` after the merge, because `merge` refuses a dot that `seen` covers.
         self.merge(key, &dots, Some(event), true);
         self.origins.advance(self.me, event.dot.seq);
@@ -265,41 +365,15 @@ impl<S: Store> Replica<S> {
         self.basis.on_claim();
     }
 
-    /// Creates the event of a [`Change::Put`].
+    /// Returns the dot of the next local write.
     #[inline(always)]
-    pub(super) fn new_value<'v>(
-        &mut self,
-        now: Millis,
-        value: &'v [u8],
-        expires: Option<Millis>,
-        owner: Option<Incarnation>,
-    ) -> EntryRef<'v> {
-        let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
-        self.new_event(now, Some(value), expires, mark)
+    fn next_dot(&self) -> Dot {
+        Dot { origin: self.me, seq: self.last_written() + self.pending.len() as u64 + 1 }
     }
 
-    /// Creates the next event of this process.
     #[inline(always)]
-    fn new_event<'v>(
-        &mut self,
-        now: Millis,
-        value: Option<&'v [u8]>,
-        expires: Option<Millis>,
-        mark: Mark,
-    ) -> EntryRef<'v> {
-        // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
-        // after a stamp from the far future.
-        if !self.precedence.last_writer_wins() {
-            self.clock.rewind_to(now);
-        }
-        // Omit the owner if it is this process, which the dot names already.
-        let owner = mark.owner.filter(|owner| *owner != self.me);
-        EntryRef {
-            dot: Dot { origin: self.me, seq: self.last_written() + self.pending.len() as u64 + 1 },
-            stamp: self.clock.next(now),
-            mark: Mark { owner, ..mark },
-            expires,
-            value,
-        }
+    fn next_event(&mut self, now: Millis) -> EventSource<'_> {
+        let dot = self.next_dot();
+        EventSource { dot, now, clock: &mut self.clock, precedence: &self.precedence }
     }
 }

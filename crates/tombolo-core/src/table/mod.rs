@@ -4,20 +4,20 @@ mod arrivals;
 mod atomic;
 mod clearing;
 mod conflicts;
-mod direct;
 mod hidden_records;
 mod leases;
 mod links;
 mod logged;
 mod snapshot;
 mod syncs;
+mod transaction;
 mod upkeep;
 mod view;
 
 pub use arrivals::Arrival;
-pub use direct::Savepoint;
 pub use logged::Installed;
 pub use snapshot::Replayed;
+pub use transaction::Savepoint;
 
 use crate::budgets::Overruns;
 use crate::conflict::Conflicts;
@@ -171,10 +171,12 @@ impl<S: Store> Table<S> {
     /// Writes `key` (rule 2). Returns `None`, and does nothing, for a delete of a key that has no
     /// value.
     ///
-    /// The op must be sent to every attached peer, in the order of the writes.
+    /// The op must be sent to every attached peer, in the order of the writes. A direct transaction
+    /// must use [`Table::write_record`] instead.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
-        self.content.write(now, key, change)
+        debug_assert!(!self.content.replica().is_direct(), "this function cannot fail");
+        self.write_record(now, &S::locate(key), change).expect("only a direct write can fail")
     }
 
     /// Writes several keys (rule 2), each as [`Table::write`] does, and shows them to readers at
@@ -194,7 +196,7 @@ impl<S: Store> Table<S> {
         for (key, change) in changes {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.
-            if let Some(written) = self.content.write(now, key, change) {
+            if let Some(written) = self.write(now, key, change) {
                 wrote(key, change, &written);
             }
         }

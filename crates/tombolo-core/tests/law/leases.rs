@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use tombolo_core::{
     Aim, BTreeStore, Budget, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs,
-    ForgottenMember, LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table, Takes,
+    ForgottenMember, KeyCursor, LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table,
 };
 
 const START: Millis = Millis(1_000);
@@ -543,9 +543,9 @@ impl Store for CountingStore {
         self.inner.entries(key, see);
     }
 
-    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
         self.visits.set(self.visits.get() + 1);
-        self.inner.exchange(key, takes, new);
+        self.inner.open_key(key)
     }
 
     fn walk(&self, _: &Cursor, _: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {

@@ -17,6 +17,7 @@ mod objects;
 mod place;
 mod position;
 mod reach;
+mod record_key;
 pub(crate) mod stream;
 mod sum;
 

@@ -2,7 +2,10 @@
 
 use super::memory::{Rare, Record};
 use std::slice;
-use tombolo_core::{Dot, EntryRef, Takes};
+use tombolo_core::{Dot, EntryRef};
+
+/// A function that returns true for the events to remove.
+pub(crate) type Takes<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
 
 /// The events of a key that a change removes.
 pub(crate) enum Gone<'a> {

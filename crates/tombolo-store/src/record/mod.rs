@@ -3,5 +3,5 @@
 mod content;
 mod memory;
 
-pub(crate) use content::Gone;
+pub(crate) use content::{Gone, Takes};
 pub(crate) use memory::{Attachment, Edit, Filler, Rare, Record};

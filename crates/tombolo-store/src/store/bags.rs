@@ -22,7 +22,7 @@ impl ConcurrentStore {
     }
 
     /// Notes that `record` is about to be edited.
-    #[inline]
+    #[inline(never)]
     pub(super) fn note_bag_change(&mut self, record: &[u8]) {
         if self.is_object(record) {
             let before = owners_in(&|see| self.entries(record, see));

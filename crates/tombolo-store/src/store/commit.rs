@@ -12,8 +12,13 @@
 //!
 //! Invariant: a reader that has seen one change of a batch sees all of them from then on. No reader
 //! waits for a key that has only a string, or whose collection was edited in a clone.
+//!
+//! The exception is a direct transaction, for which readers may wait anyway. It marks its strings
+//! as busy, because pending entries would make `MSET` a third slower. A table without collections
+//! has no direct transactions.
 
 use super::ConcurrentStore;
+use super::open_keys::Marker;
 use super::totals::KeyTotals;
 use crate::collections::{Closed, adjust};
 use crate::map::{Keyed, Place};
@@ -22,18 +27,7 @@ use crate::records::Records;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{BatchKind, Store, VisibleOwners};
-
-/// The changes of a batch that belong to no key, and wait for the commit.
-#[derive(Default)]
-pub(super) struct TableChanges {
-    /// The visible owners, if the batch changes them.
-    pub(super) owners: Option<Option<Arc<VisibleOwners>>>,
-    /// The value of `Records::hidden_keys`, if the batch changes it.
-    pub(super) hidden_keys: Option<usize>,
-    /// The records that may have to leave the ordered index.
-    pub(super) unlisted: Vec<Box<[u8]>>,
-}
+use tombolo_core::{BatchKind, Store};
 
 /// An open key after its last edit.
 struct ClosedKey {
@@ -140,6 +134,10 @@ impl ConcurrentStore {
         let mut is_committed = None;
         let mut busy_keys = Vec::new();
         for number in 0..self.open.keys.len() {
+            if is_direct && self.open.keys[number].collection.is_absent() {
+                self.store_busy_string(number);
+                continue;
+            }
             let mut closed = self.close_key(number);
             self.store_pending(&mut closed, &mut is_committed);
             if closed.entry.is_some() || closed.collection.is_lent() {
@@ -157,9 +155,12 @@ impl ConcurrentStore {
             }
             is_committed.inspect(|flag| flag.store(true, Ordering::Release));
             busy_keys.into_iter().for_each(|closed| store.release_key(closed));
+            if is_direct {
+                store.release_busy_strings();
+            }
             store.records.count_commit();
         });
-        for open in self.open.keys.iter().filter(|open| open.is_pending) {
+        for open in self.open.keys.iter().filter(|open| open.marker == Some(Marker::Pending)) {
             let key = &self.open.key_bytes[open.bytes.clone()];
             let place = self.writer.place_hashed(open.hash, key);
             let entry = place.get().and_then(|pending| pending.shown().map(Record::for_map));
@@ -183,9 +184,40 @@ impl ConcurrentStore {
         }
         let before = before.as_deref().cloned();
         let after = closed.entry.take().flatten();
-        open.is_pending = before.is_some() || after.is_some();
-        if open.is_pending {
+        if before.is_some() || after.is_some() {
+            open.marker = Some(Marker::Pending);
             place.put(Record::pending(key, before, after, flag.get_or_insert_default()));
+        }
+    }
+
+    /// Counts the change of an open key without a collection, and makes its readers wait.
+    #[inline]
+    fn store_busy_string(&mut self, number: usize) {
+        let open = &mut self.open.keys[number];
+        let key = &self.open.key_bytes[open.bytes.clone()];
+        let place = self.writer.place_hashed(open.hash, key);
+        let old = place.get();
+        let after = KeyTotals::new(open.string.as_ref(), None);
+        self.records.account(key, KeyTotals::new(old.as_deref(), None), after);
+        open.marker = Some(Marker::Busy);
+        match &open.string {
+            Some(string) => {
+                string.set_busy(true);
+                place.put(string.clone());
+            }
+            None => old.iter().for_each(|old| old.set_busy(true)),
+        }
+    }
+
+    /// Ends the wait that [`ConcurrentStore::store_busy_string`] has begun.
+    #[inline]
+    fn release_busy_strings(&mut self) {
+        for open in self.open.keys.iter().filter(|open| open.marker == Some(Marker::Busy)) {
+            let key = &self.open.key_bytes[open.bytes.clone()];
+            match &open.string {
+                Some(string) => string.set_busy(false),
+                None => self.writer.place_hashed(open.hash, key).remove(),
+            }
         }
     }
 

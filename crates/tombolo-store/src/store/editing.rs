@@ -2,7 +2,7 @@
 //!
 //! For example, `HSET h f 1 g 2` opens `h`, and replaces the row of `f` and that of `g`. The commit
 //! (`commit.rs`) updates the table's totals, and shows both rows at once. A peer's op, a sync and
-//! the garbage collector do the same. A change outside of a batch commits by itself.
+//! the garbage collector do the same. Outside of a batch, dropping the [`StoreCursor`] commits.
 //!
 //! Readers borrow a string without a lock, so a string never changes in place. The new one waits in
 //! the open key until the commit. What happens to a collection depends on the [`BatchKind`]:
@@ -18,9 +18,10 @@
 
 use super::ConcurrentStore;
 use super::open_keys::OpenKey;
-use crate::record::{Gone, Record};
+use crate::collections;
+use crate::record::{Gone, Record, Takes};
 use std::mem;
-use tombolo_core::{BatchKind, EntryRef, Millis, Takes};
+use tombolo_core::{BatchKind, EntryRef, KeyCursor, Millis, RecordKey};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::{Collection, KeyView, Member, OpenKeys, Seek};
 
@@ -67,6 +68,61 @@ impl OpenKeys for ConcurrentStore {
     }
 }
 
+/// The result of [`Store::open_key`](tombolo_core::Store::open_key).
+pub(super) struct StoreCursor<'s> {
+    store: &'s mut ConcurrentStore,
+    key: &'s [u8],
+    /// The number of the key among the open keys. Only the first edit opens the key, so that
+    /// readers never wait for a change that turns out to have no effect.
+    number: Option<usize>,
+}
+
+impl<'s> StoreCursor<'s> {
+    #[inline]
+    pub(super) fn new(store: &'s mut ConcurrentStore, key: &'s [u8]) -> StoreCursor<'s> {
+        StoreCursor { store, key, number: None }
+    }
+}
+
+impl KeyCursor for StoreCursor<'_> {
+    #[inline]
+    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.store.versions(record, see);
+    }
+
+    #[inline(always)]
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let StoreCursor { store, key, number } = self;
+        debug_assert_eq!(record.key, *key, "the record belongs to the open key");
+        let is_lone = record.part.is_none() && number.is_none() && store.batch.is_none();
+        if is_lone && store.replace_lone_string(key, &mut |old| takes(&old), new) {
+            return;
+        }
+        if store.records.bag.is_some() {
+            store.note_bag_change(record.encoded);
+        }
+        let number = *number.get_or_insert_with(|| store.open_number(key));
+        match PartKey::of_record(record) {
+            Some(part) => store.edit_part(number, (part, record.encoded), takes, new),
+            None => store.edit_string(number, key, &mut |old| takes(&old), new),
+        }
+    }
+}
+
+impl Drop for StoreCursor<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.store.batch.is_none() && self.number.is_some() {
+            self.store.commit_open_keys();
+        }
+    }
+}
+
 impl ConcurrentStore {
     /// Returns the number of `key` among the open keys, and opens it if it is none of them.
     #[inline]
@@ -107,20 +163,19 @@ impl ConcurrentStore {
         Some(&self.open.keys[number?])
     }
 
-    /// Does [`Store::exchange`](tombolo_core::Store::exchange).
-    #[inline]
-    pub(super) fn edit(&mut self, record: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let part = PartKey::parse(record);
-        if self.batch.is_none() && part.is_none() && self.replace_lone_string(record, takes, new) {
-            return;
-        }
-        self.note_bag_change(record);
-        match part {
-            Some(part) => self.edit_part(record, part, takes, new),
-            None => self.edit_string(record, takes, new),
-        }
-        if self.batch.is_none() {
-            self.commit_open_keys();
+    /// Passes the versions of `record` to `see`, with the edits so far.
+    pub(super) fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        let open = self.opened(record.key);
+        let entry = if open.is_none() { self.writer.get(record.key) } else { None };
+        let Some(part) = PartKey::of_record(record) else {
+            let stored = || entry.as_deref().and_then(Record::string);
+            let string = open.map_or_else(stored, |open| open.string.as_ref());
+            return string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
+        };
+        if let Some(open) = open {
+            open.collection.versions(part, see);
+        } else if let Some(found) = entry.as_deref().and_then(Record::collection) {
+            collections::events(found, part, see);
         }
     }
 
@@ -150,8 +205,13 @@ impl ConcurrentStore {
     }
 
     #[inline(never)]
-    fn edit_string(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let number = self.open_number(key);
+    fn edit_string(
+        &mut self,
+        number: usize,
+        key: &[u8],
+        takes: &mut Takes<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
         let open = &mut self.open.keys[number];
         let after = Record::replaced(key, open.string.as_ref(), &mut Gone::Chosen(takes), new);
         open.is_string_changed = true;
@@ -167,15 +227,15 @@ impl ConcurrentStore {
         }
     }
 
-    #[inline(never)]
+    /// Edits the record `part`, whose encoded key is `record`.
+    #[inline(always)]
     fn edit_part(
         &mut self,
-        record: &[u8],
-        part: PartKey<'_>,
-        takes: &mut Takes<'_>,
+        number: usize,
+        (part, record): (PartKey<'_>, &[u8]),
+        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
-        let number = self.open_number(part.key);
         if self.records.index.is_some() {
             self.update_index(record, new.is_some_and(|new| new.value.is_some()));
         }
@@ -186,7 +246,7 @@ impl ConcurrentStore {
         }
         let mut save = |old: EntryRef<'_>| {
             journal.iter_mut().for_each(|journal| journal.save_version(&old));
-            takes(old)
+            takes(&old)
         };
         let cursor = Some(&self.open.cursor);
         collection.edit(part, cursor, &mut Gone::Chosen(&mut save), new, &mut self.cleared);

@@ -22,15 +22,15 @@ use crate::record::Record;
 use crate::records::Records;
 use crate::uses::{self, Uses};
 use crate::view::Lens;
-use commit::TableChanges;
 use compacting::Moving;
+use editing::StoreCursor;
 use journal::Journal;
-use open_keys::OpenKeyList;
+use open_keys::{OpenKeyList, TableChanges};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original};
-use tombolo_core::{Replacement, Store, Takes, VersionVector, VisibleOwners};
+use tombolo_core::{KeyCursor, RecordKey, Replacement, Store, VersionVector, VisibleOwners};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Subject};
 
@@ -98,7 +98,7 @@ impl Records {
     }
 }
 
-/// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::replace`]
+/// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::open_key`]
 /// needs exclusive access.
 pub struct ConcurrentStore {
     records: Arc<Records>,
@@ -154,25 +154,17 @@ impl Default for ConcurrentStore {
 
 impl Store for ConcurrentStore {
     fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        let Some(part) = PartKey::parse(record) else {
-            let mut see_all = |string: Option<&Record>| {
-                string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
-            };
-            return match self.opened(record) {
-                Some(open) => see_all(open.string.as_ref()),
-                None => see_all(self.writer.get(record).as_deref().and_then(Record::string)),
-            };
-        };
-        if let Some(open) = self.opened(part.key) {
-            open.collection.versions(part, see);
-        } else if let Some(found) = self.stored_collection(part.key) {
-            collections::events(&found, part, see);
-        }
+        self.versions(&PartKey::locate(record), see);
     }
 
     #[inline]
-    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        self.edit(key, takes, new);
+    fn locate(encoded: &[u8]) -> RecordKey<'_> {
+        PartKey::locate(encoded)
+    }
+
+    #[inline]
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
+        StoreCursor::new(self, key)
     }
 
     #[inline]

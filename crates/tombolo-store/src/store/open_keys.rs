@@ -11,6 +11,8 @@ use crate::page::RowCursor;
 use crate::record::Record;
 use hashbrown::HashTable;
 use std::ops::Range;
+use std::sync::Arc;
+use tombolo_core::VisibleOwners;
 
 /// Number of open keys up to which a search compares them all, which is faster than an index.
 const UNINDEXED_KEYS: usize = 8;
@@ -48,8 +50,28 @@ pub(super) struct OpenKey {
     pub(super) string: Option<Record>,
     pub(super) is_string_changed: bool,
     pub(super) collection: OpenCollection,
-    /// True once the commit has put a pending entry for this key into the map.
-    pub(super) is_pending: bool,
+    /// Set once the commit has to visit the key's entry a second time.
+    pub(super) marker: Option<Marker>,
+}
+
+/// The way in which a commit of several keys hides the change of one key until all are ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Marker {
+    /// The map has a [pending](Record::pending) entry.
+    Pending,
+    /// The map has the new string, or the one that is to be removed, and it is busy.
+    Busy,
+}
+
+/// The changes of a batch that belong to no key, and wait for the commit.
+#[derive(Default)]
+pub(super) struct TableChanges {
+    /// The visible owners, if the batch changes them.
+    pub(super) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The value of `Records::hidden_keys`, if the batch changes it.
+    pub(super) hidden_keys: Option<usize>,
+    /// The records that may have to leave the ordered index.
+    pub(super) unlisted: Vec<Box<[u8]>>,
 }
 
 /// Appends `piece` to `bytes`, and returns its range there.
@@ -101,7 +123,7 @@ impl OpenKeyList {
             string: None,
             is_string_changed: false,
             collection: OpenCollection::default(),
-            is_pending: false,
+            marker: None,
         });
         self.current
     }

@@ -1,5 +1,6 @@
 //! The index of a bag, beside a writer and with concurrent versions of an object.
 
+use crate::common::Replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -52,7 +53,7 @@ fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
         is_done.store(true, Ordering::Relaxed);
     });
     let before = snapshot(&reader);
-    (0..2_602).for_each(|number| store.exchange(&record(number), &mut |_| true, None));
+    (0..2_602).for_each(|number| store.remove_all(&record(number)));
     assert_eq!(count(&*before), 2_602, "a snapshot does not change");
     let emptied = snapshot(&reader);
     assert_eq!([count(&*emptied), emptied.keys(Millis(0))], [0, 0]);
@@ -85,6 +86,6 @@ fn a_bag_with_a_second_key_lists_the_version_that_its_policy_chooses() {
     let listed = || objects.range(0..9).map(|it| it.name().to_vec()).collect::<Vec<_>>();
     assert_eq!(listed(), [b"a1", b"b1"]);
     assert!(objects.get(b"a1").is_some() && objects.get(b"a2").is_none());
-    store.exchange(&form.place(b"room", b"a1").0, &mut |_| true, None);
+    store.remove_all(&form.place(b"room", b"a1").0);
     assert_eq!(listed().len(), 2, "a snapshot lists all objects that it has counted");
 }

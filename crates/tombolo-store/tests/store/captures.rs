@@ -71,7 +71,8 @@ proptest! {
                 open.push((begin(&mut writer, *grain, usize::MAX), Content::new(), model.clone()));
             }
             if writes.len() > 1 {
-                writer.store.begin([BatchKind::Short, BatchKind::Long, BatchKind::Direct][number % 3]);
+                let kinds = [BatchKind::Short, BatchKind::Long, BatchKind::Direct];
+ writer.store.begin(kinds[number % 3]);
             }
             for (key, length) in writes {
                 if let Some(length) = length {

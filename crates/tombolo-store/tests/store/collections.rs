@@ -1,6 +1,6 @@
 //! Collections as readers see them, while they are small, while they grow, and in batches.
 
-use crate::common::{NOW, Writer, beside};
+use crate::common::{NOW, Replace, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::{
     BatchKind, Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store,

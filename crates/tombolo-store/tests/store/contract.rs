@@ -1,12 +1,14 @@
 //! The contract between the core and its stores: one test suite for the reference implementation
 //! and for the concurrent store, unordered and ordered.
 
+use crate::common::Replace;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    BTreeStore, BatchKind, Cursor, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
+    BTreeStore, BatchKind, Cursor, Dot, Entry, EntryRef, Incarnation, KeyCursor, Mark, Millis,
+    RecordKey, Stamp, Store,
 };
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, Order, Records, SHARDS};
@@ -25,13 +27,12 @@ impl Store for OrderedStore {
         self.0.entries(key, see);
     }
 
-    fn exchange(
-        &mut self,
-        key: &[u8],
-        takes: &mut tombolo_core::Takes<'_>,
-        new: Option<EntryRef<'_>>,
-    ) {
-        self.0.exchange(key, takes, new);
+    fn locate(encoded: &[u8]) -> RecordKey<'_> {
+        ConcurrentStore::locate(encoded)
+    }
+
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
+        self.0.open_key(key)
     }
 
     fn begin(&mut self, kind: BatchKind) {

@@ -1,6 +1,6 @@
 //! Direct transactions: edits in place, their rollback, and what readers see meanwhile.
 
-use crate::common::{NOW, beside};
+use crate::common::{NOW, Replace, beside};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tombolo_core::{Consistency, Entry, Epochs, Incarnation, Limits, Millis, OpRef, Store};
@@ -413,4 +413,24 @@ fn counters_take_no_more_memory_after_further_increments() {
     });
     // The version of a counter shard is a distance from its first one, and takes another byte.
     assert!(third <= first + 2 * COUNTERS as usize, "{first} bytes have become {third}");
+}
+
+#[test]
+fn a_string_that_a_transaction_moves_to_another_key_is_never_seen_under_both() {
+    let mut database = Database::new();
+    let reader = database.reader.clone();
+    let key = |round: u64| [b"key", &round.to_be_bytes()[..]].concat();
+    let mut write = |round: u64| {
+        database.write(|at| {
+            at.put(b"last", &round.to_be_bytes(), None)?;
+            at.put(&key(round + 1), b"", None)?;
+            at.delete(&key(round)).map(drop)
+        });
+    };
+    write(0);
+    beside(write, || {
+        let last = crate::common::read(&reader, b"last").unwrap();
+        let last = u64::from_be_bytes(last.try_into().unwrap());
+        assert_eq!(crate::common::read(&reader, &key(last)), None);
+    });
 }

@@ -1,9 +1,9 @@
 //! The guarantees of the reading end, alone and beside a writer.
 
-use crate::common::{NOW, Writer, beside_a_writer, read, staying};
+use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
 use tombolo_store::{Kept, Order, Reader, Records};
 
 /// Scans the whole table. Returns how often each key was passed.

@@ -1,5 +1,6 @@
 //! Views of siblings, and hidden owners.
 
+use crate::common::Replace;
 use std::ops::Bound::Unbounded;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};

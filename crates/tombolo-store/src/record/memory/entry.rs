@@ -159,4 +159,16 @@ impl Record {
         self.header().count.store(count - 1 - BUSY, Ordering::Release);
         mem::forget(self);
     }
+
+    /// Makes the readers of a string wait, or ends their wait.
+    #[inline]
+    pub(crate) fn set_busy(&self, is_busy: bool) {
+        // Another owner of a busy collection would take it for a loan, and edit it in place.
+        assert!(!self.is_collection(), "a collection is busy only while it is lent");
+        let count = &self.header().count;
+        match is_busy {
+            true => count.fetch_or(BUSY, Ordering::Relaxed),
+            false => count.fetch_and(!BUSY, Ordering::Release),
+        };
+    }
 }

@@ -2,13 +2,30 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, Mark, Millis, Stamp, Store};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
 /// Duration of the tests in which a writer and a reader run concurrently.
 const MEETING: Duration = Duration::from_millis(300);
 
 pub const NOW: Millis = Millis(1_000);
+
+/// Changes a store without the core.
+pub trait Replace: Store + Sized {
+    /// Removes the versions `gone` of the record with this encoded key, and adds `new`.
+    fn replace(&mut self, record: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+        let record = Self::locate(record);
+        self.open_key(record.key).exchange(&record, |version| gone.contains(&version.dot), new);
+    }
+
+    /// Removes all versions of a record.
+    fn remove_all(&mut self, record: &[u8]) {
+        let record = Self::locate(record);
+        self.open_key(record.key).exchange(&record, |_| true, None);
+    }
+}
+
+impl<S: Store> Replace for S {}
 
 /// A writer that numbers its writes. Each write replaces the previous one of its key.
 pub struct Writer {
@@ -37,9 +54,7 @@ impl Writer {
 
     /// Removes the key from the store, as the core does once a delete is stable.
     pub fn remove(&mut self, key: &[u8]) {
-        let mut gone = Vec::new();
-        self.store.entries(key, &mut |entry| gone.push(entry.dot));
-        self.store.replace(key, &gone, None);
+        self.store.remove_all(key);
     }
 }
 
