@@ -21,12 +21,12 @@ use crate::rules::{Order, Pressure, Rules};
 use crate::sparing;
 use crate::staged::Staged;
 use crate::subject::{Aspect, Subject};
-use crate::table_writer::{self, TableWriter, WriteMode};
+use crate::table_writer::{self, TableWriter};
 use crate::transaction::{Draft, Start, Transaction};
 use std::sync::Arc;
 use tombolo_core::{
-    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, NeedsStaging, OpRef,
-    Request, RequestRef, Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
+    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef, Request,
+    RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, Written,
 };
 
 /// The receiver of a table's ops, which sends them to every attached peer in their order.
@@ -333,19 +333,20 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         if let Some(writes) = batch {
             table.begin_batch(writes);
         }
-        let ops = OpSender::new(*outbox, rules, recent, evictor, request);
-        let mut writer = TableWriter::new(table, buffers, began, Replay { now, ops });
+        let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
+        let send = &mut |op: &OpRef<'_>| ops.add(op);
+        let mut writer = TableWriter::new(table, buffers, [began, now], Some(send));
         for (record, change) in changes {
             let written = match PartKey::parse(record).filter(|_| rules.has_collections) {
                 Some(part) => writer.write_part(part, change),
                 None => writer.write_string(record, change),
             };
-            written.expect("a final write cannot fail");
+            written.expect("only a direct write can fail");
         }
         let finished = writer.finish(&mut |key, found| cleaner.note(key, found, began));
-        finished.expect("a final write cannot fail");
+        finished.expect("only a direct write can fail");
         if batch.is_some() {
-            table.commit_direct(|_| ());
+            table.commit(|_| ());
         }
         self.end_commit(before, batch.is_some(), request)
     }
@@ -458,29 +459,6 @@ fn changes_of<'c>(
 ) -> impl Changes<'c> {
     let put = move |value| Change::Put { value, expires, owner: None };
     strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
-}
-
-/// The [`WriteMode`] of a replay.
-struct Replay<'o> {
-    now: Millis,
-    ops: OpSender<'o>,
-}
-
-impl<S: Store> WriteMode<S> for Replay<'_> {
-    const IS_FINAL: bool = true;
-
-    #[inline]
-    fn write(
-        &mut self,
-        table: &mut Table<S>,
-        record: &[u8],
-        change: Change<'_>,
-    ) -> Result<(), NeedsStaging> {
-        if let Some(written) = table.write(self.now, record, change) {
-            self.ops.add(&written.op(record, change.value(), None));
-        }
-        Ok(())
-    }
 }
 
 /// Hands the ops of one commit to the outbox, and to the parts of the keyspace that follow writes.

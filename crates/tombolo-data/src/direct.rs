@@ -25,26 +25,14 @@ use crate::encoding::{CollectionType, PartKey};
 use crate::open_keys::{KeyView, OpenKeys, Seek};
 use crate::records::{Collection, Member};
 use crate::staged::Staged;
-use crate::table_writer::{TableWriter, WriteMode};
-use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store, Table};
+use crate::table_writer::TableWriter;
+use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store};
 
 type Done = Result<(), NeedsStaging>;
 
 /// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
 /// and it keeps every version of a record, where a staged one compacts them.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
-
-/// The [`WriteMode`] of a direct transaction, all of whose writes have this time.
-pub(crate) struct Undoable(pub(crate) Millis);
-
-impl<S: Store> WriteMode<S> for Undoable {
-    const IS_FINAL: bool = false;
-
-    #[inline]
-    fn write(&mut self, table: &mut Table<S>, record: &[u8], change: Change<'_>) -> Done {
-        table.write_direct(self.0, record, change)
-    }
-}
 
 /// A table during a direct transaction, without the type of its store.
 trait DirectTable {
@@ -70,7 +58,7 @@ trait DirectTable {
 /// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
 /// in a command does not leave readers waiting for ever.
 pub(crate) struct OpenTable<'t, S: OpenKeys> {
-    pub(crate) writer: TableWriter<'t, S, Undoable>,
+    pub(crate) writer: TableWriter<'t, S>,
     pub(crate) is_open: bool,
 }
 
@@ -121,7 +109,7 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
     fn abort(&mut self) {
         self.is_open = false;
         self.writer.table.roll_back(Savepoint::default());
-        self.writer.table.commit_direct(|_| ());
+        self.writer.table.commit(|_| ());
     }
 }
 

@@ -10,13 +10,12 @@
 //! - A range tombstone ends at the version vector ([`TableWriter::write_tombstone`]).
 //! - At the end, a key that has gained an element may get its TTL record once more
 //!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost one.
-//!
-//! The two kinds differ only in their [`WriteMode`]: whether a write may still be rolled back.
 
 use crate::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
 use crate::open_keys::OpenKeys;
 use crate::records::Collection;
-use tombolo_core::{Change, Dot, EntryRef, Millis, NeedsStaging, Original, Stamp, Store, Table};
+use tombolo_core::{Change, Dot, EntryRef, Millis, NeedsStaging, OpRef, Original, RecordKey};
+use tombolo_core::{Stamp, Store, Table};
 
 /// Number of keys for which [`WriteBuffers`] keeps its memory after a transaction.
 const KEPT_KEYS: usize = 64;
@@ -30,14 +29,8 @@ type Done = Result<(), NeedsStaging>;
 /// A function that gets a key and its collection.
 type NoteGarbage<'f> = dyn FnMut(&[u8], Option<&dyn Collection>) + 'f;
 
-/// The way in which a transaction passes a change to the core.
-pub(crate) trait WriteMode<S> {
-    /// False if the writes may be rolled back. That rules out a range tombstone.
-    const IS_FINAL: bool;
-
-    /// Writes `record`.
-    fn write(&mut self, table: &mut Table<S>, record: &[u8], change: Change<'_>) -> Done;
-}
+/// A function that gets the op of each write of a replay.
+pub(crate) type SendOp<'f> = dyn FnMut(&OpRef<'_>) + 'f;
 
 /// The memory that a [`TableWriter`] reuses from one transaction to the next.
 #[derive(Default)]
@@ -56,31 +49,35 @@ enum ClosingWork {
 }
 
 /// Writes the changes of one transaction to a table whose batch or direct transaction is open.
-pub(crate) struct TableWriter<'t, S, M> {
+pub(crate) struct TableWriter<'t, S> {
     pub(crate) table: &'t mut Table<S>,
-    pub(crate) mode: M,
+    /// `None` in a direct transaction, whose ops are not final before its commit.
+    send: Option<&'t mut SendOp<'t>>,
     buffers: &'t mut WriteBuffers,
     /// The time at which the transaction has read the table.
     now: Millis,
+    /// The time of the writes. In a replay it may be after `now`.
+    write_time: Millis,
     /// The sequence number of this node's last write before the transaction.
     last_before: u64,
     /// True if [`TableWriter::repeat_ttl`] may have work.
     may_repeat_ttl: bool,
 }
 
-impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
-    /// Returns the writer of a transaction that has read the table at `now`.
+impl<'t, S: OpenKeys> TableWriter<'t, S> {
+    /// Returns the writer of a transaction that has read the table at `now`, and writes at
+    /// `write_time`. A replay passes `send`, and a direct transaction does not.
     #[inline]
     pub(crate) fn new(
         table: &'t mut Table<S>,
         buffers: &'t mut WriteBuffers,
-        now: Millis,
-        mode: M,
+        [now, write_time]: [Millis; 2],
+        send: Option<&'t mut SendOp<'t>>,
     ) -> Self {
         buffers.keys.clear();
         let may_repeat_ttl = table.lacks_members() || table.may_overtake_any();
         let last_before = table.last_written();
-        TableWriter { table, mode, buffers, now, last_before, may_repeat_ttl }
+        TableWriter { table, send, buffers, now, write_time, last_before, may_repeat_ttl }
     }
 
     /// Returns the collection under `key`, with the writes so far.
@@ -92,7 +89,7 @@ impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
     /// Writes the string under `key`.
     #[inline]
     pub(crate) fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done {
-        self.mode.write(self.table, key, change)
+        write(self.table, &mut self.send, self.write_time, &PartKey::locate(key), change)
     }
 
     /// Writes a record of a collection.
@@ -105,7 +102,8 @@ impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
             self.note(part.key, ClosingWork::RepeatTtl);
         }
         match (part.role, value) {
-            (Role::Cleared, _) if !M::IS_FINAL => Err(NeedsStaging),
+            // A range tombstone cannot be rolled back.
+            (Role::Cleared, _) if self.send.is_none() => Err(NeedsStaging),
             (Role::Cleared, Some(_)) => self.write_tombstone(part, change),
             (Role::Lifetime, Some(value)) => {
                 let change = self.with_creation_time(part.key, value);
@@ -117,8 +115,8 @@ impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
 
     #[inline]
     fn write_as_it_is(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
-        part.encode(&mut self.buffers.record);
-        self.mode.write(self.table, &self.buffers.record, change)
+        let record = part.to_record(&mut self.buffers.record);
+        write(self.table, &mut self.send, self.write_time, &record, change)
     }
 
     #[inline(never)]
@@ -181,7 +179,8 @@ impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
         drop(snapshot);
         for (record, reset) in &beyond {
             let put = |value| Change::Put { value, expires: None, owner: None };
-            self.mode.write(self.table, record, reset.as_deref().map_or(Change::Delete, put))?;
+            let part = PartKey::parse(record).expect("it was encoded above");
+            self.write_as_it_is(part, reset.as_deref().map_or(Change::Delete, put))?;
         }
         let name = covered.reach().to_bytes();
         if name.is_empty() {
@@ -243,6 +242,21 @@ impl<'t, S: OpenKeys, M: WriteMode<S>> TableWriter<'t, S, M> {
         }
         Ok(())
     }
+}
+
+/// Passes a change to the core. In a replay, passes its op to `send`.
+#[inline(always)]
+fn write<S: Store>(
+    table: &mut Table<S>,
+    send: &mut Option<&mut SendOp<'_>>,
+    time: Millis,
+    record: &RecordKey<'_>,
+    change: Change<'_>,
+) -> Done {
+    if let Some((written, send)) = table.write_record(time, record, change)?.zip(send.as_mut()) {
+        send(&written.op(record.encoded, change.value(), None));
+    }
+    Ok(())
 }
 
 fn is_seen<S: Store>(table: &Table<S>, dot: Dot) -> bool {

@@ -11,7 +11,7 @@
 //! run while a direct transaction has open keys.
 
 use crate::commit::{Answered, OpSender, Refusal, Writer};
-use crate::direct::{Direct, OpenTable, Undoable};
+use crate::direct::{Direct, OpenTable};
 use crate::keyspace::Keyspace;
 use crate::open_keys::OpenKeys;
 use crate::rules::{Order, Pressure};
@@ -131,7 +131,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let start = self.start();
         let now = start.now;
         let Keyspace { buffers, spare, cleaner, unique, .. } = self.keyspace;
-        let writer = TableWriter::new(self.table, buffers, now, Undoable(now));
+        let writer = TableWriter::new(self.table, buffers, [now; 2], None);
         let mut table = OpenTable { writer, is_open: true };
         // The transaction is large, so it is dropped where it lies, and never moved.
         let result = {
@@ -164,7 +164,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, recent, evictor, .. } = keyspace;
         let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
-        table.commit_direct(|op| ops.add(op));
+        table.commit(|op| ops.add(op));
         self.end_commit(before, true, request)
     }
 }
