@@ -1,6 +1,6 @@
 //! The meaning of a stored record, for code that reports changes and must not know the encoding.
 
-use crate::encoding::stream::{Run, Section, decode};
+use crate::encoding::stream::{Run, Section};
 use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId};
 use crate::time::moment;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl<'a> Subject<'a> {
 
     /// Returns true if this value of the record comes from setting the last id of a stream.
     pub fn sets_last_id(self, value: &[u8]) -> bool {
-        self.stream_part() == Some(StreamPart::Run) && decode::<Run>(value).is_set
+        self.stream_part() == Some(StreamPart::Run) && Run::parse(value).is_set
     }
 
     /// Returns the part of a stream that the record holds, if it belongs to one.

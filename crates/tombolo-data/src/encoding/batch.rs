@@ -4,7 +4,7 @@
 //! A batch ends where such a node does with Redis's default settings.
 
 use super::id::StreamId;
-use serde::{Deserialize, Serialize};
+use super::varint::{push_varint, take_varint};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Redis's `stream-node-max-entries`.
@@ -15,7 +15,8 @@ const BYTES: usize = 4_096;
 const HEADER: usize = 13;
 
 /// The batch that a writer is filling.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Batch {
     /// The id of the first entry, which may have been removed.
     pub(crate) first: StreamId,
@@ -27,6 +28,26 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// Appends the batch to the value of its run.
+    #[inline]
+    pub(super) fn append_to(&self, bytes: &mut Vec<u8>) {
+        self.first.append_to(bytes);
+        bytes.push(self.entries);
+        push_varint(bytes, self.bytes as u64);
+        push_varint(bytes, self.names.into());
+    }
+
+    /// Takes what [`Batch::append_to`] has written from the front of `bytes`.
+    #[inline]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<Batch> {
+        Some(Batch {
+            first: StreamId::take(bytes)?,
+            entries: *bytes.split_off_first()?,
+            bytes: take_varint(bytes)?.try_into().ok()?,
+            names: take_varint(bytes)?.try_into().ok()?,
+        })
+    }
+
     /// Returns the batch of the next entry: this one with the entry, or a new one. `fields` are
     /// names and values, alternating.
     pub(crate) fn with<'f>(self, id: StreamId, fields: impl Iterator<Item = &'f [u8]>) -> Batch {

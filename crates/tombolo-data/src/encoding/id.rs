@@ -1,5 +1,6 @@
 //! The ids of a stream's entries.
 
+use super::varint::{push_varint, take_varint};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -47,6 +48,19 @@ impl StreamId {
     /// A second call undoes that.
     pub(crate) fn back_to(self, other: StreamId) -> StreamId {
         StreamId { ms: self.ms.saturating_sub(other.ms), ..other }
+    }
+
+    /// Appends the id to the value of a record.
+    #[inline]
+    pub(super) fn append_to(self, bytes: &mut Vec<u8>) {
+        push_varint(bytes, self.ms);
+        push_varint(bytes, self.seq);
+    }
+
+    /// Takes what [`StreamId::append_to`] has written from the front of `bytes`.
+    #[inline(always)]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<StreamId> {
+        Some(StreamId { ms: take_varint(bytes)?, seq: take_varint(bytes)? })
     }
 
     pub(crate) fn to_bytes(self) -> [u8; 16] {

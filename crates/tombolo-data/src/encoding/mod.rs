@@ -19,6 +19,7 @@ mod position;
 mod reach;
 pub(crate) mod stream;
 mod sum;
+mod varint;
 
 pub use bytes::{Bytes, as_integer, at_distance, distance, take_number};
 pub use decimal::Decimal;

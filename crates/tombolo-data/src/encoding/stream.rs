@@ -9,9 +9,14 @@
 //! | `3`, group, consumer | [`Times`] |
 //! | `4`, group, id | [`Delivery`] |
 //! | `5`, id | [`Link`], then the fields, each behind its length |
+//!
+//! The values are in the format of postcard. Runs and entries have their own code for that format,
+//! because every `XADD` writes one of each.
 
 use super::batch::Batch;
+use super::bytes::Bytes;
 use super::id::StreamId;
+use super::varint::{push_varint, take_varint};
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -43,13 +48,16 @@ impl Section {
     }
 
     /// Returns the name of a run or a group.
-    pub(crate) fn name(self, rest: &[u8]) -> Vec<u8> {
-        [&[self as u8], rest].concat()
+    pub(crate) fn name(self, rest: &[u8]) -> Bytes<'static> {
+        Bytes::joined(&[self as u8], rest)
     }
 
     /// Returns the name of a record that belongs to a group.
-    pub(crate) fn name_in(self, group: &[u8], rest: &[u8]) -> Vec<u8> {
-        [&[self as u8][..], &(group.len() as u32).to_be_bytes(), group, rest].concat()
+    pub(crate) fn name_in(self, group: &[u8], rest: &[u8]) -> Bytes<'static> {
+        let mut name = self.name(&(group.len() as u32).to_be_bytes());
+        name.extend(group);
+        name.extend(rest);
+        name
     }
 
     /// Splits the result of [`Section::name_in`] into the group and the rest.
@@ -93,9 +101,9 @@ pub(crate) type RunId = [u8; 8];
 pub(crate) type Generation = [u8; 8];
 
 /// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
-pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Vec<u8> {
+pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Bytes<'static> {
     let mut name = Section::Marks.name_in(group, &generation);
-    name.extend_from_slice(run);
+    name.extend(run);
     name
 }
 
@@ -107,7 +115,8 @@ pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8
     };
     let mut copy = (name.to_vec(), value.to_vec());
     if Section::Runs.has(name) {
-        copy.1 = encode(&Run { is_set: false, ..decode(value) }, Vec::new());
+        copy.1.clear();
+        Run { is_set: false, ..Run::parse(value) }.append_to(&mut copy.1);
     }
     let is_mark = Section::Marks.has(name) && !name.starts_with(&PRODUCERS);
     change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || is_mark));
@@ -134,7 +143,8 @@ pub(crate) fn with_times<'v>(
 
 /// The entries that one writer has added, whose ids ascend. Only that writer changes the record, so
 /// two islands never write different values to it.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Run {
     pub(crate) writer: [u8; 8],
     /// The ids of the first and the last entry. Both are the lowest id before the first entry.
@@ -148,8 +158,46 @@ pub(crate) struct Run {
     pub(crate) is_set: bool,
 }
 
+impl Run {
+    /// Appends the value of the run's record to `bytes`.
+    pub(crate) fn append_to(&self, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(&self.writer);
+        self.first.append_to(bytes);
+        self.last.append_to(bytes);
+        push_varint(bytes, self.added);
+        push_varint(bytes, self.head.epoch);
+        self.head.last.append_to(bytes);
+        self.head.deleted.append_to(bytes);
+        self.head.trimmed.append_to(bytes);
+        self.batch.append_to(bytes);
+        bytes.push(self.is_set.into());
+    }
+
+    /// Decodes the value of a run's record. A malformed one reads as the default, as in [`decode`].
+    pub(crate) fn parse(value: &[u8]) -> Run {
+        let take = |bytes: &mut &[u8]| {
+            Some(Run {
+                writer: bytes.split_off(..8)?.try_into().ok()?,
+                first: StreamId::take(bytes)?,
+                last: StreamId::take(bytes)?,
+                added: take_varint(bytes)?,
+                head: Head {
+                    epoch: take_varint(bytes)?,
+                    last: StreamId::take(bytes)?,
+                    deleted: StreamId::take(bytes)?,
+                    trimmed: StreamId::take(bytes)?,
+                },
+                batch: Batch::take(bytes)?,
+                is_set: *bytes.first()? == 1,
+            })
+        };
+        take(&mut { value }).unwrap_or_default()
+    }
+}
+
 /// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Head {
     /// Number of times that one of the ids was lowered.
     pub(crate) epoch: u64,
@@ -174,13 +222,42 @@ impl Head {
 }
 
 /// The beginning of an entry's value. Its ids are [relative](StreamId::back_to) to the entry's.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Link {
     pub(crate) run: RunId,
     /// The last id of the stream before this entry.
     pub(crate) previous: StreamId,
     /// The first id of the entry's [`Batch`].
     pub(crate) batch: StreamId,
+}
+
+impl Link {
+    /// Appends the value of an entry to `bytes`: this link, and then `fields`.
+    #[inline]
+    pub(crate) fn append_to<'f>(
+        &self,
+        bytes: &mut Vec<u8>,
+        fields: impl Iterator<Item = &'f [u8]>,
+    ) {
+        bytes.extend_from_slice(&self.run);
+        self.previous.append_to(bytes);
+        self.batch.append_to(bytes);
+        for word in fields {
+            push_varint(bytes, word.len() as u64);
+            bytes.extend_from_slice(word);
+        }
+    }
+
+    /// Takes the link from the front of an entry's value, which leaves the fields.
+    #[inline]
+    pub(crate) fn take(value: &mut &[u8]) -> Option<Link> {
+        Some(Link {
+            run: value.split_off(..8)?.try_into().ok()?,
+            previous: StreamId::take(value)?,
+            batch: StreamId::take(value)?,
+        })
+    }
 }
 
 /// The state of a group that Redis reports. The greatest among a group's records counts.
@@ -313,6 +390,36 @@ mod tests {
     fn the_names_of_entries_ascend_with_their_ids() {
         let ids = [0, 1, 255, 1 << 62, 1 << 63, u64::MAX].map(|ms| StreamId { ms, seq: !ms });
         assert!(ids.map(entry_name).is_sorted());
+    }
+
+    #[test]
+    fn runs_and_entries_are_stored_in_the_format_of_postcard() {
+        let fields: [&[u8]; 2] = [b"f", &[b'v'; 200]];
+        for number in [0, 120, 1 << 14, 1_800_000_000_000, u64::MAX - 20] {
+            let id = |offset: u64| StreamId { ms: number + offset, seq: number / 2 + offset };
+            let run = Run {
+                writer: *b"a writer",
+                first: id(1),
+                last: id(2),
+                added: number + 3,
+                head: Head { epoch: number + 4, last: id(5), deleted: id(6), trimmed: id(7) },
+                batch: Batch::default().with(id(8), fields.into_iter()),
+                is_set: number > 120,
+            };
+            let mut bytes = Vec::new();
+            run.append_to(&mut bytes);
+            assert_eq!(bytes, encode(&run, Vec::new()));
+            assert_eq!(bytes, encode(&Run::parse(&bytes), Vec::new()));
+            assert!((0..bytes.len()).all(|end| Run::parse(&bytes[..end]).added == 0));
+
+            let link = Link { run: *b"some run", previous: id(9), batch: id(10) };
+            bytes.clear();
+            link.append_to(&mut bytes, fields.into_iter());
+            assert_eq!(bytes, encode(&(link, fields), Vec::new()));
+            let mut rest = &bytes[..];
+            assert_eq!(encode(&Link::take(&mut rest).unwrap(), vec![]), encode(&link, vec![]));
+            assert_eq!(rest, encode(&fields, Vec::new()));
+        }
     }
 
     #[test]

@@ -5,9 +5,10 @@ use crate::editor::{Editor, charge_visit};
 use crate::encoding::batch::Batch;
 use crate::encoding::stream::{Definition, Head, Link, Mark, Progress, Run, RunId, Section};
 use crate::encoding::stream::{Generation, encode, entry_name, mark_name};
-use crate::encoding::{Bytes, CollectionType, StreamId};
+use crate::encoding::{CollectionType, StreamId};
 use crate::error::TransactionError;
 use crate::meter::LOOKUP;
+use crate::records::{Collection, Member};
 use crate::transaction::{Start, Transaction};
 use serde::{Deserialize, Serialize};
 use std::mem;
@@ -44,9 +45,11 @@ pub enum Keep {
 /// Only the leader may commit these changes.
 pub struct StreamMut<'t, 'a> {
     pub(super) editor: Editor<'t, 'a>,
-    runs: Vec<(RunId, Run)>,
-    head: Head,
-    len: usize,
+    /// The records of the runs, sorted by id.
+    pub(super) runs: Vec<(RunId, Run)>,
+    pub(super) head: Head,
+    /// The number of entries. `None` if there are some, and they have not been counted.
+    len: Option<usize>,
     pub(super) has_holes: bool,
     /// The buffer in which the values of records are encoded.
     buffer: Vec<u8>,
@@ -65,7 +68,7 @@ impl<'a> Transaction<'a> {
         }
         let editor = Editor::open(self, key, CollectionType::Stream)?;
         let (runs, head, buffer) = Default::default();
-        let mut stream = StreamMut { editor, runs, head, len: 0, has_holes: false, buffer };
+        let mut stream = StreamMut { editor, runs, head, len: Some(0), has_holes: false, buffer };
         stream.read_summary()?;
         // Ask afterwards: the table may begin to catch up during the read.
         stream.has_holes = stream.editor.transaction.records.is_catching_up();
@@ -89,21 +92,35 @@ fn tag_of(id: StreamId) -> Option<u32> {
 }
 
 impl StreamMut<'_, '_> {
-    /// Reads the runs, the head and the number of entries, without taking a snapshot.
+    /// Reads the runs and the head, without taking a snapshot.
     fn read_summary(&mut self) -> Done {
         let (Some(records), meter) = self.editor.current()? else { return Ok(()) };
         let count = records.count();
-        let first_entry = records.count_below(&[Section::Entries as u8]);
-        for rank in 0..first_entry {
+        for rank in 0..count {
             let record = charge_visit(records.nth(rank), meter)?;
             let Some(record) = record.filter(|it| Section::Runs.has(it.name())) else { break };
             self.runs.extend(read::run(&record));
         }
-        self.len = count - first_entry;
-        let last = charge_visit((self.len > 0).then(|| records.nth(count - 1)).flatten(), meter)?;
-        let last = last.and_then(read::entry).map(|entry| entry.id);
+        let last = charge_visit(count.checked_sub(1).and_then(|rank| records.nth(rank)), meter)?;
+        let last = last.as_ref().map(Member::name).filter(|name| Section::Entries.has(name));
+        let last = last.map(StreamId::ending);
+        self.len = last.is_none().then_some(0);
         self.head = read::head(self.runs.iter().map(|(_, run)| *run), last);
         self.editor.transaction.charge(LOOKUP, 0)
+    }
+
+    /// Returns the number of entries. Counting them takes a search, which `XADD` does not need.
+    fn len(&mut self) -> Done<usize> {
+        if let Some(len) = self.len {
+            return Ok(len);
+        }
+        let count = |it: &dyn Collection| it.count() - it.count_below(&[Section::Entries as u8]);
+        let len = self.editor.current()?.0.map_or(0, count);
+        Ok(*self.len.insert(len))
+    }
+
+    fn has_entries(&self) -> bool {
+        self.len != Some(0)
     }
 
     /// Returns the stream as it is now. A change copies part of the stream while that is kept.
@@ -137,20 +154,16 @@ impl StreamMut<'_, '_> {
             previous: id.back_to(previous),
             batch: id.back_to(batch.first),
         };
-        let mut value = encode(&link, self.take_buffer());
-        let mut words = 0_usize;
-        for word in fields {
-            words += 1;
-            value = encode(&word.len(), value);
-            value.extend_from_slice(word);
-        }
+        let words = fields.clone().count();
         if words == 0 || !words.is_multiple_of(2) {
             return Err(TransactionError::NoFields);
         }
+        let mut value = self.take_buffer();
+        link.append_to(&mut value, fields);
         // The run comes after its entry, so that no deadline hides the run and leaves the entry.
         self.editor.put(&entry_name(id), &value, None)?;
         self.buffer = value;
-        self.len += 1;
+        self.len = self.len.map(|len| len + 1);
         self.head.last = id;
         let run = self.change_own_run(|run| {
             run.first = if run.first == StreamId::MIN { id } else { run.first };
@@ -172,7 +185,8 @@ impl StreamMut<'_, '_> {
     fn open_batch(&self) -> Batch {
         let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
         // Two islands must not fill one batch: it could grow beyond the limit of a trim.
-        let is_open = |run: &&Run| self.len > 0 && (self.has_written(run) || self.is_only_writer());
+        let is_open =
+            |run: &&Run| self.has_entries() && (self.has_written(run) || self.is_only_writer());
         latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
     }
 
@@ -236,10 +250,11 @@ impl StreamMut<'_, '_> {
 
     /// Removes an entry. Returns true if it was there.
     pub fn remove(&mut self, id: StreamId) -> Done<bool> {
+        let len = self.len()?;
         if !self.editor.remove(&entry_name(id))? {
             return Ok(false);
         }
-        self.len -= 1;
+        self.len = Some(len - 1);
         if id > self.head.deleted {
             self.head.deleted = id;
             self.change_own_run(|_| ())?;
@@ -252,15 +267,17 @@ impl StreamMut<'_, '_> {
     /// With `roughly`, at most that many go, and only in the batches in which Redis removes them:
     /// 100 entries or 4 KiB.
     pub fn trim(&mut self, keep: Keep, roughly: Option<usize>) -> Done<usize> {
+        let len = self.len()?;
         let excess = match keep {
-            Keep::Last(count) => self.len.saturating_sub(count),
-            Keep::From(id) => self.len - self.stream()?.ranks_of(id..=StreamId::MAX).len(),
+            Keep::Last(count) => len.saturating_sub(count),
+            Keep::From(id) => len - self.stream()?.ranks_of(id..=StreamId::MAX).len(),
         };
         if excess == 0 {
             return Ok(0);
         }
         let stream = self.stream()?;
-        let count = roughly.map_or(excess, |most| self.start_of_batch(&stream, excess.min(most)));
+        let count =
+            roughly.map_or(excess, |most| self.start_of_batch(&stream, len, excess.min(most)));
         let first = stream.records.range(stream.entry_ranks()).take(count);
         let ids: Vec<_> = first.map(|entry| StreamId::ending(entry.name())).collect();
         drop(stream);
@@ -269,6 +286,7 @@ impl StreamMut<'_, '_> {
 
     /// Removes entries that the last read has shown. Returns their number.
     pub(super) fn remove_trimmed(&mut self, ids: impl Iterator<Item = StreamId>) -> Done<usize> {
+        let len = self.len()?;
         let mut count = 0;
         for id in ids {
             self.editor.remove_known(&entry_name(id))?;
@@ -276,17 +294,18 @@ impl StreamMut<'_, '_> {
             count += 1;
         }
         if count > 0 {
-            self.len -= count;
+            self.len = Some(len - count);
             self.change_own_run(|_| ())?;
         }
         Ok(count)
     }
 
-    /// Returns the index at which the batch of the entry with this index begins.
-    fn start_of_batch(&self, stream: &Stream, index: usize) -> usize {
+    /// Returns the index at which the batch of the entry with this index begins. `stream` has
+    /// `len` entries.
+    fn start_of_batch(&self, stream: &Stream, len: usize, index: usize) -> usize {
         let Some(entry) = stream.nth(index) else { return index };
         if self.runs.len() == 1 {
-            return self.len - stream.ranks_of(entry.batch..=StreamId::MAX).len();
+            return len - stream.ranks_of(entry.batch..=StreamId::MAX).len();
         }
         // After a split, any number of the other side's entries may lie within the batch.
         let before = stream.range_back(StreamId::MIN..=entry.id).skip(1);
@@ -374,7 +393,7 @@ impl StreamMut<'_, '_> {
         let floor = if after > self.head.last { after } else { StreamId::MIN };
         // Two islands that each create a stream with its group should not repeat each other's work.
         // But a mark also passes the entries below its floor, so it counts for no other floor.
-        let generation = match self.len == 0 && !self.has_holes {
+        let generation = match !self.has_entries() && !self.has_holes {
             true if floor == StreamId::MIN => Generation::default(),
             true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
             false => self.editor.transaction.new_name(),
@@ -424,8 +443,9 @@ impl StreamMut<'_, '_> {
             // Marks in a deleted stream may survive, so a run never gets the id of an earlier one.
             let id = self.editor.transaction.new_name();
             let run = Run { writer: self.writer(), head: self.head, ..Run::default() };
-            self.runs.push((id, run));
-            self.runs.len() - 1
+            let at = self.runs.partition_point(|(other, _)| *other < id);
+            self.runs.insert(at, (id, run));
+            at
         })
     }
 
@@ -436,9 +456,11 @@ impl StreamMut<'_, '_> {
         run.head = self.head;
         run.is_set = false;
         change(run);
-        let name = Bytes::joined(&[Section::Runs as u8], id);
+        let name = Section::Runs.name(id);
         let run = *run;
-        self.put(&name, &run).map(|()| run)
+        self.buffer = self.take_buffer();
+        run.append_to(&mut self.buffer);
+        self.editor.put(&name, &self.buffer, None).map(|()| run)
     }
 
     /// Folds the runs without entries into this writer's run, and drops the marks in them.

@@ -7,8 +7,8 @@ use super::change::StreamMut;
 use super::gaps::note_gap;
 use super::group::{Consumer, Counts, Pending};
 use super::read::{self, Stream, StreamEntry};
-use crate::encoding::StreamId;
 use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times, entry_name};
+use crate::encoding::{Bytes, StreamId};
 use crate::error::TransactionError;
 use tombolo_core::Millis;
 
@@ -42,7 +42,7 @@ struct Advance {
     /// The entries that are delivered.
     ids: Vec<StreamId>,
     /// The new marks, with the names of their records.
-    marks: Vec<(Vec<u8>, Mark)>,
+    marks: Vec<(Bytes<'static>, Mark)>,
     /// Number of gaps that did not fit into the marks.
     lost_gaps: u64,
 }
@@ -150,7 +150,7 @@ impl GroupMut<'_, '_, '_> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut backlogs = Vec::new();
-        let runs = stream.covering_runs();
+        let runs = stream.cover(self.stream.runs.clone());
         for (id, run) in &runs {
             let passed = group.passed(*id, run);
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
@@ -174,7 +174,7 @@ impl GroupMut<'_, '_, '_> {
             backlog.advance();
             backlogs.push(backlog);
         }
-        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &runs));
+        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &runs, self.stream.head));
         let mut progress = group.progress;
         let mut ids = Vec::new();
         while let Some(counts) = counts.as_ref().filter(|_| ids.len() < count) {

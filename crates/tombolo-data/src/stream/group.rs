@@ -1,9 +1,9 @@
 //! The consumer groups of a stream, for reading.
 
-use super::read::{Stream, added};
-use crate::encoding::StreamId;
+use super::read::{self, Stream, added};
 use crate::encoding::stream::{Definition, Delivery, Mark, Progress, Run, RunId, Section, Times};
-use crate::encoding::stream::{Generation, decode, filing_of, mark_name};
+use crate::encoding::stream::{Generation, Head, decode, filing_of, mark_name};
+use crate::encoding::{Bytes, StreamId};
 use crate::records::Member;
 use std::ops::{Range, RangeInclusive};
 
@@ -96,13 +96,13 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)]) -> Counts {
+    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)], head: Head) -> Counts {
         let has_several_writers = runs.windows(2).any(|two| two[0].1.writer != two[1].1.writer);
-        let runs = || runs.iter().map(|(_, run)| *run);
-        let head = stream.head_of(runs());
-        let first = stream.first().map_or(StreamId::MIN, |entry| entry.id);
-        let len = stream.len() as u64;
-        let added = added(runs()).max(len);
+        let ranks = stream.entry_ranks();
+        let first = stream.records.nth(ranks.start).and_then(read::entry);
+        let first = first.map_or(StreamId::MIN, |entry| entry.id);
+        let len = ranks.len() as u64;
+        let added = added(runs.iter().map(|(_, run)| *run)).max(len);
         Counts { added, len, first, last: head.last, deleted: head.deleted, has_several_writers }
     }
 
@@ -220,7 +220,7 @@ impl<'s> Group<'s> {
     /// After a split it may be wrong until the group has read them all.
     pub fn lag(&self) -> Option<i64> {
         let runs = self.stream.covering_runs();
-        let counts = Counts::of(self.stream, &runs);
+        let counts = Counts::of(self.stream, &runs, self.stream.head());
         let Progress { delivered, read } = self.progress;
         let is_passed = |(id, run): &(RunId, Run)| self.passed(*id, run) >= run.last;
         let is_done = counts.has_several_writers && runs.iter().all(is_passed);
@@ -285,14 +285,14 @@ impl<'s> Group<'s> {
         filed.map(Pending::of).filter(move |pending| pending.consumer == consumer)
     }
 
-    fn delivery(&self, id: StreamId) -> Vec<u8> {
+    fn delivery(&self, id: StreamId) -> Bytes<'static> {
         Section::Deliveries.name_in(self.name, &id.to_bytes())
     }
 
     /// Returns the first name of the pending entries with these ids, and a name just behind them.
-    fn deliveries(&self, ids: RangeInclusive<StreamId>) -> (Vec<u8>, Vec<u8>) {
+    fn deliveries(&self, ids: RangeInclusive<StreamId>) -> (Bytes<'static>, Bytes<'static>) {
         let mut behind = self.delivery(*ids.end());
-        behind.push(0);
+        behind.extend(&[0]);
         (self.delivery(*ids.start()), behind)
     }
 
@@ -303,7 +303,7 @@ impl<'s> Group<'s> {
     }
 
     /// Returns the name of the group's mark in a run.
-    pub(super) fn mark_in(&self, run: RunId) -> Vec<u8> {
+    pub(super) fn mark_in(&self, run: RunId) -> Bytes<'static> {
         mark_name(self.name, self.generation, &run)
     }
 

@@ -1,7 +1,7 @@
 //! The entries of a stream, for reading.
 
-use crate::encoding::stream::{Head, Link, Run, RunId, Section, decode, entry_name};
-use crate::encoding::{CollectionType, StreamId};
+use crate::encoding::stream::{Head, Link, Run, RunId, Section, entry_name};
+use crate::encoding::{Bytes, CollectionType, StreamId};
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::records::Member;
@@ -55,15 +55,15 @@ impl<'a> StreamEntry<'a> {
     }
 
     #[inline]
-    fn parse(name: &[u8], value: &'a [u8]) -> Option<StreamEntry<'a>> {
+    fn parse(name: &[u8], mut value: &'a [u8]) -> Option<StreamEntry<'a>> {
         let id = Section::Entries.has(name).then(|| StreamId::ending(name))?;
-        let (Link { run, previous, batch }, fields) = postcard::take_from_bytes(value).ok()?;
+        let Link { run, previous, batch } = Link::take(&mut value)?;
         Some(StreamEntry {
             id,
             run,
             previous: id.back_to(previous),
             batch: id.back_to(batch),
-            fields,
+            fields: value,
         })
     }
 
@@ -79,7 +79,7 @@ pub(super) fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
 
 /// Decodes a record of the section of runs.
 pub(super) fn run(record: &Member<'_>) -> Option<(RunId, Run)> {
-    Some((*record.name().last_chunk()?, decode(record.value())))
+    Some((*record.name().last_chunk()?, Run::parse(record.value())))
 }
 
 /// Returns the head of a stream with these runs, whose last entry has the id `last`.
@@ -190,7 +190,7 @@ impl Stream {
     /// Returns the entry that has `index` entries before it.
     pub(super) fn nth(&self, index: usize) -> Option<StreamEntry<'_>> {
         let Range { start, end } = self.entry_ranks();
-        entry(self.records.range(end.min(start + index)..end).next()?)
+        entry(self.records.nth(Some(start + index).filter(|rank| *rank < end)?)?)
     }
 
     pub(super) fn entry_ranks(&self) -> Range<usize> {
@@ -205,7 +205,11 @@ impl Stream {
     }
 
     /// Returns the records whose names begin with `prefix`.
-    pub(super) fn below(&self, prefix: Vec<u8>) -> impl Iterator<Item = Member<'_>> {
+    pub(super) fn below(
+        &self,
+        prefix: impl Into<Bytes<'static>>,
+    ) -> impl Iterator<Item = Member<'_>> {
+        let prefix = prefix.into();
         let all = self.records.range(self.records.count_below(&prefix)..self.records.ranks());
         all.take_while(move |record| record.name().starts_with(&prefix))
     }
@@ -219,7 +223,11 @@ impl Stream {
 
     /// Returns runs that cover every entry, also one whose run has an older record or none.
     pub(super) fn covering_runs(&self) -> Vec<(RunId, Run)> {
-        let mut runs: Vec<_> = self.runs().collect();
+        self.cover(self.runs().collect())
+    }
+
+    /// Does [`Stream::covering_runs`] for a caller that has the records of the runs, sorted by id.
+    pub(super) fn cover(&self, mut runs: Vec<(RunId, Run)>) -> Vec<(RunId, Run)> {
         for (id, extent) in self.records.extents().iter() {
             let at = runs.binary_search_by_key(&id, |(id, _)| *id).unwrap_or_else(|at| {
                 runs.insert(at, (id, Run::default()));
@@ -245,12 +253,8 @@ impl Stream {
         shared.into_iter().flat_map(|ids| self.range(ids))
     }
 
-    fn head(&self) -> Head {
-        self.head_of(self.runs().map(|(_, run)| run))
-    }
-
-    pub(super) fn head_of(&self, runs: impl Iterator<Item = Run>) -> Head {
-        head(runs, self.last().map(|entry| entry.id))
+    pub(super) fn head(&self) -> Head {
+        head(self.runs().map(|(_, run)| run), self.last().map(|entry| entry.id))
     }
 }
 
