@@ -83,7 +83,7 @@ pub use keyspace::Keyspace;
 pub use list::{End, ListMut};
 pub use logged::{Entry, Misplaced, NewEntry, Position};
 pub use long_double::LongDouble;
-pub use members::Members;
+pub use members::{Members, MembersRef};
 pub use meter::{Allowance, Halt, Meter, Overseer};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use reads::Reads;

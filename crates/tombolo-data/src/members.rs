@@ -5,24 +5,32 @@ use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::ORDERED;
 use crate::records::{Collection, Member};
 use crate::time::ClockOffset;
-use std::{borrow::Cow, fmt, iter, ops::Range, sync::Arc, time::SystemTime};
+use std::borrow::{Borrow, Cow};
+use std::ops::{Deref, Range};
+use std::{fmt, iter, sync::Arc, time::SystemTime};
 use tombolo_core::Millis;
 
 /// The members under a key, as they were when they were read. Later writes do not change them.
 ///
 /// A missing key has no members. Finding a member by its name or its rank takes logarithmic time.
-#[derive(Clone)]
-pub struct Members {
+///
+/// The parameters say how the collection and the meter are kept. By default both are shared, which
+/// costs an allocation and several atomic operations. A [`MembersRef`] borrows them.
+#[derive(Clone, Copy)]
+pub struct Members<C = Arc<dyn Collection>, M = Meter> {
     of: CollectionType,
     /// The collection, if it has members.
-    pub(crate) found: Option<Arc<dyn Collection>>,
+    pub(crate) found: Option<C>,
     now: Millis,
     offset: ClockOffset,
     /// The meter of the transaction that has read the members.
-    pub(crate) meter: Option<Meter>,
+    pub(crate) meter: Option<M>,
 }
 
-impl fmt::Debug for Members {
+/// Members that are only borrowed; from [`read_members`](crate::Transaction::read_members).
+pub type MembersRef<'a> = Members<&'a dyn Collection, &'a Meter>;
+
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> fmt::Debug for Members<C, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Members").field("of", &self.of).field("len", &self.len()).finish()
     }
@@ -46,6 +54,29 @@ impl Members {
         Members::new(of, None, Millis(0), ClockOffset::NONE)
     }
 
+    /// Borrows the members.
+    #[inline]
+    pub fn borrowed(&self) -> MembersRef<'_> {
+        let Members { of, now, offset, .. } = *self;
+        Members { of, found: self.found.as_deref(), now, offset, meter: self.meter.as_ref() }
+    }
+}
+
+impl<'a> MembersRef<'a> {
+    #[inline]
+    pub(crate) fn borrowing(
+        of: CollectionType,
+        found: Option<&'a dyn Collection>,
+        now: Millis,
+        offset: ClockOffset,
+        meter: Option<&'a Meter>,
+    ) -> Self {
+        debug_assert!(found.is_none_or(|found| found.of() == Some(of)));
+        Members { of, found, now, offset, meter }
+    }
+}
+
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     /// The type of the collection.
     #[inline]
     pub fn of(&self) -> CollectionType {
@@ -89,7 +120,7 @@ impl Members {
     /// Charges work. Returns false if the meter has halted.
     #[inline]
     fn charge(&self, units: u64, bytes: usize) -> bool {
-        self.meter.as_ref().is_none_or(|meter| meter.take(units, bytes))
+        self.meter.as_ref().is_none_or(|meter| meter.borrow().take(units, bytes))
     }
 
     /// Charges for a stored member, and returns it for a caller. `None` if the meter has halted.
@@ -132,7 +163,7 @@ impl Members {
         number: u64,
         from: &[u8],
         to: &[u8],
-    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m>) {
+    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m, C, M>) {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
         let (count, all) = found.map(|found| found.filed(number, from, to)).unzip();
         (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
@@ -179,14 +210,14 @@ impl Members {
         });
     }
 
-    /// The element of a list, or the record of a stream, that has this rank.
+    /// The member of a list, a sorted set or a stream that has this rank.
     #[inline]
-    pub(crate) fn nth(&self, rank: usize) -> Option<Member<'_>> {
+    pub fn nth(&self, rank: usize) -> Option<Member<'_>> {
         self.visit(self.found.as_ref()?.nth(rank)?)
     }
 
     /// The members with these ranks in the store's index.
-    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_> {
+    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_, C, M> {
         let mut all = self.found.as_ref().map(|found| found.range(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }

@@ -16,8 +16,9 @@ pub(crate) const ORDERED: usize = 512;
 /// Number of places over which [`Records::sample`] spreads the keys.
 pub const PLACES: u64 = 1 << 32;
 
-/// A function that gets the string and the collection of a key.
-pub type SeeContent<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn Collection>>) + 'a;
+/// A function that gets the string and the collection of a key. To keep the collection, it takes a
+/// [snapshot](Collection::snapshot).
+pub type SeeContent<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
 
 /// The deadline of a collection, and its key.
 pub type Due = (Millis, Box<[u8]>);
@@ -367,7 +368,7 @@ pub trait Collection: Send + Sync {
 
 /// The collection under a key, as a transaction has found it.
 pub(crate) enum Found<'a> {
-    /// The table's own collection, which a direct transaction may edit next.
+    /// A borrowed collection, such as the table's own, which a direct transaction may edit next.
     Open(&'a dyn Collection),
     /// A snapshot.
     Shared(Arc<dyn Collection>),

@@ -46,9 +46,9 @@ impl<'a> Transaction<'a> {
         if self.has_sets() {
             return members.try_for_each(|member| self.has_object(key, member).map(&mut see));
         }
-        let set = self.members(key, CollectionType::Set)?;
-        members.for_each(|member| see(set.get(member).is_some()));
-        Ok(())
+        self.read_members(key, CollectionType::Set, |set| {
+            members.for_each(|member| see(set.get(member).is_some()));
+        })
     }
 }
 

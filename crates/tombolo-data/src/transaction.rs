@@ -501,6 +501,7 @@ impl<'a> Transaction<'a> {
                 reads.note_record(key, string.as_ref());
             }
             let Transaction { start, reads, version, latest, .. } = self;
+            let found = found.map(Collection::snapshot);
             let found = note_found((records, start), (reads, version), latest, key, found);
             see(string.as_ref(), found, self.meter.as_ref());
         });

@@ -6,7 +6,7 @@
 
 use crate::encoding::{CollectionType, Sum, Total};
 use crate::error::TransactionError;
-use crate::members::Members;
+use crate::members::{Members, MembersRef};
 use crate::meter::Meter;
 use crate::records::{Collection, Found};
 use crate::time::ClockOffset;
@@ -64,6 +64,7 @@ impl<'a> From<Text<'a>> for EntryRef<'a> {
 
 impl Value<'_> {
     /// Returns true if the key holds nothing.
+    #[inline]
     pub fn is_missing(&self) -> bool {
         matches!(self, Value::Missing)
     }
@@ -81,7 +82,7 @@ impl Value<'_> {
     }
 
     /// The value as a metered transaction shows it: missing once the meter has halted.
-    #[inline]
+    #[inline(always)]
     fn charged_to(mut self, meter: Option<&Meter>, used: impl FnOnce(usize) -> usize) -> Self {
         let Some(meter) = meter else { return self };
         match &mut self {
@@ -116,7 +117,7 @@ pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<Col
 }
 
 /// Calls `look` with the value that these records make at `now`.
-#[inline]
+#[inline(always)]
 pub(crate) fn show<R>(
     string: Option<&EntryRef<'_>>,
     found: Option<Found<'_>>,
@@ -124,11 +125,29 @@ pub(crate) fn show<R>(
     offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    let shown = |found: &Found<'_>| {
-        found.get().of().filter(|of| Some(*of) == shown_type(found.get(), string.is_some()))
-    };
-    let Some((of, found)) = found.and_then(|found| Some((shown(&found)?, found))) else {
-        return look(string.map_or(Value::Missing, |entry| Value::String(Text { entry, offset })));
+    match found {
+        Some(found) => show_collection(string, found, now, offset, look),
+        None => look(string_value(string, offset)),
+    }
+}
+
+#[inline(always)]
+fn string_value<'a>(string: Option<&'a EntryRef<'a>>, offset: ClockOffset) -> Value<'a> {
+    string.map_or(Value::Missing, |entry| Value::String(Text { entry, offset }))
+}
+
+/// Does [`show`] for a key that has records of a collection.
+#[inline(never)]
+fn show_collection<R>(
+    string: Option<&EntryRef<'_>>,
+    found: Found<'_>,
+    now: Millis,
+    offset: ClockOffset,
+    look: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    let shown = shown_type(found.get(), string.is_some());
+    let Some(of) = found.get().of().filter(|of| Some(*of) == shown) else {
+        return look(string_value(string, offset));
     };
     let value = match of {
         CollectionType::Counter => return show_counter(string, found.get(), now, offset, look),
@@ -195,14 +214,108 @@ impl Transaction<'_> {
         }
         let now = self.start.now;
         let offset = self.offset();
-        let (is_missing, result) = self.read_key(key, |string, found, meter| {
-            show(string, found, now, offset, |value| {
-                (value.is_missing(), look(value.charged_to(meter, used)))
-            })
-        });
+        self.read_content(
+            key,
+            #[inline(always)]
+            |string, found, meter| {
+                show(string, found, now, offset, |value| {
+                    (value.is_missing(), look(value.charged_to(meter, used)))
+                })
+            },
+        )
+    }
+
+    /// Calls `look` as [`Transaction::read_key`] does, and counts a hit or a miss. `look` returns
+    /// true beside its result if the key is missing.
+    #[inline(always)]
+    fn read_content<R>(
+        &mut self,
+        key: &[u8],
+        look: impl FnOnce(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> (bool, R),
+    ) -> R {
+        let mut look = Some(look);
+        let mut seen = None;
+        if self.only_reads_store() {
+            self.note_unvalidated_read();
+            let Transaction { records, start, meter, .. } = &*self;
+            records.key(key, start.now, &mut |string, found| {
+                if let Some(found) = found.filter(|_| start.rules.evict.goes_by_use()) {
+                    records.note_use(found);
+                }
+                let found = found.filter(|_| start.rules.has_collections).map(Found::Open);
+                let Some(look) = look.take() else { return };
+                seen = Some(look(string.as_ref(), found, meter.as_ref()));
+            });
+        } else {
+            self.read_key_out_of_line(key, &mut |string, found, meter| {
+                seen = look.take().map(|look| look(string, found, meter));
+            });
+        }
+        let (is_missing, result) = seen.expect("the key is passed once");
         self.hits += u64::from(!is_missing);
         self.misses += u64::from(is_missing);
         result
+    }
+
+    /// Returns true if a read is nothing but a lookup in the store: there are no own writes to see,
+    /// no read to validate, no conflict function to ask, and no allowance to earn. The transaction
+    /// of a Redis command that only reads is of that kind.
+    #[inline]
+    fn only_reads_store(&self) -> bool {
+        self.start.room.is_none()
+            && self.reads.is_none()
+            && !self.start.rules.has_function
+            && !self.meter.as_ref().is_some_and(Meter::is_proportional)
+    }
+
+    /// Does [`Transaction::read_key`], without a copy of its code for each caller.
+    #[inline(never)]
+    fn read_key_out_of_line(&mut self, key: &[u8], see: &mut SeeFound<'_>) {
+        self.read_key(key, see);
+    }
+
+    /// Returns the type of the collection under `key`, with `None` inside for a string. Returns
+    /// `None` if the key is missing. Unlike [`Transaction::value`], this adds up no counter.
+    pub fn type_of(&mut self, key: &[u8]) -> Option<Option<CollectionType>> {
+        if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            let of = |value: Value<'_>| value.members().map(|members| members.of());
+            return self.value(key, of).map(Some);
+        }
+        self.read_content(key, |string, found, _| {
+            let held = type_in(string, found.as_ref().map(Found::get));
+            (held.is_none(), held)
+        })
+    }
+
+    /// Calls `look` with the members under `key`. That is faster than [`Transaction::members`],
+    /// because it takes no snapshot. `look` must not wait: the table frees no memory meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type than `of`.
+    #[inline]
+    pub fn read_members<R>(
+        &mut self,
+        key: &[u8],
+        of: CollectionType,
+        look: impl FnOnce(MembersRef<'_>) -> R,
+    ) -> Result<R, TransactionError> {
+        if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            return self.members(key, of).map(|members| look(members.borrowed()));
+        }
+        let now = self.start.now;
+        let offset = self.offset();
+        let result = self.read_content(key, |string, found, meter| {
+            let found = found.as_ref().map(Found::get);
+            let held = type_in(string, found);
+            let members = match held {
+                None => MembersRef::borrowing(of, None, now, offset, None),
+                Some(held) if held != Some(of) => return (false, None),
+                Some(_) => MembersRef::borrowing(of, found, now, offset, meter),
+            };
+            (held.is_none(), Some(look(members)))
+        });
+        result.ok_or(TransactionError::WrongType)
     }
 
     /// Raises a proportional allowance for what `key` holds.
@@ -234,6 +347,21 @@ impl Transaction<'_> {
         let now = self.start.now;
         let offset = self.offset();
         self.value(key, |value| members_of(value, of, now, offset))
+    }
+}
+
+/// A function that gets the string and the collection of a key, and the meter.
+type SeeFound<'s> = dyn FnMut(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) + 's;
+
+/// Does [`Transaction::type_of`] for a key with these records.
+#[inline]
+fn type_in(
+    string: Option<&EntryRef<'_>>,
+    found: Option<&dyn Collection>,
+) -> Option<Option<CollectionType>> {
+    match string {
+        Some(_) => Some(None),
+        None => Some(Some(found?.of()?).filter(|of| *of != CollectionType::Counter)),
     }
 }
 

@@ -15,7 +15,6 @@ use crate::backoff::retry;
 use crate::collections::{Collection, Slot};
 use crate::map::{Map, Pin, Ref};
 use crate::record::{Rare, Record};
-use std::sync::Arc;
 use tombolo_core::Millis;
 
 impl Pin<'_, Record> {
@@ -62,7 +61,7 @@ impl Pin<'_, Record> {
         &self,
         key: &[u8],
         now: Millis,
-    ) -> (Option<Ref<'_, Record>>, Option<Arc<Collection>>) {
+    ) -> (Option<Ref<'_, Record>>, Option<Collection>) {
         retry(|| {
             let entry = self.entry(key);
             let snapshot = match entry.as_deref().and_then(Record::collection) {
@@ -76,14 +75,14 @@ impl Pin<'_, Record> {
     /// Returns the snapshot for [`Pin::entry_and_snapshot`], or `None` if the caller must look the
     /// key up again.
     #[inline(never)]
-    fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Arc<Collection>>> {
+    fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Collection>> {
         let collection = visible_collection(entry.try_share()?);
         let is_large = collection.as_ref().and_then(Slot::of).is_some();
         let snapshot = collection.and_then(|record| Collection::at(record, now));
         // The pin keeps the first entry allocated, so no other one can have its address.
         let is_same = |current: Ref<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
         let is_current = !is_large || self.entry(entry.key()).is_some_and(is_same);
-        is_current.then(|| snapshot.map(Arc::new))
+        is_current.then_some(snapshot)
     }
 }
 

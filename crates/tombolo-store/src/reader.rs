@@ -109,6 +109,7 @@ impl Reader {
 
     /// Returns the number of batches that have become visible, or `None` while one does. Reads
     /// between two equal numbers have seen each batch whole, or not at all.
+    #[inline]
     pub fn batches(&self) -> Option<u64> {
         // The fence keeps the caller's earlier reads before this load.
         fence(Acquire);
@@ -118,6 +119,7 @@ impl Reader {
 
     /// Returns the number of changes of a record, or `None` during one. Reads between two equal
     /// numbers, and two equal [`Reader::batches`], have seen the table as it was at one moment.
+    #[inline]
     pub fn changes(&self) -> Option<u64> {
         fence(Acquire);
         let changes = self.records.changes.load(Acquire);

@@ -12,16 +12,13 @@ use tombolo_data::Objects;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{self as data, Due, Sampled, TransactionError, Usage};
 
-/// The function that [`data::Records::key`] calls with the string and the collection of a key.
-type SeeKey<'s> = dyn FnMut(Option<EntryRef<'_>>, Option<Arc<dyn data::Collection>>) + 's;
-
 impl Reader {
     /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
     /// another key.
     #[cold]
-    fn read_reserved_key(&self, key: &[u8], now: Millis, see: &mut SeeKey<'_>) {
+    fn read_reserved_key(&self, key: &[u8], now: Millis, see: &mut data::SeeContent<'_>) {
         let collection = data::Records::collection(self, key, now);
-        self.read(key, || now, |string| see(string, collection));
+        self.read(key, || now, |string| see(string, collection.as_deref()));
     }
 }
 
@@ -38,7 +35,7 @@ impl data::Records for Reader {
         }
         let pin = self.records.map.pin();
         let (entry, collection) = pin.entry_and_snapshot(key, now);
-        let collection = collection.map(|found| found as _);
+        let collection = collection.as_ref().map(|found| found as &dyn data::Collection);
         let string = entry.as_deref().and_then(Record::string);
         self.note_use_of_record(string);
         self.records.lens.show(key, string, || now, |string| see(string, collection));
