@@ -240,7 +240,7 @@ impl Connection {
         // A connection whose last command was slow waits for its turn, too.
         self.session.give_way().await;
         loop {
-            if self.is_delayed() {
+            if !self.read_buffer.is_empty() && self.is_delayed() {
                 // Boxed, so that idle connections have no room for it.
                 Box::pin(self.outlast_pause()).await?;
             }

@@ -6,6 +6,8 @@ use std::cell::Cell;
 const FIRST_READ: usize = 16 * 1024;
 /// Bytes to reserve for a read if the previous one filled its buffer.
 const LARGE_READ: usize = 64 * 1024;
+/// Bytes of unexecuted input up to which a waiting connection keeps a copy instead of its buffer.
+const MAX_COPIED: usize = 512;
 
 thread_local! {
     /// The buffer that was released last on this thread, for the next connection that reads. Almost
@@ -45,8 +47,8 @@ impl ReadBuffer {
 
     /// Returns the buffer with free capacity for the next read.
     pub(crate) fn make_room(&mut self) -> &mut Vec<u8> {
-        if self.bytes.capacity() == 0 {
-            self.bytes = SPARE.take();
+        if self.bytes.capacity() < FIRST_READ {
+            self.move_to(SPARE.take());
         }
         // Moving the rest of a long pipeline for every read would take quadratic time.
         if self.start > self.unread().len() / 4 {
@@ -70,17 +72,26 @@ impl ReadBuffer {
         self.filled = self.bytes.len() == self.bytes.capacity();
     }
 
-    /// Releases the buffer if all input was executed.
+    /// Releases the buffer, unless much of its input has not been executed. A client that is
+    /// blocked in `BRPOP jobs 0`, for example, keeps only the bytes of that command.
     pub(crate) fn release(&mut self) {
-        if self.is_empty() && self.bytes.capacity() > 0 {
-            let mut bytes = std::mem::take(&mut self.bytes);
-            self.start = 0;
-            bytes.clear();
-            // A larger buffer is freed. Otherwise one burst would occupy its memory for good.
-            if bytes.capacity() <= LARGE_READ {
-                SPARE.set(bytes);
-            }
+        let unread = self.unread().len();
+        if unread > MAX_COPIED || self.bytes.capacity() == unread {
+            return;
         }
+        let mut bytes = self.move_to(Vec::with_capacity(unread));
+        bytes.clear();
+        // A larger buffer is freed. Otherwise one burst would occupy its memory for good.
+        if (FIRST_READ..=LARGE_READ).contains(&bytes.capacity()) {
+            SPARE.set(bytes);
+        }
+    }
+
+    /// Copies the unexecuted input to `empty`, which becomes the buffer. Returns the old buffer.
+    fn move_to(&mut self, mut empty: Vec<u8>) -> Vec<u8> {
+        empty.extend_from_slice(self.unread());
+        self.start = 0;
+        std::mem::replace(&mut self.bytes, empty)
     }
 }
 
@@ -101,6 +112,17 @@ mod tests {
         read_buffer.consume(1);
         read_buffer.release();
         assert_eq!(read_buffer.bytes.capacity(), 0);
+    }
+
+    #[test]
+    fn a_waiting_command_keeps_only_its_own_bytes() {
+        let mut read_buffer = ReadBuffer::default();
+        read_buffer.make_room().extend_from_slice(b"PING\r\nBRPOP jobs 0\r\n");
+        read_buffer.consume(6);
+        read_buffer.release();
+        assert_eq!(read_buffer.held(), "BRPOP jobs 0\r\n".len());
+        read_buffer.make_room().extend_from_slice(b"QUIT\r\n");
+        assert_eq!(read_buffer.unread(), b"BRPOP jobs 0\r\nQUIT\r\n");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::future::{poll_fn, ready};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -28,6 +28,9 @@ const GATHERED: usize = 256 << 10;
 
 impl Connection {
     /// Takes the current command from `step` to its end, and consumes its `size` bytes.
+    ///
+    /// This future is moved to the heap for every wait, such as that of each `BRPOP`. So the steps
+    /// that need large futures have boxes of their own.
     pub(super) async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
         // The time of the earlier commands ends here.
         self.session.meter.read_clock(&self.session.shared.statistics);
@@ -36,7 +39,7 @@ impl Connection {
         let mut behind = Behind::default();
         loop {
             if !matches!(step, Step::Done) && self.is_delayed() {
-                self.outlast_pause().await?;
+                Box::pin(self.outlast_pause()).await?;
             }
             let args = self.parser.args(self.read_buffer.unread());
             // A blocking command joins the line before it asks the leader, so it misses no element
@@ -51,16 +54,16 @@ impl Connection {
             }
             step = match (step, &mut pop) {
                 (Step::Done, _) => break,
-                (Step::FollowNumber, _) => self.after_following().await?,
-                (Step::Paused, _) => self.after_pause(&mut blocked).await?,
+                (Step::FollowNumber, _) => Box::pin(self.after_following()).await?,
+                (Step::Paused, _) => Box::pin(self.after_pause(&mut blocked)).await?,
                 (Step::Empty, Some(pop)) => self.after_arrival(pop, &mut blocked).await?,
                 (Step::Empty, None) => unreachable!("only a blocking command finds nothing"),
-                (Step::Call, _) => match self.travel(size, Pace::Short).await {
+                (Step::Call, _) => match Box::pin(self.travel(size, Pace::Short)).await {
                     Step::Done => return Ok(()),
                     step => step,
                 },
                 (Step::Long, _) if self.session.queue.is_some() => {
-                    match self.travel(size, Pace::Long).await {
+                    match Box::pin(self.travel(size, Pace::Long)).await {
                         Step::Done => return Ok(()),
                         step => step,
                     }
@@ -76,8 +79,8 @@ impl Connection {
                     }
                     self.again(false)
                 }
-                (Step::Barrier, _) => self.after_barrier().await,
-                (Step::Long, _) => self.run_long().await,
+                (Step::Barrier, _) => Box::pin(self.after_barrier()).await,
+                (Step::Long, _) => Box::pin(self.run_long()).await,
                 (Step::BehindMessages, _) => {
                     self.send().await?;
                     self.again(false)
@@ -88,10 +91,12 @@ impl Connection {
                     let done = run(&mut self.session, args, &mut self.reply).await;
                     self.conclude(done, start)
                 }
-                (Step::Waits(run), _) => self.unless_left(run).await?,
+                (Step::Waits(run), _) => Box::pin(self.unless_left(run)).await?,
             };
         }
-        self.send_export().await?;
+        if self.session.export.pieces.is_some() {
+            Box::pin(self.send_export()).await?;
+        }
         self.end(size, true);
         Ok(())
     }
@@ -175,7 +180,7 @@ impl Connection {
     async fn after_pause(&mut self, blocked: &mut Option<Blocked>) -> io::Result<Step> {
         let pause =
             dispatch::Pause::holding(&self.session, self.parser.args(self.read_buffer.unread()));
-        let turn = self.block(pause.ended(), blocked).await?;
+        let turn = self.block(pin!(pause.ended()), blocked).await?;
         Ok(self.again(turn.is_some()))
     }
 
@@ -189,7 +194,7 @@ impl Connection {
             return Err(io::Error::other("the selected database is another table now"));
         }
         pop.take_place(self.session.ticket);
-        let woken = self.block(pop.wait(), blocked).await?;
+        let woken = self.block(pin!(pop.wait()), blocked).await?;
         if let Ok(true) = woken {
             self.check_present().await?;
             pop.attempts();
@@ -215,10 +220,9 @@ impl Connection {
     /// Waits for something that other clients have to do. Fails if the client leaves meanwhile.
     async fn block<T>(
         &mut self,
-        until: impl Future<Output = T>,
+        mut until: Pin<&mut impl Future<Output = T>>,
         blocked: &mut Option<Blocked>,
     ) -> io::Result<T> {
-        let mut until = pin!(until);
         let result = loop {
             // The client may need the earlier replies to produce what this command waits for.
             self.send().await?;
@@ -247,7 +251,7 @@ impl Connection {
         self.session.meter.restart();
         self.hold()?;
         if self.is_delayed() {
-            self.outlast_pause().await?;
+            Box::pin(self.outlast_pause()).await?;
         }
         Ok(result)
     }

@@ -62,11 +62,9 @@ impl Place {
             tokio::time::sleep(Errand::RENEWAL).await;
             if let Some(ticket) = self.ticket {
                 // Without a leader the client goes on waiting. It only may lose its place.
-                let _ = run(
-                    &self.table,
-                    &Errand::Renew { table, ticket, keys: keys(), line: line.to_vec() },
-                )
-                .await;
+                let errand = Errand::Renew { table, ticket, keys: keys(), line: line.to_vec() };
+                // Boxed, because the future is large, and most waits end before a renewal.
+                let _ = Box::pin(run(&self.table, &errand)).await;
             }
         }
     }

@@ -112,7 +112,7 @@ impl Pop {
         };
         let is_idle = async {
             match claim {
-                Some(claim) => claim.due(table, command.args()).await,
+                Some(claim) => Box::pin(claim.due(table, command.args())).await,
                 None => pending().await,
             }
         };
