@@ -10,6 +10,8 @@ use crate::{
 const NAME_LIMIT: usize = 20;
 const SLOTS: usize = 1024;
 const EMPTY: u16 = u16::MAX;
+/// The bit in which a letter differs from its capital, in each of eight bytes.
+const CASE_BITS: u64 = 0x2020_2020_2020_2020;
 
 /// Every command, each followed by its subcommands.
 pub struct CommandTable {
@@ -18,15 +20,18 @@ pub struct CommandTable {
     index: [Slot; SLOTS],
 }
 
+/// Up to 16 bytes of a name; from [`digest_of`].
+type Digest = [u64; 2];
+
 /// A place in the index of a [`CommandTable`].
 #[derive(Clone, Copy)]
 struct Slot {
     /// The [digest](digest_of) of the command's name.
-    digest: u64,
+    digest: Digest,
     /// The number of the command, or [`EMPTY`].
     number: u16,
     /// The length of the name, if no other string of that length has its digest, case aside. That
-    /// is so for names of up to eight letters, which then need no further comparison.
+    /// is so for names of up to 16 letters, which then need no further comparison.
     unique_length: Option<u8>,
 }
 
@@ -34,7 +39,7 @@ impl CommandTable {
     /// Builds the table from the rows of this crate and those of the server. The row of a
     /// subcommand follows that of its command, and inherits its categories.
     pub fn new(server: impl IntoIterator<Item = Spec>) -> CommandTable {
-        let empty = Slot { digest: 0, number: EMPTY, unique_length: None };
+        let empty = Slot { digest: [0; 2], number: EMPTY, unique_length: None };
         let mut table = CommandTable { specs: Vec::new(), index: [empty; SLOTS] };
         for (group, rows) in GROUPS {
             for mut spec in rows.iter().copied() {
@@ -71,7 +76,8 @@ impl CommandTable {
             while self.index[slot].number != EMPTY {
                 slot = (slot + 1) % SLOTS;
             }
-            let is_unique = name.len() <= 8 && name.iter().all(u8::is_ascii_lowercase);
+            let is_unique =
+                name.len() <= size_of::<Digest>() && name.iter().all(u8::is_ascii_lowercase);
             let unique_length = is_unique.then_some(name.len() as u8);
             self.index[slot] = Slot { digest, number: spec.number, unique_length };
         }
@@ -100,7 +106,7 @@ impl CommandTable {
     }
 
     /// Finds a command by its name in any case, mostly with one probe.
-    #[inline]
+    #[inline(always)]
     pub fn find(&self, name: &[u8]) -> Option<&Spec> {
         if name.len() > NAME_LIMIT {
             return None;
@@ -124,7 +130,7 @@ impl CommandTable {
     /// # Errors
     ///
     /// If there is no such subcommand.
-    #[inline]
+    #[inline(always)]
     pub fn resolve(&self, args: Args<'_>) -> Result<Option<&Spec>, Failure> {
         let Some(spec) = self.find(args.at(0)) else { return Ok(None) };
         if spec.subcommands == 0 || args.len() == 1 {
@@ -191,26 +197,32 @@ fn is_named(spec: &Spec, name: &[u8]) -> bool {
     spec.name.as_bytes().eq_ignore_ascii_case(name)
 }
 
-/// Returns the first and the last four bytes of a name, or all bytes of a shorter one. Letters
+/// Returns the first and the last eight bytes of a name, or all bytes of a shorter one. Letters
 /// differ from their capitals in one bit, which is set in every byte.
-#[inline]
-fn digest_of(name: &[u8]) -> u64 {
-    let bytes = match (name.first_chunk(), name.last_chunk(), name) {
-        (Some(first), Some(last), _) => {
-            u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last))
+#[inline(always)]
+fn digest_of(name: &[u8]) -> Digest {
+    let ends = match *name {
+        [] => [0; 2],
+        [first] => [first.into(), 0],
+        [first, second] | [first, second, _] => {
+            [u16::from_le_bytes([first, second]).into(), name[name.len() - 1].into()]
         }
-        (_, _, []) => 0,
-        _ => {
-            u64::from(u32::from_le_bytes([name[0], name[name.len() / 2], name[name.len() - 1], 0]))
-        }
+        _ if name.len() < 8 => ends_of(name).map(|end| u32::from_le_bytes(end).into()),
+        _ => ends_of(name).map(u64::from_le_bytes),
     };
-    bytes | 0x2020_2020_2020_2020
+    [ends[0] | CASE_BITS, ends[1] | CASE_BITS]
+}
+
+/// Returns the first and the last `N` bytes of a name that has at least so many.
+#[inline(always)]
+fn ends_of<const N: usize>(name: &[u8]) -> [[u8; N]; 2] {
+    [&name[..N], &name[name.len() - N..]].map(|end| end.try_into().expect("it has N bytes"))
 }
 
 #[inline]
-fn slot_of(digest: u64) -> usize {
+fn slot_of([first, last]: Digest) -> usize {
     // Fibonacci hashing: the multiplication spreads the name over the top bits, which are the slot.
-    (digest.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54) as usize
+    ((first ^ last.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54) as usize
 }
 
 #[cfg(test)]

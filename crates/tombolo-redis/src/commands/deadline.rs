@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use super::arguments::Keyword;
 use crate::protocol::{Args, Failure, parse_i64};
 
 /// Converts a time to milliseconds since the Unix epoch.
@@ -30,13 +31,13 @@ pub(super) enum Expiry {
 impl Expiry {
     /// Parses the option name that SET and GETEX use.
     pub(super) fn from_word(word: &[u8]) -> Option<Expiry> {
-        let words: [(&[u8], Expiry); 4] = [
-            (b"ex", Expiry::Seconds),
-            (b"px", Expiry::Millis),
-            (b"exat", Expiry::UnixSeconds),
-            (b"pxat", Expiry::UnixMillis),
-        ];
-        words.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, kind)| kind)
+        match Keyword::of(word).as_slice() {
+            b"ex" => Some(Expiry::Seconds),
+            b"px" => Some(Expiry::Millis),
+            b"exat" => Some(Expiry::UnixSeconds),
+            b"pxat" => Some(Expiry::UnixMillis),
+            _ => None,
+        }
     }
 
     /// Parses a client's `time` as an expiry. Refuses times of 0 and below, as SET does.
@@ -91,7 +92,7 @@ impl Conditions {
     pub(super) fn parse<'a>(words: impl Iterator<Item = &'a [u8]>) -> Result<Conditions, Failure> {
         let mut given = Conditions::default();
         for word in words {
-            match word.to_ascii_lowercase().as_slice() {
+            match Keyword::of(word).as_slice() {
                 b"nx" => given.if_none = true,
                 b"xx" => given.if_some = true,
                 b"gt" => given.if_later = true,
@@ -116,15 +117,14 @@ impl Conditions {
     /// Tests the conditions against the present expiry. A key without expiry counts as infinitely
     /// late.
     pub(super) fn hold(self, when: i64, current: Option<SystemTime>) -> bool {
-        let current = current.map(millis);
         // Compare in 128 bits: `when` may be negative, and the current expiry may not fit into an
         // `i64`.
-        let later = current.is_some_and(|current| i128::from(when) > i128::from(current));
-        let earlier = current.is_none_or(|current| i128::from(when) < i128::from(current));
+        let later = || current.is_some_and(|it| i128::from(when) > i128::from(millis(it)));
+        let earlier = || current.is_none_or(|it| i128::from(when) < i128::from(millis(it)));
         (!self.if_none || current.is_none())
             && (!self.if_some || current.is_some())
-            && (!self.if_later || later)
-            && (!self.if_earlier || earlier)
+            && (!self.if_later || later())
+            && (!self.if_earlier || earlier())
     }
 }
 

@@ -84,10 +84,10 @@ fn srem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn smembers(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(1), Set)?;
-    reply.set(members.len());
-    members.iter().for_each(|member| reply.bulk(member.name()));
-    Ok(())
+    Ok(at.read_members(args.at(1), Set, |members| {
+        reply.set(members.len());
+        members.iter().for_each(|member| reply.bulk(member.name()));
+    })?)
 }
 
 fn sismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -100,7 +100,7 @@ fn smismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Do
 }
 
 fn scard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.members(args.at(1), Set)?.len());
+    reply.count(at.read_members(args.at(1), Set, |members| members.len())?);
     Ok(())
 }
 

@@ -2,7 +2,8 @@
 
 use std::{ops::Range, time::Duration};
 
-use tombolo_data::{Stream, StreamId, Transaction, Value};
+use tombolo_data::CollectionType::{self, List, SortedSet};
+use tombolo_data::{Stream, StreamId, Transaction};
 
 use crate::{
     commands::arguments::parse_keys,
@@ -62,18 +63,19 @@ fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static
 }
 
 fn has_elements(at: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
-    keys.any(|key| at.value(args.at(key), |it| matches!(it, Value::List(_) | Value::SortedSet(_))))
+    keys.any(|key| matches!(at.type_of(args.at(key)), Some(Some(List | SortedSet))))
 }
 
 /// Counts the elements under `key` for the clients of a line, up to `most`.
 pub(crate) fn supply(at: &mut Transaction<'_>, key: &[u8], line: &[u8], most: usize) -> usize {
-    at.value(key, |value| match value {
-        Value::List(members) | Value::SortedSet(members) => members.len().min(most),
-        Value::Stream(records) => {
+    let count = match at.type_of(key).flatten() {
+        Some(of @ (List | SortedSet)) => at.read_members(key, of, |it| it.len().min(most)),
+        Some(CollectionType::Stream) => at.members(key, CollectionType::Stream).map(|records| {
             let stream = Stream::from(records);
             let next = stream.group(line).and_then(|group| group.next_id());
             next.map_or(0, |id| stream.range(id..=StreamId::MAX).take(most).count())
-        }
-        _ => 0,
-    })
+        }),
+        _ => Ok(0),
+    };
+    count.unwrap_or(0)
 }

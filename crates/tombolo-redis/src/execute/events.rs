@@ -3,9 +3,7 @@
 //! A command announces what it has done to each key. The events that follow from a key's coming and
 //! going are added here: `new`, `overwritten`, `type_changed`, and `del` for an emptied key.
 
-use std::collections::BTreeMap;
-
-use tombolo_data::{Announcement, CollectionType, Transaction, Value};
+use tombolo_data::{Announcement, CollectionType, Meter, Transaction};
 
 use super::manners::{Announces, Manners};
 
@@ -18,28 +16,63 @@ pub fn notification<'a>(
     key: &'a [u8],
 ) -> (Vec<u8>, &'a [u8]) {
     let (space, name, message) = match form {
-        b'K' => ("keyspace", key, event.as_bytes()),
-        _ => ("keyevent", event.as_bytes(), key),
+        b'K' => ("__keyspace@", key, event.as_bytes()),
+        _ => ("__keyevent@", event.as_bytes(), key),
     };
-    ([format!("__{space}@{database}__:").as_bytes(), name].concat(), message)
+    let mut digits = itoa::Buffer::new();
+    ([space.as_bytes(), digits.format(database).as_bytes(), b"__:", name].concat(), message)
 }
 
 /// The type of a key's value, with `None` inside for a string. `None` if the key is missing.
 type Held = Option<Option<CollectionType>>;
 
-fn held(at: &mut Transaction<'_>, key: &[u8]) -> Held {
-    at.value(key, |value| match value {
-        Value::Missing => None,
-        other => Some(other.members().map(|members| members.of())),
-    })
+/// Returns what `key` holds after a command whose last event for that key has the name `event`.
+///
+/// A staged transaction would have to apply its writes to a clone of the key to find that out. But
+/// most events prove the answer: after `lpush`, for example, the key is a list.
+fn held_after(at: &mut Transaction<'_>, key: &[u8], event: &str) -> Held {
+    let proven = match event {
+        // The command has stored a string whose time is over.
+        "expired" => return Some(None),
+        "incrby" | "incrbyfloat" => None,
+        "hset" | "hincrby" | "hincrbyfloat" => Some(CollectionType::Hash),
+        "lpush" | "rpush" => Some(CollectionType::List),
+        "sadd" => Some(CollectionType::Set),
+        "zadd" | "zincr" => Some(CollectionType::SortedSet),
+        "xadd" => Some(CollectionType::Stream),
+        _ => return at.type_of(key),
+    };
+    debug_assert!(
+        at.type_of(key) == Some(proven) || at.meter().and_then(Meter::halt).is_some(),
+        "the last event `{event}` proves the type of its key"
+    );
+    Some(proven)
 }
 
-/// The keys of a command, as they were before it.
-pub(super) struct Before<'a>(BTreeMap<&'a [u8], Held>);
+/// One key of a command.
+struct CommandKey<'a> {
+    key: &'a [u8],
+    /// What the key holds, according to the events so far.
+    state: Held,
+    /// The index of the key's last event among those of the command.
+    last_event: usize,
+}
+
+/// The keys of a command, as they were before it. They are sorted, and none is repeated.
+pub(super) struct Before<'a>(Vec<CommandKey<'a>>);
 
 impl<'a> Before<'a> {
     pub(super) fn of(at: &mut Transaction<'_>, keys: impl Iterator<Item = &'a [u8]>) -> Before<'a> {
-        Before(keys.map(|key| (key, held(at, key))).collect())
+        let read = |key| CommandKey { key, state: at.type_of(key), last_event: 0 };
+        let mut keys: Vec<_> = keys.map(read).collect();
+        keys.sort_unstable_by_key(|it| it.key);
+        keys.dedup_by_key(|it| it.key);
+        Before(keys)
+    }
+
+    fn find(&mut self, key: &[u8]) -> Option<&mut CommandKey<'a>> {
+        let index = self.0.binary_search_by(|it| it.key.cmp(key)).ok()?;
+        Some(&mut self.0[index])
     }
 
     /// Replaces the announcements of the command by those that subscribers get.
@@ -48,11 +81,12 @@ impl<'a> Before<'a> {
         let own = at.take_announcements();
         let own: Vec<_> =
             Announcement::all_in(&own).filter(|_| announces != Announces::Nothing).collect();
-        let last: BTreeMap<_, _> = own.iter().zip(0..).map(|(it, place)| (it.key, place)).collect();
+        for (place, event) in own.iter().enumerate() {
+            self.find(event.key).into_iter().for_each(|it| it.last_event = place);
+        }
         for (&Announcement { class, name, key }, place) in own.iter().zip(0..) {
-            let Some(state) = self.0.get_mut(key) else { continue };
-            let was_a_string = own[last[key]].name == "expired";
-            let after = if was_a_string { Some(None) } else { held(at, key) };
+            let Some(CommandKey { state, last_event, .. }) = self.find(key) else { continue };
+            let after = held_after(at, key, own[*last_event].name);
             let name = match (name, announces) {
                 ("restore", Announces::Move) => "move_to",
                 ("del", Announces::Move) => "move_from",
@@ -84,7 +118,7 @@ impl<'a> Before<'a> {
                     manners.announce(at, class, name, key);
                 }
             }
-            if last[key] == place && !lasts && state.is_some() {
+            if *last_event == place && !lasts && state.is_some() {
                 manners.announce(at, b'g', "del", key);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_data::{Halt, Meter, Transaction};
+use tombolo_data::{Halt, Meter, Transaction, TransactionError};
 
 use super::{
     events::{Before, notification},
@@ -34,21 +34,24 @@ const WORD: u64 = 8;
 /// Number of items for which a command earns work, beside its words.
 const COMMAND: usize = 4;
 
-/// Returns the error of a transaction whose meter has halted.
-#[inline]
-fn halt_of(transaction: &Transaction<'_>) -> Option<Failure> {
-    let meter = transaction.meter()?;
-    Some(match meter.halt()? {
+/// Returns the error of a command whose meter has halted.
+#[cold]
+fn failure_of(halt: Halt, meter: &Meter) -> Failure {
+    match halt {
         Halt::Denied => Failure::OverBudget,
         Halt::Work if meter.is_proportional() => Failure::TooMuchWork,
         Halt::Work => Failure::Long,
-    })
+    }
 }
 
 #[inline(never)]
 fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
     transaction.prefetch(spec.keys_of(args).take(PREFETCHED));
 }
+
+/// The name of a wait queue for which a key has an element, with true if the key has more elements
+/// than the queue has waiters.
+type OwedLine = (Vec<u8>, bool);
 
 /// Executes the commands of one client: those of a batch, or those of a call.
 pub struct Executor<'e> {
@@ -67,9 +70,8 @@ pub struct Executor<'e> {
     has_begun: bool,
     /// The ticket of the first command, until that has run.
     ticket: Option<Ticket>,
-    /// For the keys with waiters that the present command or EXEC has met: the lines that had an
-    /// element to serve at that moment, each with true if there were more elements than waiters.
-    owed: BTreeMap<Vec<u8>, Vec<(Vec<u8>, bool)>>,
+    /// The keys with waiters that the present EXEC or script has met, as they were at that moment.
+    owed: BTreeMap<Vec<u8>, Vec<OwedLine>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
     /// True while the commands are those of a script.
@@ -113,10 +115,11 @@ impl<'e> Executor<'e> {
     ///
     /// # Errors
     ///
-    /// If the command fails, or its reply exceeds the limit. It has then changed neither the
-    /// transaction nor `reply`. After [`Failure::Elsewhere`], execute the script again in that
-    /// database, and after [`Failure::Long`] with another allowance.
-    #[inline]
+    /// If the command fails, or its reply exceeds the limit. `reply` is unchanged then, but the
+    /// transaction may contain writes, so the caller must not commit it. After
+    /// [`Failure::Elsewhere`], execute the script again in that database, and after
+    /// [`Failure::Long`] with another allowance.
+    #[inline(always)]
     pub fn execute(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -130,7 +133,17 @@ impl<'e> Executor<'e> {
         self.has_begun = false;
         self.notes.hits = 0;
         self.notes.misses = 0;
-        self.run(transaction, spec, args, reply)
+        let start = reply.begin(self.header.max_reply);
+        self.run_without_rollback(transaction, spec, args, reply).inspect_err(|_| {
+            reply.truncate(start);
+            self.notes.messages.clear();
+        })
+    }
+
+    /// Returns false if the [notes](Executor::notes) contain only numbers of hits and misses.
+    #[inline]
+    pub fn has_rare_state(&self) -> bool {
+        self.has_rare_state
     }
 
     /// Returns what the latest command has left to the client's node.
@@ -176,8 +189,8 @@ impl<'e> Executor<'e> {
         Ok(spec)
     }
 
-    /// Executes a command. One that fails leaves no write, no reply and no message.
-    #[inline]
+    /// Executes one of several commands of a transaction. A command that fails leaves no write, no
+    /// reply and no message.
     pub(super) fn run(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -187,31 +200,10 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
-        transaction.show_sets();
         // Only a long transaction has an overseer.
         let borrows = transaction.meter().and_then(Meter::overseer).is_some()
             && self.begin_removal(transaction, spec, args);
-        let done = transaction.attempt(|transaction| {
-            transaction.meter().inspect(|meter| meter.earn(COMMAND + args.len(), args.size()));
-            let charged = transaction.charge(WORD * args.len() as u64, args.size());
-            let called = match charged {
-                Err(error) => Err(error.into()),
-                Ok(()) if self.has_manners(spec) => {
-                    self.call_with_manners(transaction, spec, args, reply)
-                }
-                Ok(()) => self.call(transaction, spec, args, reply),
-            };
-            // After a halt the command has read too little, whatever it makes of that.
-            if let Some(halt) = halt_of(transaction) {
-                return Err(halt);
-            }
-            let executed = called?;
-            // Undo the writes, or the client would lose the elements that the command has removed.
-            match reply.has_overflowed() {
-                true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
-                false => Ok(executed),
-            }
-        });
+        let done = transaction.attempt(|at| self.run_without_rollback(at, spec, args, reply));
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
             // Only the reply of a lone command stays borrowed until it is sent. A script frees the
             // whole buffer of a reply, which may have twice its size.
@@ -223,6 +215,43 @@ impl<'e> Executor<'e> {
             self.notes.messages.truncate(messages);
         }
         done
+    }
+
+    /// Executes a command whose reply has [begun](Reply::begin). After an error, the caller must
+    /// undo its writes, its reply and its messages.
+    #[inline(always)]
+    fn run_without_rollback(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Executed, Failure> {
+        transaction.show_sets();
+        let may_run = transaction.meter().is_none_or(|meter| {
+            let size = args.size();
+            meter.earn(COMMAND + args.len(), size);
+            meter.take(WORD * args.len() as u64, size)
+        });
+        let called = match may_run {
+            false => Err(TransactionError::Halted.into()),
+            true if self.has_manners(spec) => {
+                self.call_with_manners(transaction, spec, args, reply)
+            }
+            true => self.call(transaction, spec, args, reply),
+        };
+        // After a halt the command has read too little, whatever it makes of that.
+        if let Some(meter) = transaction.meter()
+            && let Some(halt) = meter.halt()
+        {
+            return Err(failure_of(halt, meter));
+        }
+        let executed = called?;
+        // The command must fail, or the client would lose the elements that it has removed.
+        match reply.has_overflowed() {
+            true => Err(Failure::ReplyTooLarge(self.header.max_reply)),
+            false => Ok(executed),
+        }
     }
 
     /// Lets a command that only removes data borrow memory. Returns false for any other command.
@@ -314,14 +343,17 @@ impl<'e> Executor<'e> {
             if !looks || ahead.is_empty() {
                 continue;
             }
-            self.has_rare_state = true;
-            let owed = self.owed.entry(key.to_vec()).or_insert_with(|| {
+            let find_owed = || -> Vec<OwedLine> {
                 let with_supply = ahead.into_iter().filter_map(|(name, waiting)| {
                     let supply = supply(at, key, &name, waiting + 1);
                     (supply > 0).then_some((name, supply > waiting))
                 });
                 with_supply.collect()
-            });
+            };
+            let owed = match self.is_exec || self.is_script {
+                true => self.owed.entry(key.to_vec()).or_insert_with(find_owed),
+                false => &mut find_owed(),
+            };
             // A command that names no group takes the entries of all groups.
             let takes =
                 |name: &[u8]| takes_all || line.is_some_and(|it| it.is_empty() || it == name);
@@ -334,7 +366,7 @@ impl<'e> Executor<'e> {
         Ok(true)
     }
 
-    #[inline]
+    #[inline(always)]
     fn call(
         &mut self,
         transaction: &mut Transaction<'_>,

@@ -22,6 +22,14 @@ impl Span {
     }
 }
 
+/// Returns true if `word` is `keyword`, in any case.
+// The comparison of the standard library is made for long texts, and takes several times as long.
+#[inline(always)]
+pub(crate) fn is_keyword(word: &[u8], keyword: &str) -> bool {
+    let keyword = keyword.as_bytes();
+    word.len() == keyword.len() && word.iter().zip(keyword).all(|(a, b)| a.eq_ignore_ascii_case(b))
+}
+
 /// The words of a command, beginning with its name. They borrow the read buffer.
 #[derive(Clone, Copy)]
 pub struct Args<'a> {
@@ -70,7 +78,7 @@ impl<'a> Args<'a> {
     /// True if a word from `index` on is `option`, in any case.
     #[inline]
     pub fn has_option(self, index: usize, option: &str) -> bool {
-        self.from(index).any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
+        self.from(index).any(|word| is_keyword(word, option))
     }
 
     /// The command that begins with the word at `index`, which must exist.

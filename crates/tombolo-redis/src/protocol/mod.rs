@@ -10,6 +10,7 @@ mod parser;
 mod reply;
 mod upcoming;
 
+pub(crate) use args::is_keyword;
 pub use args::{Args, Command, Span};
 pub use batch::{MAX_BATCH_COMMANDS, RequestBatch, Requests};
 pub use commands::{Commands, each_command};

@@ -1,5 +1,7 @@
 //! The reply writer: encodes replies as RESP2 or RESP3.
 
+use std::mem::take;
+
 use itoa::Buffer;
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +27,9 @@ impl Protocol {
     }
 }
 
-/// Initial capacity of a buffer in bytes: enough for the replies to a short pipeline of writes.
-const FIRST_ROOM: usize = 256;
+/// Initial capacity of a buffer in bytes: enough for the replies to a short pipeline. It is the
+/// largest size that glibc's allocator takes from the cache of a thread.
+const FIRST_ROOM: usize = 1024;
 
 /// The reply buffer of a connection.
 pub struct Reply {
@@ -159,7 +162,10 @@ impl Reply {
     /// An integer reply.
     #[inline]
     pub fn integer(&mut self, value: i64) {
-        self.line(b':', Buffer::new().format(value).as_bytes());
+        match usize::try_from(value) {
+            Ok(value) => self.header(b':', value),
+            Err(_) => self.line(b':', Buffer::new().format(value).as_bytes()),
+        }
     }
 
     /// A count as an integer reply.
@@ -172,7 +178,7 @@ impl Reply {
     #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
         if self.has_room() {
-            self.header(b'$', value.len());
+            self.number_line(b'$', value.len());
             self.bytes.extend_from_slice(value);
             self.bytes.extend_from_slice(b"\r\n");
         }
@@ -294,9 +300,10 @@ impl Reply {
     }
 
     /// A floating-point number as text.
+    #[inline]
     pub fn number(&mut self, text: &str) {
         match self.protocol {
-            Protocol::Resp2 => self.text(text),
+            Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
                 if self.has_room() {
                     self.text_line(b',', text);
@@ -333,9 +340,12 @@ impl Reply {
     /// Inserts the output of `write` at offset `start`. Used for arrays whose length is known only
     /// at the end.
     pub fn put_before(&mut self, start: usize, write: impl FnOnce(&mut Reply)) {
-        let mut head = Reply::new(self.protocol);
-        write(&mut head);
-        self.bytes.splice(start..start, head.bytes);
+        // The limit does not apply: the single value that may cross it still needs its header.
+        let end = self.bytes.len();
+        let mut unlimited = Reply { bytes: take(&mut self.bytes), ..Reply::new(self.protocol) };
+        write(&mut unlimited);
+        self.bytes = unlimited.bytes;
+        self.bytes[start..].rotate_left(end - start);
     }
 
     /// Appends a reply that was rendered earlier for the same protocol version.
@@ -357,17 +367,28 @@ impl Reply {
 
     #[inline]
     fn header(&mut self, kind: u8, length: usize) {
+        if self.has_room() {
+            self.number_line(kind, length);
+        }
+    }
+
+    #[inline(always)]
+    fn number_line(&mut self, kind: u8, length: usize) {
         // Most lengths are short, and a piece of a known size is appended without a call.
         let digit = |number: usize| b'0' + number as u8;
         match length {
-            _ if !self.has_room() => {}
             0..10 => self.bytes.extend_from_slice(&[kind, digit(length), b'\r', b'\n']),
             10..100 => {
                 let line = [kind, digit(length / 10), digit(length % 10), b'\r', b'\n'];
                 self.bytes.extend_from_slice(&line);
             }
-            _ => self.line(kind, Buffer::new().format(length).as_bytes()),
+            _ => self.long_number_line(kind, length),
         }
+    }
+
+    #[inline(never)]
+    fn long_number_line(&mut self, kind: u8, number: usize) {
+        self.line(kind, Buffer::new().format(number).as_bytes());
     }
 
     fn line(&mut self, kind: u8, text: &[u8]) {
@@ -451,6 +472,17 @@ mod tests {
             (0..100).for_each(|_| write(&mut reply));
             assert!(reply.has_overflowed() && reply.len() < 30);
         }
+    }
+
+    #[test]
+    fn a_header_is_inserted_before_a_value_that_has_crossed_the_limit() {
+        let mut reply = Reply::default();
+        reply.ok();
+        let start = reply.begin(4);
+        reply.text("long value");
+        reply.put_before(start, |reply| reply.array(1));
+        assert!(!reply.has_overflowed());
+        assert_eq!(reply.bytes(), b"+OK\r\n*1\r\n$10\r\nlong value\r\n");
     }
 
     #[test]

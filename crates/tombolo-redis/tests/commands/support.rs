@@ -193,7 +193,10 @@ impl Database {
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
             reply.truncate(0);
-            Executor::new(&Host::new(&TABLE), header).execute(at, spec, args, &mut reply)
+            // The daemon drops the transaction of a command that fails.
+            at.attempt(|at| {
+                Executor::new(&Host::new(&TABLE), header).execute(at, spec, args, &mut reply)
+            })
         });
         assert!(!has_written || spec.route(args) != Route::Read, "{line}");
         match done {

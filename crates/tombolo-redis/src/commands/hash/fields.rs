@@ -52,16 +52,16 @@ pub(super) fn hsetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 }
 
 pub(super) fn hget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let fields = at.members(args.at(1), Hash)?;
-    reply_value(fields.get(args.at(2)).as_ref(), reply);
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |fields| {
+        reply_value(fields.get(args.at(2)).as_ref(), reply);
+    })?)
 }
 
 pub(super) fn hmget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let fields = at.members(args.at(1), Hash)?;
-    reply.array(args.len() - 2);
-    args.from(2).for_each(|field| reply_value(fields.get(field).as_ref(), reply));
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |fields| {
+        reply.array(args.len() - 2);
+        args.from(2).for_each(|field| reply_value(fields.get(field).as_ref(), reply));
+    })?)
 }
 
 /// Writes the value of a field, or null if there is none.
@@ -70,27 +70,27 @@ pub(super) fn reply_value(member: Option<&Member<'_>>, reply: &mut Reply) {
 }
 
 pub(super) fn hgetall(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let hash = at.members(args.at(1), Hash)?;
-    reply.map(hash.len());
-    for field in hash.iter() {
-        reply.bulk(field.name());
-        reply.bulk(field.value());
-    }
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |hash| {
+        reply.map(hash.len());
+        for field in hash.iter() {
+            reply.bulk(field.name());
+            reply.bulk(field.value());
+        }
+    })?)
 }
 
 pub(super) fn hkeys(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let hash = at.members(args.at(1), Hash)?;
-    reply.array(hash.len());
-    hash.iter().for_each(|field| reply.bulk(field.name()));
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |hash| {
+        reply.array(hash.len());
+        hash.iter().for_each(|field| reply.bulk(field.name()));
+    })?)
 }
 
 pub(super) fn hvals(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let hash = at.members(args.at(1), Hash)?;
-    reply.array(hash.len());
-    hash.iter().for_each(|field| reply.bulk(field.value()));
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |hash| {
+        reply.array(hash.len());
+        hash.iter().for_each(|field| reply.bulk(field.value()));
+    })?)
 }
 
 pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -107,20 +107,20 @@ pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
 }
 
 pub(super) fn hexists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let fields = at.members(args.at(1), Hash)?;
-    reply.integer(fields.get(args.at(2)).is_some().into());
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |fields| {
+        reply.integer(fields.get(args.at(2)).is_some().into());
+    })?)
 }
 
 pub(super) fn hlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.members(args.at(1), Hash)?.len());
+    reply.count(at.read_members(args.at(1), Hash, |members| members.len())?);
     Ok(())
 }
 
 pub(super) fn hstrlen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let fields = at.members(args.at(1), Hash)?;
-    reply.count(fields.get(args.at(2)).map_or(0, |member| member.value().len()));
-    Ok(())
+    Ok(at.read_members(args.at(1), Hash, |fields| {
+        reply.count(fields.get(args.at(2)).map_or(0, |member| member.value().len()));
+    })?)
 }
 
 pub(super) fn hincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

@@ -60,18 +60,18 @@ pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, e
 }
 
 pub(super) fn llen(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.members(args.at(1), List)?.len());
+    reply.count(at.read_members(args.at(1), List, |members| members.len())?);
     Ok(())
 }
 
 pub(super) fn lrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    let list = at.members(args.at(1), List)?;
-    let ranks = ranks(start, stop, list.len());
-    reply.array(ranks.len());
-    list.values(ranks, |value| reply.bulk(value));
-    Ok(())
+    Ok(at.read_members(args.at(1), List, |list| {
+        let ranks = ranks(start, stop, list.len());
+        reply.array(ranks.len());
+        list.values(ranks, |value| reply.bulk(value));
+    })?)
 }
 
 /// The element with an index, which counts from the end if it is negative.

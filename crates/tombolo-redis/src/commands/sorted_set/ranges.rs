@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction};
+use tombolo_data::{CollectionType::SortedSet, End, Member, Members, MembersRef};
+use tombolo_data::{Transaction, TransactionError};
 
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::{
@@ -42,7 +43,7 @@ impl ScoreEnd {
 
     /// Returns the number of members below this bound. With `above`, members with exactly this
     /// score count too.
-    fn rank(&self, members: &Members, above: bool) -> usize {
+    fn rank(&self, members: &MembersRef<'_>, above: bool) -> usize {
         match above {
             false => members.count_before(self.score, &[]),
             // Counting up to the next float includes this score. Infinity has no next float.
@@ -81,7 +82,7 @@ impl<'a> NameEnd<'a> {
     }
 
     /// Returns the number of members before this bound. All members should have the same score.
-    fn rank(&self, members: &Members, is_lower: bool) -> usize {
+    fn rank(&self, members: &MembersRef<'_>, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, |first| first.score());
         match self {
             NameEnd::Lowest => 0,
@@ -99,7 +100,7 @@ impl<'a> NameEnd<'a> {
 }
 
 /// The ranks between two scores.
-fn by_score(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+fn by_score(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
     let min = ScoreEnd::parse(min)?;
     let max = ScoreEnd::parse(max)?;
     let start = min.rank(members, !min.is_inside);
@@ -107,7 +108,7 @@ fn by_score(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, F
 }
 
 /// The ranks between two names.
-fn by_name(members: &Members, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+fn by_name(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
     let min = NameEnd::parse(min)?;
     let max = NameEnd::parse(max)?;
     let first = members.range(0..1).next();
@@ -183,16 +184,40 @@ impl Request {
         args: Args<'_>,
         key: usize,
     ) -> Result<(Members, Range<usize>), Failure> {
-        let ranks = |members: &Members| self.ranks(members, args.at(key + 1), args.at(key + 2));
-        match at.members(args.at(key), SortedSet) {
-            Ok(members) => ranks(&members).map(|ranks| (members, ranks)),
-            // As in Redis, a wrong bound takes precedence over a wrong type.
-            Err(error) => ranks(&Members::none(SortedSet)).and(Err(error.into())),
-        }
+        let members = at.members(args.at(key), SortedSet);
+        let members = members.map_err(|error| self.refusal(args, key, error))?;
+        let ranks = self.ranks(&members.borrowed(), args.at(key + 1), args.at(key + 2))?;
+        Ok((members, ranks))
+    }
+
+    /// Passes what [`Request::find`] finds under the first argument to `look`, without a snapshot.
+    fn read(
+        &self,
+        at: &mut Transaction<'_>,
+        args: Args<'_>,
+        look: impl FnOnce(MembersRef<'_>, Range<usize>),
+    ) -> Done {
+        let read = at.read_members(args.at(1), SortedSet, |members| {
+            self.ranks(&members, args.at(2), args.at(3)).map(|ranks| look(members, ranks))
+        });
+        read.map_err(|error| self.refusal(args, 1, error))?
+    }
+
+    /// Returns the reply to a request whose sorted set could not be read. As in Redis, a wrong
+    /// bound takes precedence over a wrong type.
+    fn refusal(&self, args: Args<'_>, key: usize, error: TransactionError) -> Failure {
+        let none = Members::none(SortedSet);
+        let ranks = self.ranks(&none.borrowed(), args.at(key + 1), args.at(key + 2));
+        ranks.err().unwrap_or_else(|| error.into())
     }
 
     /// The ranks between two ends, counted from the lowest score.
-    fn ranks(&self, members: &Members, from: &[u8], to: &[u8]) -> Result<Range<usize>, Failure> {
+    fn ranks(
+        &self,
+        members: &MembersRef<'_>,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<Range<usize>, Failure> {
         // In a reversed range of scores or names the greater end comes first.
         let (min, max) = if self.reverse { (to, from) } else { (from, to) };
         let found = match self.by {
@@ -240,15 +265,16 @@ fn reply_range(
     reply: &mut Reply,
     request: &Request,
 ) -> Done {
-    let (members, ranks) = request.find(at, args, 1)?;
-    begin_pairs(ranks.len(), request.with_scores, reply);
-    let write =
-        |member: Member<'_>| reply_pair(member.name(), member.score(), request.with_scores, reply);
-    match request.reverse {
-        true => members.range_back(ranks).for_each(write),
-        false => members.range(ranks).for_each(write),
-    }
-    Ok(())
+    request.read(at, args, |members, ranks| {
+        begin_pairs(ranks.len(), request.with_scores, reply);
+        let write = |member: Member<'_>| {
+            reply_pair(member.name(), member.score(), request.with_scores, reply)
+        };
+        match request.reverse {
+            true => members.range_back(ranks).for_each(write),
+            false => members.range(ranks).for_each(write),
+        }
+    })
 }
 
 pub(super) fn zrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -257,8 +283,7 @@ pub(super) fn zrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 /// ZCOUNT and ZLEXCOUNT.
 pub(super) fn count(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, by: By) -> Done {
-    reply.count(Request::new(by, false).find(at, args, 1)?.1.len());
-    Ok(())
+    Request::new(by, false).read(at, args, |_, ranks| reply.count(ranks.len()))
 }
 
 pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

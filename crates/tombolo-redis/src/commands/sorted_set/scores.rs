@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use tombolo_data::{Bytes, CollectionType::SortedSet, End, Member, Members, Transaction};
+use tombolo_data::{Bytes, CollectionType::SortedSet, End, Member, MembersRef, Transaction};
 
 use crate::{
     commands::{
@@ -187,11 +187,11 @@ pub(crate) fn store<'a>(
 }
 
 pub(super) fn zcard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.members(args.at(1), SortedSet)?.len());
+    reply.count(at.read_members(args.at(1), SortedSet, |members| members.len())?);
     Ok(())
 }
 
-fn score_or_null(members: &Members, name: &[u8], reply: &mut Reply) {
+fn score_or_null(members: &MembersRef<'_>, name: &[u8], reply: &mut Reply) {
     match members.get(name) {
         Some(member) => reply.double(member.score()),
         None => reply.null(),
@@ -199,15 +199,14 @@ fn score_or_null(members: &Members, name: &[u8], reply: &mut Reply) {
 }
 
 pub(super) fn zscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    score_or_null(&at.members(args.at(1), SortedSet)?, args.at(2), reply);
-    Ok(())
+    Ok(at.read_members(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
 }
 
 pub(super) fn zmscore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(1), SortedSet)?;
-    reply.array(args.len() - 2);
-    args.from(2).for_each(|name| score_or_null(&members, name, reply));
-    Ok(())
+    Ok(at.read_members(args.at(1), SortedSet, |members| {
+        reply.array(args.len() - 2);
+        args.from(2).for_each(|name| score_or_null(&members, name, reply));
+    })?)
 }
 
 pub(super) fn rank(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
@@ -271,20 +270,22 @@ fn pop(
     end: End,
     count: usize,
 ) -> Result<Vec<(Bytes<'static>, f64)>, Failure> {
-    let members = at.members(key, SortedSet)?;
-    let count = count.min(members.len());
     let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
-    // Read from the end, so that the greatest comes first.
-    let popped: Vec<_> = match end {
-        End::Left => members.range(0..count).map(copy).collect(),
-        End::Right => members.range_back(members.len() - count..members.len()).map(copy).collect(),
-    };
-    drop(members);
+    let popped: Vec<_> = at.read_members(key, SortedSet, |members| {
+        let length = members.len();
+        // Read from the end, so that the greatest comes first.
+        match (end, count.min(length)) {
+            (End::Left, 1) => members.nth(0).map(copy).into_iter().collect(),
+            (End::Right, 1) => members.nth(length - 1).map(copy).into_iter().collect(),
+            (End::Left, count) => members.range(0..count).map(copy).collect(),
+            (End::Right, count) => members.range_back(length - count..length).map(copy).collect(),
+        }
+    })?;
     let mut set = at.sorted_set_mut(key)?;
     for (name, _) in &popped {
         set.remove(name)?;
     }
-    if count > 0 {
+    if !popped.is_empty() {
         at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
     }
     Ok(popped)

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use itoa::Buffer;
 use tombolo_data::{Stream, StreamEntry, StreamId, Transaction, TransactionError};
 
+pub(super) use crate::protocol::is_keyword as is;
 use crate::protocol::{Args, Failure, Reply, quoted};
 
 /// Maximum length of an id, as in Redis.
@@ -54,11 +55,6 @@ pub(super) fn parse_range(start: &[u8], end: &[u8]) -> Result<RangeInclusive<Str
     };
     let end = parse_halves(excluded, u64::MAX)?.previous();
     Ok(start..=end.ok_or_else(|| Failure::other("ERR invalid end ID for the interval"))?)
-}
-
-/// True if `word` is this option, in any case.
-pub(super) fn is(word: &[u8], option: &str) -> bool {
-    word.eq_ignore_ascii_case(option.as_bytes())
 }
 
 /// Returns the limit that a COUNT sets. As in Redis, 0 sets none.

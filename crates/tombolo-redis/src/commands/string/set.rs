@@ -9,7 +9,7 @@ use tombolo_data::{Text, Transaction};
 use super::condition::Comparison;
 use crate::{
     commands::deadline::Expiry,
-    protocol::{Args, Failure, Reply, parse_i64},
+    protocol::{Args, Failure, Reply, is_keyword, parse_i64},
     spec::{Access, Done, Route},
 };
 
@@ -34,26 +34,32 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(args: Args<'a>, now: SystemTime) -> Result<Options<'a>, Failure> {
+    #[inline]
+    fn parse(args: Args<'a>, now: impl FnOnce() -> SystemTime) -> Result<Options<'a>, Failure> {
         Options::parse_from(args, 3, now)
     }
 
-    /// Parses the options from the word `first` on.
-    fn parse_from(args: Args<'a>, first: usize, now: SystemTime) -> Result<Options<'a>, Failure> {
+    /// Parses the options from the word `first` on. `now` is called only for an expiry.
+    #[inline]
+    fn parse_from(
+        args: Args<'a>,
+        first: usize,
+        now: impl FnOnce() -> SystemTime,
+    ) -> Result<Options<'a>, Failure> {
         let mut options = Options::default();
         let mut expiry = None;
         let mut words = args.from(first);
         while let Some(word) = words.next() {
-            let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
-            if is(b"nx") {
+            let is = |name| is_keyword(word, name);
+            if is("nx") {
                 options.require(Condition::IfAbsent)?;
-            } else if is(b"xx") {
+            } else if is("xx") {
                 options.require(Condition::IfPresent)?;
             } else if let Some(comparison) = Comparison::from_word(word) {
                 options.require(Condition::If(comparison, words.next().ok_or(Failure::Syntax)?))?;
-            } else if is(b"get") {
+            } else if is("get") {
                 options.get = true;
-            } else if is(b"keepttl") && expiry.is_none() {
+            } else if is("keepttl") && expiry.is_none() {
                 options.keep_ttl = true;
             } else {
                 let kind = Expiry::from_word(word).ok_or(Failure::Syntax)?;
@@ -67,7 +73,7 @@ impl<'a> Options<'a> {
         }
         // Evaluate the expiry last, because Redis reports any syntax error in the options first.
         if let Some((kind, time)) = expiry {
-            options.expires = Some(kind.positive(time, now, args)?);
+            options.expires = Some(kind.positive(time, now(), args)?);
         }
         Ok(options)
     }
@@ -92,7 +98,7 @@ impl<'a> Options<'a> {
 pub(super) fn route(args: Args<'_>) -> Route {
     // Any time will do, because only the conditions matter.
     let is_conditional =
-        args.len() > 3 && Options::parse(args, UNIX_EPOCH).is_ok_and(Options::look_first);
+        args.len() > 3 && Options::parse(args, || UNIX_EPOCH).is_ok_and(Options::look_first);
     if is_conditional { Route::Leader } else { Route::Write }
 }
 
@@ -108,7 +114,7 @@ pub(super) fn needs(args: Args<'_>) -> Access {
 pub(super) fn set(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     // The plain form is by far the most frequent one, and needs no options.
     let options =
-        if args.len() == 3 { Options::default() } else { Options::parse(args, at.now())? };
+        if args.len() == 3 { Options::default() } else { Options::parse(args, || at.now())? };
     let is_set = set_if(at, args, options, reply)?;
     match (options.get, is_set) {
         (true, _) => {}
@@ -247,13 +253,13 @@ pub(super) fn counted_pairs(args: Args<'_>) -> Range<usize> {
 }
 
 pub(super) fn msetex_route(args: Args<'_>) -> Route {
-    let options = parse_pairs(args).and_then(|it| Options::parse_from(args, it.end, UNIX_EPOCH));
+    let options = parse_pairs(args).and_then(|it| Options::parse_from(args, it.end, || UNIX_EPOCH));
     if options.is_ok_and(Options::look_first) { Route::Leader } else { Route::Write }
 }
 
 pub(super) fn msetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let pairs = parse_pairs(args)?;
-    let options = Options::parse_from(args, pairs.end, at.now())?;
+    let options = Options::parse_from(args, pairs.end, || at.now())?;
     if options.get || matches!(options.condition, Condition::If(..)) {
         return Err(Failure::Syntax);
     }
@@ -274,11 +280,11 @@ mod tests {
 
     /// Parses the options of a command, and passes them to `check`.
     fn parsed<T>(line: &str, check: impl FnOnce(Options<'_>) -> T) -> T {
-        with_args(line, |args| check(Options::parse(args, moment(1_000)).unwrap()))
+        with_args(line, |args| check(Options::parse(args, || moment(1_000)).unwrap()))
     }
 
     fn refusal(line: &str) -> String {
-        with_args(line, |args| Options::parse(args, moment(1_000)).unwrap_err().to_string())
+        with_args(line, |args| Options::parse(args, || moment(1_000)).unwrap_err().to_string())
     }
 
     #[test]

@@ -29,15 +29,24 @@ const MAX_WORK_UNDER_LOCK: u64 = {
     units / 8
 };
 
-/// Reason why a transaction has written nothing.
+/// Reason why a transaction has written nothing. The errors are boxed, because the result of every
+/// command is moved through several layers.
 enum Stop {
-    Refused(WriteError),
-    Failed(Failure),
+    Refused(Box<WriteError>),
+    Failed(Box<Failure>),
 }
 
 impl From<WriteError> for Stop {
+    #[cold]
     fn from(error: WriteError) -> Stop {
-        Stop::Refused(error)
+        Stop::Refused(Box::new(error))
+    }
+}
+
+impl From<Failure> for Stop {
+    #[cold]
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(Box::new(failure))
     }
 }
 
@@ -123,6 +132,35 @@ impl LocalBatch<'_> {
     }
 }
 
+/// A command with all that its transaction needs. The transaction may run more than once, for
+/// example if another thread has changed its keys.
+struct MeteredCommand<'c, 'e> {
+    session: &'c mut Session,
+    executor: &'c mut Executor<'e>,
+    spec: &'c Spec,
+    args: Args<'c>,
+    reply: &'c mut Reply,
+    reply_start: usize,
+    /// Units of work that were done before the next run, under the same hold of the lock.
+    earlier_work: u64,
+    /// Units of work of all runs so far.
+    work: u64,
+}
+
+impl MeteredCommand<'_, '_> {
+    // Out of line, because reads, direct transactions and staged ones each call it.
+    #[inline(never)]
+    fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, Stop> {
+        let Session { shared, meter, .. } = &mut *self.session;
+        self.reply.truncate(self.reply_start);
+        meter.allow(transaction, shared.turns.allowance_after(self.earlier_work));
+        let executed = self.executor.execute(transaction, self.spec, self.args, self.reply);
+        let executed = executed.map_err(Stop::from);
+        self.work += meter.count_work(transaction);
+        executed
+    }
+}
+
 impl MeteredTransactions<'_> {
     // Out of line, so that the instruction cache has one copy of the way of every command.
     #[inline(never)]
@@ -135,52 +173,72 @@ impl MeteredTransactions<'_> {
         args: Args<'_>,
         reply: &mut Reply,
     ) -> Result<Option<Executed>, Failure> {
-        let Session { shared, meter, table, writes, .. } = &mut *session;
-        if !self.batch.is_locked() {
-            self.work_under_lock = 0;
-        }
-        let earlier_work = self.work_under_lock;
-        let work_under_lock = &mut self.work_under_lock;
-        let start = reply.len();
-        let mut run = |transaction: &mut Transaction<'_>| {
-            // The transaction may run again, for example if another thread has changed its keys.
-            reply.truncate(start);
-            // The runs of a write may share a hold of the lock. Those of a read never do.
-            let spent = if order.is_some() { *work_under_lock } else { earlier_work };
-            meter.allow(transaction, shared.turns.allowance_after(spent));
-            let executed = executor.execute(transaction, spec, args, reply);
-            *work_under_lock += meter.count_work(transaction);
-            executed
+        let earlier_work = if self.batch.is_locked() { self.work_under_lock } else { 0 };
+        let mut command = MeteredCommand {
+            reply_start: reply.len(),
+            earlier_work,
+            work: 0,
+            session,
+            executor,
+            spec,
+            args,
+            reply,
         };
-        let executed = match order {
-            None => self.batch.read(run),
-            Some(order) => match self.batch.write(order, |at| run(at).map_err(Stop::Failed)) {
-                Ok(LocalOutcome::Committed(receipt, executed)) => {
-                    receipt.into_iter().for_each(|it| writes.wrote_to_selected(table, it));
-                    Ok(executed)
-                }
-                Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
-                    reply.truncate(start);
-                    return Ok(None);
-                }
-                Ok(LocalOutcome::Forward(ForwardReason::Paused)) => return Err(Failure::Paused),
-                Err(Stop::Refused(error)) => {
-                    self.unlock_if_due();
-                    return Err(failure::of_write(error));
-                }
-                Err(Stop::Failed(failure)) => Err(failure),
-            },
-        };
-        self.unlock_if_due();
-        let is_undone = |it: &Failure| it.asks_for_long_run() || matches!(it, Failure::Behind);
-        if !executed.as_ref().is_err_and(is_undone) {
-            // Logging a refusal, or showing the commands of a script, takes other locks.
-            if executor.notes().has_more() {
-                self.batch.unlock();
+        let outcome = match order {
+            None => {
+                self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
             }
-            take_notes(session, executor.notes());
+            Some(order) => self.batch.write(order, |at| {
+                // The runs of a write may share a hold of the lock. Those of a read never do.
+                command.earlier_work = earlier_work + command.work;
+                command.run(at)
+            }),
+        };
+        let reply_start = command.reply_start;
+        self.work_under_lock = earlier_work + command.work;
+        self.unlock_if_due();
+        match outcome {
+            Ok(LocalOutcome::Committed(receipt, executed)) => {
+                if let Some(receipt) = receipt {
+                    session.writes.wrote_to_selected(&session.table, receipt);
+                }
+                match executor.has_rare_state() {
+                    true => self.take_notes(session, executor),
+                    false => session.meter.looked_up(executor.notes()),
+                }
+                Ok(Some(executed))
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
+                reply.truncate(reply_start);
+                Ok(None)
+            }
+            Ok(LocalOutcome::Forward(ForwardReason::Paused)) => Err(Failure::Paused),
+            Err(stop) => Err(self.fail(session, executor, stop)),
         }
-        executed.map(Some)
+    }
+
+    /// Returns the error of a command whose transaction has stopped.
+    #[cold]
+    fn fail(&mut self, session: &mut Session, executor: &mut Executor<'_>, stop: Stop) -> Failure {
+        match stop {
+            Stop::Refused(error) => failure::of_write(*error),
+            Stop::Failed(failure) => {
+                let runs_again = failure.asks_for_long_run() || matches!(*failure, Failure::Behind);
+                if !runs_again {
+                    self.take_notes(session, executor);
+                }
+                *failure
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn take_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
+        // Logging a refusal, or showing the commands of a script, takes other locks.
+        if executor.notes().has_more() {
+            self.batch.unlock();
+        }
+        take_notes(session, executor.notes());
     }
 
     #[inline]

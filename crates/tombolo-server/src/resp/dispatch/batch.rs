@@ -45,7 +45,11 @@ pub(crate) fn run_batch(
 ) -> Step {
     let Some(mut args) = requests.current() else { return Step::Done };
     let first = session.is_ordinary(reply.protocol).then(|| admit(session, args)).flatten();
-    let mut permitted = if first.is_some() { count_permitted(session, requests) } else { 0 };
+    let mut permitted = match first {
+        None => 0,
+        Some(_) if session.login.is_unrestricted => requests.len(),
+        Some(_) => count_permitted(session, requests),
+    };
     let Some(mut spec) = first.filter(|_| permitted > 0) else {
         return run_checked(session, requests, args, reply);
     };
@@ -101,7 +105,7 @@ fn run_checked(
 /// Returns the command table entry of a command that may join a batch, ACL permissions aside.
 ///
 /// A script does not join, because it takes long to prepare, which must not happen under the lock.
-#[inline]
+#[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     let Session { shared, table, .. } = session;
     let spec = shared.commands.resolve(args).ok()??;
@@ -118,11 +122,8 @@ fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
 /// Returns the number of commands before the first one that the client's user may not send.
 ///
 /// All are checked before the lock is taken, because no meter bounds the matching of key patterns.
-#[inline]
+#[inline(never)]
 fn count_permitted(session: &Session, requests: &Requests<'_>) -> usize {
-    if session.login.is_unrestricted {
-        return requests.len();
-    }
     let is_permitted = |args: &Args<'_>| {
         admit(session, *args).is_some_and(|spec| session.permits(spec, *args).is_ok())
     };

@@ -51,7 +51,7 @@ impl From<Executed> for Step {
 }
 
 /// Ends an attempt whose reply begins at `start`. An error replaces the reply.
-#[inline]
+#[inline(always)]
 pub(crate) fn conclude(
     session: &mut Session,
     attempted: Result<Step, Failure>,

@@ -271,10 +271,10 @@ impl Readers {
             if !known.readers.contains_key(key) {
                 continue;
             }
-            let version = table.last_write(key);
             // Collections have no versions, so every change invalidates them.
+            let version = (!is_member).then(|| table.last_write(key));
             let is_stale = |(reader, seen): &mut Seen| {
-                (*is_member || *seen != version) && !held_from.contains(&(*reader, key))
+                Some(*seen) != version && !held_from.contains(&(*reader, key))
             };
             told.extend(known.remove(key, is_stale).into_iter().map(|reader| (reader, key)));
         }
