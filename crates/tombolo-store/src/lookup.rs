@@ -16,7 +16,6 @@ use crate::backoff::retry;
 use crate::collections::{Collection, Slot};
 use crate::map::{Map, Pin, Ref};
 use crate::record::Record;
-use std::sync::Arc;
 use tombolo_core::Millis;
 
 impl Pin<'_, Record> {
@@ -63,7 +62,7 @@ impl Pin<'_, Record> {
         &self,
         key: &[u8],
         now: Millis,
-    ) -> (Option<Ref<'_, Record>>, Option<Arc<Collection>>) {
+    ) -> (Option<Ref<'_, Record>>, Option<Collection>) {
         retry(|| {
             let entry = self.entry(key);
             let snapshot = match entry.as_deref().and_then(Record::collection) {
@@ -77,14 +76,14 @@ impl Pin<'_, Record> {
     /// Returns the snapshot for [`Pin::entry_and_snapshot`], or `None` if the caller must look the
     /// key up again.
     #[inline(never)]
-    fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Arc<Collection>>> {
+    fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Collection>> {
         let collection = entry.try_share()?;
         let is_large = Slot::of(&collection).is_some();
         let snapshot = Collection::at(collection, now);
         // The pin keeps the first entry allocated, so no other one can have its address.
         let is_same = |current: Ref<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
         let is_current = !is_large || self.entry(entry.key()).is_some_and(is_same);
-        is_current.then(|| snapshot.map(Arc::new))
+        is_current.then_some(snapshot)
     }
 }
 

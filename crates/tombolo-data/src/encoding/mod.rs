@@ -20,6 +20,7 @@ mod reach;
 mod record_key;
 pub(crate) mod stream;
 mod sum;
+mod varint;
 
 pub use bytes::{Bytes, as_integer, at_distance, distance, take_number};
 pub use decimal::Decimal;
