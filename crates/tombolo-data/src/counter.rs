@@ -14,6 +14,7 @@ use std::time::SystemTime;
 type Done<T> = Result<T, TransactionError>;
 
 /// Returns the integer `text` plus `by`. A missing text counts as 0.
+#[inline]
 pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
     let Some(text) = text else { return Ok(by) };
     let number = as_integer(text).ok_or(TransactionError::NotAnInteger)?;
@@ -22,10 +23,9 @@ pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
 
 /// Returns the integer that readers see if `total` is added to `base`. For whole numbers that needs
 /// no detour through the digits of the result.
-#[inline]
+#[inline(always)]
 pub(crate) fn shown_integer(total: Total, base: Option<&[u8]>) -> Done<i64> {
-    let whole = i64::try_from(total.exact.whole).ok().filter(|it| total == Total::from(*it));
-    match whole.map(|whole| integer_plus(base, whole)) {
+    match total.as_integer().map(|whole| integer_plus(base, whole)) {
         Some(Ok(sum)) => Ok(sum),
         _ => integer_plus(Some(&total.added_to(base)), 0),
     }

@@ -41,8 +41,7 @@ pub trait OpenKeys: Store {
     /// Returns only the collection of [`OpenKeys::open`].
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
 
-    /// Returns a member of the collection under `key`, if that has the type `of`. The store keeps
-    /// the place, so that an edit of that member or beside it needs no second search.
+    /// Returns a member of the collection under `key`, if that has the type `of`.
     fn seek(
         &mut self,
         key: &[u8],
@@ -65,7 +64,7 @@ pub enum Seek<'a> {
 }
 
 impl Seek<'_> {
-    /// Returns the member, without keeping its place.
+    /// Returns the member.
     #[inline]
     pub fn find_in(self, collection: &dyn Collection) -> Option<Member<'_>> {
         match self {

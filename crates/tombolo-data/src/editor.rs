@@ -238,8 +238,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.seek(Seek::Name(name))
     }
 
-    /// Returns a member as of the last read or later, and charges for the visit. In a direct
-    /// transaction, the next write continues from the member's place.
+    /// Returns a member as of the last read or later, and charges for the visit.
     #[inline(always)]
     pub(crate) fn seek(&mut self, target: Seek<'_>) -> Done<Option<Member<'_>>> {
         if self.transaction.direct.is_none() {
@@ -527,11 +526,12 @@ impl Increment {
     ) -> Option<Bytes<'c>> {
         let base = found.and_then(|found| {
             found.sums(name, &mut |stored| {
-                Sum::with_parsed_or_empty(
-                    stored.entry().value,
-                    #[inline(always)]
-                    |sum| self.add_sum(stored.key().name, sum, (writer, members), unique),
-                );
+                let name = stored.key().name;
+                let value = stored.entry().value.unwrap_or_default();
+                if self.add_first_integer(name, value, (writer, members), unique).is_none() {
+                    let sum = Sum::parse(value).unwrap_or_default();
+                    self.add_sum(name, sum, (writer, members), unique);
+                }
             })
         });
         if self.own.is_none() {
@@ -540,8 +540,28 @@ impl Increment {
         base
     }
 
-    /// Does [`Increment::add_to`] for the sum with this name.
+    /// Does [`Increment::add_sum`] in the usual case: the first sum is that of `writer`, and both
+    /// it and the increment are integers. Returns `None` in any other case.
     #[inline(always)]
+    fn add_first_integer(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        (writer, members): (Incarnation, u16),
+        unique: &mut u64,
+    ) -> Option<()> {
+        (self.before.is_none() && Sum::writer(name) == writer).then_some(())?;
+        let (version, before) = Sum::integer_in(value)?;
+        let after = before.checked_add(self.by.as_integer()?)?;
+        self.before = Some(before.into());
+        self.after = after.into();
+        let sum = Sum::of_integer(after, unique_above(unique, version), members);
+        self.own = Some((Bytes::copied(name), sum));
+        Some(())
+    }
+
+    /// Does [`Increment::add_to`] for the sum with this name.
+    #[inline(never)]
     fn add_sum(
         &mut self,
         name: &[u8],

@@ -1,8 +1,10 @@
 //! Sorted sets: members with a score each. The later score counts, and increments are added to it.
 
+use crate::direct::Seek;
 use crate::editor::Editor;
-use crate::encoding::{CollectionType, Decimal, Total};
+use crate::encoding::{Bytes, CollectionType, Decimal, Total};
 use crate::error::TransactionError;
+use crate::list::End;
 use crate::records::Member;
 use crate::transaction::Transaction;
 
@@ -21,6 +23,36 @@ impl<'a> Transaction<'a> {
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn sorted_set_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<SortedSetMut<'t, 'a>> {
         Editor::open(self, key, CollectionType::SortedSet).map(SortedSetMut)
+    }
+
+    /// Removes up to `count` members with the lowest scores, or with the highest, from the sorted
+    /// set under `key`. Returns their names and scores, the outermost first.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type, and those of a write.
+    pub fn pop_scored(
+        &mut self,
+        key: &[u8],
+        end: End,
+        count: usize,
+    ) -> Done<Vec<(Bytes<'static>, f64)>> {
+        if self.has_sets() {
+            self.members(key, CollectionType::SortedSet)?;
+        }
+        let mut editor = Editor::open(self, key, CollectionType::SortedSet)?;
+        let len = editor.count()?;
+        let count = count.min(len);
+        let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
+        let popped: Vec<_> = match (count, end) {
+            // One member needs no snapshot.
+            (1, End::Left) => editor.seek(Seek::Rank(0))?.map(copy).into_iter().collect(),
+            (1, End::Right) => editor.seek(Seek::Rank(len - 1))?.map(copy).into_iter().collect(),
+            (_, End::Left) => editor.members()?.range(0..count).map(copy).collect(),
+            (_, End::Right) => editor.members()?.range_back(len - count..len).map(copy).collect(),
+        };
+        popped.iter().try_for_each(|(name, _)| editor.remove_known(name))?;
+        Ok(popped)
     }
 }
 

@@ -18,7 +18,7 @@ use std::ptr::NonNull;
 
 /// Spacing of the size classes, in bytes. Blocks are 8 bytes longer than a multiple of this, which
 /// matches the heap's block sizes.
-const STEP: usize = 16;
+pub(crate) const STEP: usize = 16;
 
 /// Number of size classes that a thread caches. Longer blocks go back to the heap.
 const SIZES: usize = 32;
@@ -91,14 +91,8 @@ pub fn clear_cache() {
 
 /// The smallest size class for `length` bytes.
 #[inline]
-fn size(length: usize) -> usize {
+pub(crate) fn size(length: usize) -> usize {
     length.saturating_sub(8).div_ceil(STEP)
-}
-
-/// Returns true if a block that was allocated with the length `old` may be freed with `new`.
-#[inline]
-pub(crate) fn is_same_size(old: usize, new: usize) -> bool {
-    size(old) == size(new)
 }
 
 /// The length of the blocks in a size class.

@@ -9,9 +9,6 @@ use tombolo_core::{Dot, Millis, Original, Store};
 /// Milliseconds by which a version may be ahead of its command.
 const MAX_LEAD: u64 = 16;
 
-/// Number of bits of a version in the short form of a lifetime. They last until the year 2248.
-const VERSION_BITS: u32 = 43;
-
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Lifetime {
@@ -76,39 +73,32 @@ impl Lifetime {
         bytes
     }
 
-    /// Returns a short form of the value of a record. `None` if the value has none.
+    /// Returns a short form of the value of a record, for a lifetime whose version is close to
+    /// `near`. `None` if the value has none.
     ///
-    /// The short form has the distances of the deadline and the floor from the version, and then
-    /// six bytes with the version and the length of those distances. It is read from its end.
-    pub fn pack(value: &[u8]) -> Option<Bytes<'static>> {
+    /// The short form has the distance of the version from `near`, and then those of the deadline
+    /// and the floor from the version. Most lifetimes have no floor, and leave that out.
+    pub fn pack(value: &[u8], near: Millis) -> Option<Bytes<'static>> {
         let Lifetime { version, deadline, floor } = Lifetime::parse(value)?;
-        let usual = Lifetime::default();
-        let number = |time: Millis, usual: Millis| {
-            if time == usual { Some(0) } else { distance(time.0, version.0).checked_add(1) }
+        let lead = distance(version.0, near.0);
+        let deadline = match deadline {
+            Lifetime::NEVER => 0,
+            _ => distance(deadline.0, version.0).checked_add(1)?,
         };
-        let numbers = [number(deadline, usual.deadline)?, number(floor, usual.floor)?];
-        let mut packed = Bytes::of_numbers(numbers);
-        let end = (packed.len() as u64) << VERSION_BITS | version.0;
-        packed.extend(&end.to_le_bytes()[..6]);
-        (version.0 >> VERSION_BITS == 0).then_some(packed)
+        Some(match floor.0 {
+            0 => Bytes::of_numbers([lead, deadline]),
+            floor => Bytes::of_numbers([lead, deadline, distance(floor, version.0)]),
+        })
     }
 
-    /// Reads the result of [`Lifetime::pack`], with which `bytes` end.
+    /// Reads the result of [`Lifetime::pack`].
     #[inline]
-    pub fn unpack(bytes: &[u8]) -> Lifetime {
-        let (rest, end) = bytes.split_last_chunk::<6>().expect("a packed lifetime has a version");
-        let mut word = [0; 8];
-        word[..6].copy_from_slice(end);
-        let end = u64::from_le_bytes(word);
-        let version = Millis(end % (1 << VERSION_BITS));
-        let mut distances = &rest[rest.len() - (end >> VERSION_BITS) as usize..];
-        let mut lifetime = Lifetime { version, ..Lifetime::default() };
-        for time in [&mut lifetime.deadline, &mut lifetime.floor] {
-            if let Some(distance) = take_number(&mut distances).checked_sub(1) {
-                *time = Millis(at_distance(distance, version.0));
-            }
-        }
-        lifetime
+    pub fn unpack(mut packed: &[u8], near: Millis) -> Lifetime {
+        let version = Millis(at_distance(take_number(&mut packed), near.0));
+        let time = |distance| Millis(at_distance(distance, version.0));
+        let deadline = take_number(&mut packed).checked_sub(1).map_or(Lifetime::NEVER, time);
+        let floor = if packed.is_empty() { Millis(0) } else { time(take_number(&mut packed)) };
+        Lifetime { version, deadline, floor }
     }
 
     #[inline]
@@ -152,10 +142,11 @@ mod tests {
     fn values_are_read_as_they_are_written() {
         let lifetime = Lifetime { version: Millis(1), deadline: Millis(2), floor: Millis(3) };
         assert_eq!(Lifetime::parse(&lifetime.to_bytes()), Some(lifetime));
-        let packed = Lifetime::pack(&lifetime.to_bytes()).unwrap();
-        assert_eq!(Lifetime::unpack(&[b"other bytes", &packed[..]].concat()), lifetime);
-        let distant = Lifetime { version: Millis(1 << VERSION_BITS), ..lifetime };
-        assert_eq!(Lifetime::pack(&distant.to_bytes()), None);
+        let endless = Lifetime { version: Millis(1 << 50), ..Lifetime::default() };
+        for lifetime in [lifetime, endless] {
+            let packed = Lifetime::pack(&lifetime.to_bytes(), Millis(9)).unwrap();
+            assert_eq!(Lifetime::unpack(&packed, Millis(9)), lifetime);
+        }
         assert_eq!(Lifetime::parse(&[0; 23]), None);
         assert_eq!(Lifetime::parse(&[0; 32]), None);
     }

@@ -69,6 +69,13 @@ impl From<f64> for Total {
 }
 
 impl Total {
+    /// Returns the total, if it is a 64-bit integer without a floating-point part.
+    #[inline(always)]
+    pub(crate) fn as_integer(self) -> Option<i64> {
+        let is_whole = self.part.to_bits() == 0 && self.exact.fraction == 0;
+        i64::try_from(self.exact.whole).ok().filter(|_| is_whole)
+    }
+
     /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
     /// text that is no number stays as it is.
     #[inline]
@@ -197,13 +204,17 @@ impl Sum {
         }
     }
 
-    /// Does [`Sum::with_parsed`], and passes an empty sum for a value that is missing or no sum.
+    /// Returns the version and the total of a plain sum of integers.
     #[inline(always)]
-    pub(crate) fn with_parsed_or_empty<R>(value: Option<&[u8]>, look: impl FnOnce(Sum) -> R) -> R {
-        match value.and_then(plain) {
-            Some((members, latest)) => look(Sum { latest, members, ..Sum::default() }),
-            None => look(value.and_then(Sum::parse_any).unwrap_or_default()),
-        }
+    pub(crate) fn integer_in(value: &[u8]) -> Option<(u64, i64)> {
+        let (_, Versioned { version, total }) = plain(value)?;
+        Some((version, total.as_integer()?)).filter(|_| version > 0)
+    }
+
+    /// Returns the value of a plain sum of integers, in a cluster of `members` members.
+    #[inline(always)]
+    pub(crate) fn of_integer(total: i64, version: u64, members: u16) -> Bytes<'static> {
+        Versioned { version, total: total.into() }.after(members)
     }
 
     #[inline(never)]
@@ -239,6 +250,7 @@ impl Sum {
     }
 
     /// Returns true if the value of a record is a sum with increments that no reset has seen.
+    #[inline]
     pub fn has_total(value: &[u8]) -> bool {
         Sum::with_parsed(value, |sum| sum.is_open()) == Some(true)
     }
@@ -314,6 +326,7 @@ impl Sum {
 
     /// Returns a short form of the value of a record, for a sum whose versions are close to `near`.
     /// `None` if the value has none.
+    #[inline]
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
         match plain(value) {
             Some((members, Versioned { version, total })) if total.part.to_bits() == 0 => {
@@ -358,6 +371,7 @@ impl Sum {
     }
 
     /// Returns the value of which [`Sum::pack`] has made `packed`.
+    #[inline]
     pub fn unpack(packed: &[u8], near: u64) -> Bytes<'static> {
         let mut rest = packed;
         let head = take_number(&mut rest);

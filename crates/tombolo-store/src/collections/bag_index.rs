@@ -18,7 +18,7 @@
 use super::rows::Rows;
 use super::tree::Tree;
 use crate::heap::Compaction;
-use crate::page::{Address, Kind, Row, RowRef, Spot};
+use crate::page::{Kind, RowRef, Spot};
 use crate::visits::note_visits;
 use arc_swap::ArcSwapOption;
 use foldhash::fast::RandomState;
@@ -102,7 +102,7 @@ impl BagKey {
     }
 
     /// Returns the number and the identity in a row, or `None` if the row is of another key.
-    pub(super) fn parse_row<'a>(&self, row: RowRef<'_, 'a>) -> Option<(u64, Bytes<'a>)> {
+    pub(super) fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
         let name = row.name();
         let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
         let number = u64::from_be_bytes(*number);
@@ -110,16 +110,8 @@ impl BagKey {
     }
 }
 
-fn insert(tree: &mut Tree, spot: Spot<'_>, expires: Option<Millis>, value: &[u8]) {
-    tree.put(&Address::in_index(spot), &mut [Row::in_index(spot, expires, value)], &mut |_| ());
-}
-
-fn remove(tree: &mut Tree, spot: Spot<'_>) {
-    tree.put(&Address::in_index(spot), &mut [], &mut |_| ());
-}
-
 /// Returns the deadline in a row of [`BagTrees::by_hash`].
-pub(super) fn deadline_of(row: RowRef<'_, '_>) -> Millis {
+pub(super) fn deadline_of(row: RowRef<'_>) -> Millis {
     row.expires().unwrap_or(Lifetime::NEVER)
 }
 
@@ -156,7 +148,7 @@ impl BagTrees {
 
     /// Returns the latest deadline among the objects of a key, if it has any.
     pub(super) fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
-        let deadline = |row: RowRef<'_, '_>| key.parse_row(row).map(|(number, _)| Millis(number));
+        let deadline = |row: RowRef<'_>| key.parse_row(row).map(|(number, _)| Millis(number));
         self.by_deadline().range_back(0..self.end_of(key), deadline).next()?
     }
 
@@ -191,9 +183,9 @@ impl BagTrees {
         match deadline {
             Some(deadline) => {
                 let expires = Some(deadline).filter(|it| *it != Lifetime::NEVER);
-                insert(&mut self.by_hash, key.spot(&hashed), expires, &value);
+                self.by_hash.insert(key.spot(&hashed), expires, &value);
             }
-            None => remove(&mut self.by_hash, key.spot(&hashed)),
+            None => _ = self.by_hash.remove(key.spot(&hashed)),
         }
         let old_deadline = old.map(|(deadline, _)| deadline);
         if old_deadline == deadline {
@@ -201,10 +193,10 @@ impl BagTrees {
         }
         let last_before = self.last_deadline(&key);
         if let Some(at) = old_deadline {
-            remove(&mut self.by_deadline, key.spot(&key.row_name(at.0, identity)));
+            self.by_deadline.remove(key.spot(&key.row_name(at.0, identity)));
         }
         if let Some(at) = deadline {
-            insert(&mut self.by_deadline, key.spot(&key.row_name(at.0, identity)), None, &[]);
+            self.by_deadline.insert(key.spot(&key.row_name(at.0, identity)), None, &[]);
         }
         // Only the object that expires last can shorten the life of its key.
         let may_shorten = old_deadline == last_before && deadline < last_before;
@@ -213,10 +205,10 @@ impl BagTrees {
             return;
         }
         if let Some(at) = last_before {
-            remove(&mut self.keys, Spot { order: at.0, name: &name });
+            self.keys.remove(Spot { order: at.0, name: &name });
         }
         if let Some(at) = last {
-            insert(&mut self.keys, Spot { order: at.0, name: &name }, None, &[]);
+            self.keys.insert(Spot { order: at.0, name: &name }, None, &[]);
         }
     }
 }
@@ -252,10 +244,10 @@ impl BagState {
     ) {
         let after = owners_in(entries);
         for owner in before.iter().filter(|owner| after.binary_search(owner).is_err()) {
-            remove(&mut self.trees.by_owner, Spot { order: owner.0, name: record });
+            self.trees.by_owner.remove(Spot { order: owner.0, name: record });
         }
         for owner in after.iter().filter(|owner| before.binary_search(owner).is_err()) {
-            insert(&mut self.trees.by_owner, Spot { order: owner.0, name: record }, None, &[]);
+            self.trees.by_owner.insert(Spot { order: owner.0, name: record }, None, &[]);
         }
         self.refresh(record, entries, visible);
     }

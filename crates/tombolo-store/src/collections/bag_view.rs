@@ -151,7 +151,7 @@ impl BagObjects {
     }
 
     /// Returns the member for a row of the tree that is sorted by deadlines.
-    fn member_by_deadline<'a>(&'a self, row: RowRef<'_, 'a>) -> Member<'a> {
+    fn member_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
         let (_, identity) = self.key.parse_row(row).expect("the rank is one of this key");
         if self.form.0.is_none() {
             return member_named(identity);
@@ -166,7 +166,7 @@ impl BagObjects {
     }
 
     /// Returns the member for a row of the tree that is sorted by hashes, if it is visible.
-    fn member_by_hash<'a>(&self, row: RowRef<'_, 'a>) -> Option<Member<'a>> {
+    fn member_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
         let (_, identity) = self.key.parse_row(row).filter(|_| self.now < deadline_of(row))?;
         if self.form.0.is_none() {
             return Some(member_named(identity));

@@ -24,8 +24,10 @@ impl Cleared {
         let mut index = index.into_leaves();
         let records = move |leaf: Record| {
             index.next();
-            let page = Page::of(kind, &leaf);
-            page.all().map(|row| row.part(&key).key().to_bytes().into()).collect::<Vec<_>>()
+            Page::of(kind, &leaf)
+                .all()
+                .map(|row| row.part(&key).key().to_bytes().into())
+                .collect::<Vec<_>>()
         };
         self.left.push_back(Box::new(tree.into_leaves().flat_map(records)));
     }

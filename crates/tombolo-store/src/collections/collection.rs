@@ -1,17 +1,19 @@
 //! A consistent snapshot of one collection.
 
+use super::cleared::Cleared;
 use super::large::Large;
 use super::members::Members;
+use super::rows::Rows;
 use super::shelf::{Shelf, State};
-use super::small::{self, Small};
+use super::small::{self, Small, Unfit};
 use super::stored::{Slot, Stored};
-use crate::page::{Kind, RowCursor};
+use crate::page::{Kind, for_type};
 use crate::record::{Gone, Record};
 use crate::uses::used_again;
 use std::sync::Arc;
 use std::{borrow::Cow, iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Tally};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
 use tombolo_data::{self as data, Member, Part, Sampled, Seek, Usage};
 
 /// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
@@ -59,7 +61,9 @@ impl Collection {
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = Slot::of(&record).map(|slot| slot.at(now));
-        Collection::settled(record, large, now).unless_bare()
+        let mut found = Collection::unsettled(record, large);
+        found.settle(now);
+        found.unless_bare()
     }
 
     /// The collection in `record` as it is before its deadline, or as the last reader has left it.
@@ -70,46 +74,93 @@ impl Collection {
 
     /// Does the same as [`Collection::at`] for a snapshot.
     pub(crate) fn captured(Stored { record, large }: Stored, now: Millis) -> Option<Collection> {
-        Collection::from_parts(record?, large, now).unless_bare()
+        let mut found = Collection::unsettled(record?, large);
+        found.settle(now);
+        found.unless_bare()
     }
 
-    /// Returns the collection as it is at `now`, even if it [is bare](Collection::is_bare). `large`
-    /// is the content of the slot of `record`, if that has one.
-    #[inline]
-    pub(super) fn from_parts(
-        record: Record,
-        mut large: Option<Arc<Large>>,
-        now: Millis,
-    ) -> Collection {
-        if let Some(unsettled) = large.as_mut().filter(|large| !large.is_settled(now)) {
-            Arc::make_mut(unsettled).settle(now);
-        }
-        Collection::settled(record, large, now)
+    /// Returns a collection that shows no members until it is [settled](Collection::settle).
+    /// `large` is the content of the slot of `record`, if that has one.
+    #[inline(always)]
+    pub(super) fn unsettled(record: Record, large: Option<Arc<Large>>) -> Collection {
+        let lifetime =
+            large.as_deref().map_or_else(|| Small::of(&record).lifetime(), Large::lifetime);
+        let form = large.map_or(Form::Packed { hidden: 0 }, Form::Large);
+        Collection { record, form, lifetime, lacks_hash: false, first: None }
     }
 
-    /// Does [`Collection::from_parts`] for a `large` that is settled at `now`.
-    #[inline]
-    fn settled(record: Record, large: Option<Arc<Large>>, now: Millis) -> Collection {
-        if large.is_none()
-            && let Some(of) = Small::of(&record).plain_members()
-        {
-            let form = Form::Packed { hidden: 0 };
-            let first = Some((of, 0));
-            return Collection { record, form, lifetime: None, lacks_hash: false, first };
-        }
-        Collection::of(record, large, |_| now).without_expired_hash(now)
-    }
-
-    /// Returns what [`Collection::from_parts`] was given.
+    /// Returns what [`Collection::unsettled`] was given.
     #[inline]
     pub(super) fn into_parts(self) -> (Record, Option<Arc<Large>>) {
         (self.record, if let Form::Large(large) = self.form { Some(large) } else { None })
     }
 
-    /// Borrows what [`Collection::from_parts`] was given.
+    /// Borrows what [`Collection::unsettled`] was given.
     #[inline]
     pub(super) fn parts(&self) -> (&Record, Option<&Large>) {
         (&self.record, if let Form::Large(large) = &self.form { Some(large) } else { None })
+    }
+
+    /// The content of a large collection, for changes. The collection must be settled afterwards.
+    #[inline]
+    pub(super) fn large_mut(&mut self) -> Option<&mut Large> {
+        if let Form::Large(large) = &mut self.form { Some(Arc::make_mut(large)) } else { None }
+    }
+
+    /// Removes the versions `gone` of the record `part`, and adds `new`, which is one at most. The
+    /// collection must be settled afterwards, unless the result is true.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`small::edit`].
+    #[inline]
+    pub(super) fn edit(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: &[EntryRef<'_>],
+        cleared: &mut Cleared,
+    ) -> Result<bool, Unfit> {
+        if let Some(large) = self.large_mut() {
+            large.replace(part, gone, new, cleared);
+        } else if small::edit_record(&mut self.record, part, gone, new)? {
+            return Ok(true);
+        }
+        if part.role == Role::Lifetime {
+            self.read_lifetime();
+        }
+        Ok(false)
+    }
+
+    /// Follows a change of the TTL record.
+    #[inline(never)]
+    pub(super) fn read_lifetime(&mut self) {
+        let (record, large) = self.parts();
+        self.lifetime = large.map_or_else(|| Small::of(record).lifetime(), Large::lifetime);
+    }
+
+    /// Makes the collection show what it has at `now`.
+    #[inline(always)]
+    pub(super) fn settle(&mut self, now: Millis) {
+        if let Form::Packed { hidden: 0 } = self.form
+            && !self.lacks_hash
+            && let Some(of) = Small::of(&self.record).plain_members()
+        {
+            self.first = Some((of, 0));
+            return;
+        }
+        self.settle_any(now);
+    }
+
+    #[inline(never)]
+    fn settle_any(&mut self, now: Millis) {
+        if let Form::Large(large) = &mut self.form
+            && !large.is_settled(now)
+        {
+            Arc::make_mut(large).settle(now);
+        }
+        self.find_first(now);
+        self.hide_expired_hash(now);
     }
 
     /// `now` gives the time for a small collection with a lifetime.
@@ -119,36 +170,51 @@ impl Collection {
         large: Option<Arc<Large>>,
         now: impl Fn(Lifetime) -> Millis,
     ) -> Collection {
-        if let Some(large) = large {
-            let lifetime = large.lifetime();
-            return Collection::in_form(record, Form::Large(large), lifetime);
-        }
-        let small = Small::of(&record);
-        let lifetime = small.lifetime();
-        let form = match small.hidden_prefix(lifetime.map_or(Millis(0), |it| it.cutoff(now(it)))) {
-            Some(hidden) => Form::Packed { hidden },
-            None => {
-                let mut large = small.to_large();
-                lifetime.inspect(|lifetime| large.settle(now(*lifetime)));
-                Form::Unpacked(Arc::new(large))
-            }
-        };
-        Collection::in_form(record, form, lifetime)
+        let mut found = Collection::unsettled(record, large);
+        found.find_first(found.lifetime.map_or(Millis(0), now));
+        found
     }
 
-    #[inline]
-    fn in_form(record: Record, form: Form, lifetime: Option<Lifetime>) -> Collection {
-        let mut found = Collection { record, form, lifetime, lacks_hash: false, first: None };
-        found.first = found.find(|_| true);
-        found
+    /// Finds the type that readers see. `now` is the time for a small collection.
+    #[inline(always)]
+    fn find_first(&mut self, now: Millis) {
+        if !matches!(self.form, Form::Large(_)) {
+            self.form = match Small::of(&self.record).hidden_prefix(self.lifetime.as_ref(), now) {
+                Some(hidden) => Form::Packed { hidden },
+                None => self.unpacked(now),
+            };
+        }
+        self.lacks_hash = false;
+        self.first = self.find(|_| true);
+    }
+
+    #[cold]
+    fn unpacked(&self, now: Millis) -> Form {
+        let mut large = Small::of(&self.record).to_large();
+        large.settle(now);
+        Form::Unpacked(Arc::new(large))
+    }
+
+    #[inline(always)]
+    fn hide_expired_hash(&mut self, now: Millis) {
+        let may_have_hash = self.first.is_some_and(|(of, _)| match self.form {
+            Form::Packed { .. } => of == CollectionType::Hash && self.on((of, 0)).rows.may_expire(),
+            _ => of <= CollectionType::Hash,
+        });
+        if may_have_hash && self.has_expired_hash(now) {
+            self.lacks_hash = true;
+            self.first = self.after(None);
+        }
+    }
+
+    #[inline(never)]
+    fn has_expired_hash(&self, now: Millis) -> bool {
+        self.hash().is_some_and(|hash| hash.are_all_expired(now))
     }
 
     #[inline]
     fn without_expired_hash(mut self, now: Millis) -> Collection {
-        if self.hash().is_some_and(|hash| hash.are_all_expired(now)) {
-            self.lacks_hash = true;
-            self.first = self.after(None);
-        }
+        self.hide_expired_hash(now);
         self
     }
 
@@ -181,7 +247,7 @@ impl Collection {
             }
             Form::Unpacked(large) | Form::Large(large) => {
                 let shelf = &large.shelves()[at];
-                (shelf.rows(), Some(&shelf.summary))
+                (Rows::in_tree(Kind::Of(of), &shelf.tree), Some(&shelf.summary))
             }
         };
         Members { of, key: self.record.key(), rows, summary }
@@ -194,7 +260,7 @@ impl Collection {
     }
 
     /// Finds the first members that are not hidden, and whose type `is_wanted`.
-    #[inline]
+    #[inline(always)]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
             let small = Small::of(&self.record);
@@ -230,20 +296,21 @@ impl Collection {
         Some(self.on(self.first?))
     }
 
+    /// Calls `look` with the members of the first type, which it gets as a [constant](for_type).
+    #[inline(always)]
+    fn with_members<'c, R>(&'c self, look: impl FnOnce(Members<'c>) -> Option<R>) -> Option<R> {
+        let (of, at) = self.first?;
+        for_type(
+            of,
+            #[inline(always)]
+            |of| look(self.on((of, at))),
+        )
+    }
+
     /// Does what [`OpenKeys::seek`](tombolo_data::OpenKeys::seek) describes.
     #[inline(always)]
-    pub(crate) fn seek(
-        &self,
-        of: CollectionType,
-        target: Seek<'_>,
-        cursor: &mut RowCursor,
-    ) -> Option<Member<'_>> {
-        let members = self.on(self.first.filter(|(shown, _)| *shown == of)?);
-        match self.form {
-            Form::Packed { hidden: 0 } | Form::Large(_) => members.seek(target, cursor),
-            // Edits do not use the pages that these forms read.
-            Form::Packed { .. } | Form::Unpacked(_) => target.find_in(self),
-        }
+    pub(crate) fn seek(&self, of: CollectionType, target: Seek<'_>) -> Option<Member<'_>> {
+        self.first.filter(|(shown, _)| *shown == of).and_then(|_| target.find_in(self))
     }
 
     /// The members that are not hidden, by type.
@@ -264,8 +331,9 @@ impl Collection {
 
     /// Describes the collection for a search for victims, and changes its level of use by `age`.
     pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
-        let in_page =
-            || Small::of(&self.record).members()?.all().map(|row| row.stamp().millis()).max();
+        let in_page = || {
+            Small::of(&self.record).members()?.all().map(|row| row.version().0.stamp.millis()).max()
+        };
         Sampled {
             key: self.record.key(),
             usage: self.record.change_usage(age),
@@ -286,7 +354,7 @@ impl data::Collection for Collection {
     }
 
     fn oldest(&self) -> Option<Millis> {
-        let in_page = || Small::of(&self.record).members()?.oldest();
+        let in_page = || Small::of(&self.record).written().map(|[oldest, _]| oldest);
         self.large().map_or_else(in_page, Large::oldest)
     }
 
@@ -308,11 +376,18 @@ impl data::Collection for Collection {
     }
 
     fn last_position(&self) -> u64 {
-        self.members().map_or(0, Members::last_position)
+        self.with_members(
+            #[inline(always)]
+            |members| Some(members.last_position()),
+        )
+        .unwrap_or(0)
     }
 
     fn get(&self, name: &[u8]) -> Option<Member<'_>> {
-        self.members()?.get(name)
+        self.with_members(
+            #[inline(always)]
+            |members| members.get(name),
+        )
     }
 
     fn rank(&self, name: &[u8]) -> Option<usize> {
@@ -342,12 +417,20 @@ impl data::Collection for Collection {
     }
 
     fn nth(&self, rank: usize) -> Option<Member<'_>> {
-        self.members()?.nth(rank)
+        self.with_members(
+            #[inline(always)]
+            |members| members.nth(rank),
+        )
     }
 
     fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool) {
-        let Some(members) = self.members() else { return };
-        members.rows.each(ranks, |row| see(&row.value().unwrap_or_default()));
+        let Some((CollectionType::List, at)) = self.first else { return };
+        let elements = self.on((CollectionType::List, at)).rows;
+        elements.each(
+            ranks,
+            #[inline(always)]
+            |row| see(row.plain_value().unwrap_or_default()),
+        );
     }
 
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {

@@ -3,7 +3,7 @@
 use super::rows::Rows;
 use super::tree::Tree;
 use crate::heap::Compaction;
-use crate::page::{Address, Kind, Row, Spot};
+use crate::page::{Kind, Spot};
 use std::collections::BTreeSet;
 use tombolo_core::Millis;
 use tombolo_data::Due;
@@ -22,14 +22,10 @@ impl Deadlines {
         self.noted.remove(key);
         let spot = |deadline: Millis| Spot { order: deadline.0, name: key };
         if let Some(spot) = before.map(spot) {
-            self.keys.put(&Address::in_index(spot), &mut [], &mut |_| ());
+            self.keys.remove(spot);
         }
         if let Some(spot) = after.map(spot) {
-            self.keys.put(
-                &Address::in_index(spot),
-                &mut [Row::in_index(spot, None, &[])],
-                &mut |_| (),
-            );
+            self.keys.insert(spot, None, &[]);
         }
     }
 

@@ -84,14 +84,15 @@ pub(super) fn is_member(role: Role, value: Option<&[u8]>) -> bool {
     value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
 }
 
+/// Adds a copy of a version that a change leaves in place.
 #[cold]
-fn keep(kept: &mut Vec<Entry>, event: &EntryRef<'_>) {
+pub(super) fn keep(kept: &mut Vec<Entry>, event: &EntryRef<'_>) {
     kept.push(event.to_entry());
 }
 
 /// Passes the record and the event of `row` to `see`.
 #[inline]
-fn with_event(row: RowRef<'_, '_>, see: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
+fn with_event(row: RowRef<'_>, see: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
     let part = row.part(&[]);
     see(part.key(), &part.entry());
 }
@@ -99,10 +100,10 @@ fn with_event(row: RowRef<'_, '_>, see: impl FnOnce(PartKey<'_>, &EntryRef<'_>))
 impl Large {
     /// Returns the collection with the members in the page `bytes`. Each of its records has one
     /// event, for which [`is_member`] holds.
-    pub(super) fn of_page(kind: Kind, anchor: Anchor, bytes: &[u8]) -> Large {
+    pub(super) fn of_page(kind: Kind, anchor: &Anchor, bytes: &[u8]) -> Large {
         let mut large = Large::default();
         let shelf = Shelf::of_page(kind, State::Shown, anchor, bytes);
-        let count = |row: RowRef<'_, '_>| {
+        let count = |row: RowRef<'_>| {
             large.note_written(row.written());
             with_event(row, |part, event| large.tally.add(part, event));
         };
@@ -157,7 +158,7 @@ impl Large {
     /// Builds the tally anew from the events. Takes time in proportion to their number.
     pub(super) fn recount(&mut self) {
         let mut tally = Tally::default();
-        let mut count = |member: RowRef<'_, '_>| {
+        let mut count = |member: RowRef<'_>| {
             for row in member.rows().filter(|row| !row.is_derived()) {
                 with_event(row, |part, event| tally.add(part, event));
             }
@@ -210,18 +211,7 @@ impl Large {
         new: &[EntryRef<'_>],
         cleared: &mut Cleared,
     ) {
-        self.replace_at(part, &Address::of(part), gone, new, cleared);
-    }
-
-    /// Does [`Large::replace`] for a caller that has the `address` of `part`.
-    pub(super) fn replace_at(
-        &mut self,
-        part: PartKey<'_>,
-        address: &Address<'_>,
-        gone: &mut Gone<'_>,
-        new: &[EntryRef<'_>],
-        cleared: &mut Cleared,
-    ) {
+        let address = &Address::of(part);
         let mut tally = std::mem::take(&mut self.tally);
         new.iter().for_each(|event| tally.add(part, event));
         // Siblings are rare, so the record is first written as if it had none.
@@ -273,7 +263,7 @@ impl Large {
                 self.note_written(only.original().stamp.millis());
                 at
             }
-            _ => return self.distribute(part, &address.without_cursor(), events, see),
+            _ => return self.distribute(part, address, events, see),
         };
         self.copied += self.shelves[at].put(address, events, false, see);
         if self.shelves[at].tree.is_empty() {
@@ -438,7 +428,7 @@ impl Large {
         self.sort();
         for (kind, tree, index) in removed {
             if !covers_all {
-                let spare = |member: RowRef<'_, '_>| member.rows().for_each(|row| self.spare(row));
+                let spare = |member: RowRef<'_>| member.rows().for_each(|row| self.spare(row));
                 Rows::in_tree(kind, &tree).all(spare).for_each(drop);
             }
             cleared.push_all(key, kind, tree, index);
@@ -446,7 +436,7 @@ impl Large {
     }
 
     /// Shows the record of `row` again, if a new marker has spared one of its events.
-    fn spare(&mut self, row: RowRef<'_, '_>) {
+    fn spare(&mut self, row: RowRef<'_>) {
         with_event(row, |part, event| {
             if row.is_derived() || !self.is_cleared(part, event) {
                 let address = Address::of(part);
@@ -498,7 +488,7 @@ impl Large {
             let staying = self.in_state(to).find(|shelf| shelf.kind == kind);
             let staying = staying.map_or(0, |shelf| shelf.tree.len());
             let source = self.shelf(kind, from).clone();
-            let stays = |member: RowRef<'_, '_>| self.state_at(member.written()) == from;
+            let stays = |member: RowRef<'_>| self.state_at(member.written()) == from;
             let kept =
                 if moves_all { 0 } else { source.rows().all(stays).filter(|it| *it).count() };
             if staying + kept >= source.tree.len() - kept {
@@ -524,7 +514,7 @@ impl Large {
 
     /// Moves the records that do not belong on a shelf, of which `source` is a clone.
     fn sort_out(&mut self, source: &Shelf) {
-        let mut check = |row: RowRef<'_, '_>| {
+        let mut check = |row: RowRef<'_>| {
             let state = self.state_at(row.written());
             if state == source.state {
                 return;

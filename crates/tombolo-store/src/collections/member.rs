@@ -12,19 +12,19 @@ use tombolo_data::{Member, Part};
 
 /// Returns the member that begins with `row`.
 #[inline(always)]
-pub(super) fn member<'a>(of: CollectionType, row: RowRef<'_, 'a>) -> Member<'a> {
-    let Some(stored) = row.plain_value().filter(|_| !has_increments(row)) else {
-        return unpacked_member(of, &row);
+pub(super) fn member<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
+    if has_increments(row) {
+        return summed_member(of, &{ row });
+    }
+    let Some(stored) = row.plain_value() else {
+        return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
     };
     let (position, value) = of.split(stored);
     Member::placed(row.name(), position, value.into(), row.expires())
 }
 
 #[inline(never)]
-fn unpacked_member<'a>(of: CollectionType, row: &RowRef<'_, 'a>) -> Member<'a> {
-    if !has_increments(*row) {
-        return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
-    }
+fn summed_member<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
     if let Some((position, value)) = lone_shard(of, row) {
         return Member::placed(row.name(), position, value, row.expires());
     }
@@ -36,14 +36,14 @@ fn unpacked_member<'a>(of: CollectionType, row: &RowRef<'_, 'a>) -> Member<'a> {
 
 /// Does the same as [`Summed::shown`], if the member consists of one counter shard.
 #[inline]
-fn lone_shard(of: CollectionType, row: &RowRef<'_, '_>) -> Option<(u64, Bytes<'static>)> {
+fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
     let position = row.sum_position().filter(|_| row.is_alone())?;
     let value = Sum::total_in(row.value().as_deref()).added_to_member(of, None);
     Some((if of.has_positions() { position } else { 0 }, value))
 }
 
 /// Returns the position of the member with increments that begins with `row`.
-pub(super) fn position(of: CollectionType, row: RowRef<'_, '_>) -> u64 {
+pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     match row.sum_position().filter(|_| row.is_alone()) {
         Some(position) => position,
         None => with_increments(row, &[], |summed| summed.shown(of).0),
@@ -52,7 +52,7 @@ pub(super) fn position(of: CollectionType, row: RowRef<'_, '_>) -> u64 {
 
 /// Returns true if the member that begins with `row` has increments.
 #[inline(always)]
-pub(super) fn has_increments(row: RowRef<'_, '_>) -> bool {
+pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
 
@@ -60,14 +60,14 @@ pub(super) fn has_increments(row: RowRef<'_, '_>) -> bool {
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
-    row: RowRef<'_, '_>,
+    row: RowRef<'_>,
     look: impl FnOnce(&EntryRef<'_>) -> R,
 ) -> R {
     if !has_increments(row) {
         return row.with_entry(look);
     }
     if let Some((position, value)) = lone_shard(of, &row) {
-        return look(&row.entry(Some(&of.stored(position, &value))));
+        return look(&EntryRef { value: Some(&of.stored(position, &value)), ..row.version().0 });
     }
     with_increments(row, &[], |summed| {
         let (position, value) = summed.shown(of);
@@ -77,7 +77,7 @@ pub(super) fn shown<R>(
 
 /// Calls `look` with the records of the member that begins with `row`, in the collection `key`.
 pub(super) fn with_increments<'a, R>(
-    row: RowRef<'_, 'a>,
+    row: RowRef<'a>,
     key: &'a [u8],
     look: impl FnOnce(Summed<'_, 'a>) -> R,
 ) -> R {

@@ -9,12 +9,12 @@ use super::member::{Summed, with_increments};
 use super::rows::Rows;
 use super::shelf::Summary;
 use crate::map::UNWALKED_BITS;
-use crate::page::{Kind, RowCursor, RowRef, Spot};
+use crate::page::{Kind, Page, RowRef, Spot, for_type};
 use std::borrow::Cow;
 use std::ops::Range;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
-use tombolo_data::{Member, Part, Seek};
+use tombolo_data::{Member, Part};
 
 type Listed<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
 
@@ -28,12 +28,25 @@ pub(super) struct Members<'a> {
     pub(super) summary: Option<&'a Summary>,
 }
 
-/// Returns the member of a sorted set that an entry of its index stands for.
-#[inline]
-fn scored<'a>(entry: RowRef<'_, 'a>) -> Member<'a> {
-    let odd = entry.value().filter(|value| !value.is_empty());
-    let score = odd.unwrap_or_else(|| Bytes::copied(&score_of_order(entry.order())));
+/// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
+#[inline(always)]
+fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
+    let entry = index.row_as(Kind::Index, rank);
+    let score = match entry.plain_value() {
+        Some(odd @ [_, ..]) => odd.into(),
+        _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
+    };
     Member::placed(entry.name(), 0, score, entry.expires())
+}
+
+/// Returns the member with this rank in a `page` of the type `of`.
+#[inline(never)]
+fn member_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
+    for_type(
+        of,
+        #[inline(always)]
+        |of| member(of, page.row_as(Kind::Of(of), rank)),
+    )
 }
 
 /// The sort key of a member in score order.
@@ -53,7 +66,7 @@ impl<'a> Members<'a> {
     }
 
     fn all(self) -> impl Iterator<Item = Member<'a>> {
-        self.rows.all(move |row| member(self.of, row))
+        self.rows.places(0..usize::MAX, move |page, rank| member_in(self.of, page, rank))
     }
 
     /// Number of fields whose own expiry has passed at `now`.
@@ -77,52 +90,44 @@ impl<'a> Members<'a> {
     }
 
     /// The highest position of a member.
+    #[inline(always)]
     pub(super) fn last_position(self) -> u64 {
         let mut last = 0;
-        self.rows.each(0..usize::MAX, |row| {
-            let position = match row.plain_value() {
-                _ if has_increments(row) => member::position(self.of, row),
-                Some(value) => self.of.split(value).0,
-                None => self.of.split(&row.value().unwrap_or_default()).0,
-            };
-            last = last.max(position);
-            true
-        });
+        self.rows.each(
+            0..usize::MAX,
+            #[inline(always)]
+            |row| {
+                let position = match row.plain_value() {
+                    _ if has_increments(row) => member::position(self.of, row),
+                    Some(value) => self.of.split(value).0,
+                    None => self.of.split(&row.value().unwrap_or_default()).0,
+                };
+                last = last.max(position);
+                true
+            },
+        );
         last
     }
 
     /// The member with this name.
     #[inline(always)]
     pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
-        self.rows.get(self.rows.kind.spot(name), |row| member(self.of, row))
+        self.rows.get(
+            self.rows.kind.spot(name),
+            #[inline(always)]
+            |row| member(self.of, row),
+        )
     }
 
-    /// Does [`Members::get`] or [`Members::nth`], and leaves a cursor for an edit at that place.
-    #[inline(always)]
-    pub(super) fn seek(self, target: Seek<'_>, cursor: &mut RowCursor) -> Option<Member<'a>> {
-        match target {
-            Seek::Name(name) => {
-                let spot = self.rows.kind.spot(name);
-                let page = self.rows.page_for(spot, |_| ());
-                let found = page.find(spot);
-                cursor.set(&page, spot, &found);
-                found.ok().map(|row| member(self.of, row))
-            }
-            // The ranks of a sorted set are not those of its rows.
-            Seek::Rank(mut rank) if rank < self.len() && self.of != CollectionType::SortedSet => {
-                let page = self.rows.page_at(&mut rank);
-                let row = page.row(page.nth(rank));
-                let found = member(self.of, row);
-                cursor.set(&page, self.rows.kind.spot(found.name()), &Ok(row));
-                Some(found)
-            }
-            Seek::Rank(rank) => self.nth(rank),
-        }
+    /// Does [`Members::get`] for a caller that does not have the type as a constant.
+    #[inline(never)]
+    fn any(self, name: &[u8]) -> Option<Member<'a>> {
+        self.get(name)
     }
 
     /// The rank of a member: by its score in a sorted set, by its place in a list.
     pub(super) fn rank(self, name: &[u8]) -> Option<usize> {
-        let found = self.get(name)?;
+        let found = self.any(name)?;
         Some(match self.of {
             CollectionType::SortedSet => self.count_before(found.score(), name),
             _ => self.count_below(name),
@@ -153,7 +158,7 @@ impl<'a> Members<'a> {
             return (found.len(), Box::new(found.into_iter()));
         };
         let [first, end] = [from, to].map(|name| index.rank(Spot { order: number, name }));
-        let found = index.range(first..end, move |entry| self.get(&entry.name())).flatten();
+        let found = index.range(first..end, move |entry| self.any(&entry.name())).flatten();
         (end.saturating_sub(first), Box::new(found))
     }
 
@@ -167,13 +172,19 @@ impl<'a> Members<'a> {
     }
 
     /// The member with this rank.
-    #[inline]
-    pub(super) fn nth(self, rank: usize) -> Option<Member<'a>> {
+    #[inline(always)]
+    pub(super) fn nth(self, mut rank: usize) -> Option<Member<'a>> {
         match (self.of, self.index()) {
             _ if rank >= self.len() => None,
-            (CollectionType::SortedSet, Some(index)) => Some(index.nth(rank, scored)),
+            (CollectionType::SortedSet, Some(index)) => {
+                Some(scored(&index.page_at(&mut rank), rank))
+            }
             (CollectionType::SortedSet, None) => self.sorted(rank..rank + 1).next(),
-            (of, _) => Some(self.rows.nth(rank, |row| member(of, row))),
+            (of, _) => Some(self.rows.nth(
+                rank,
+                #[inline(always)]
+                |row| member(of, row),
+            )),
         }
     }
 
@@ -181,9 +192,9 @@ impl<'a> Members<'a> {
     #[inline]
     pub(super) fn range(self, ranks: Range<usize>) -> Listed<'a> {
         match (self.of, self.index()) {
-            (CollectionType::SortedSet, Some(index)) => Box::new(index.range(ranks, scored)),
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.places(ranks, scored)),
             (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks)),
-            (of, _) => Box::new(self.rows.range(ranks, move |row| member(of, row))),
+            (of, _) => Box::new(self.rows.places(ranks, move |page, at| member_in(of, page, at))),
         }
     }
 
@@ -191,25 +202,27 @@ impl<'a> Members<'a> {
     #[inline]
     pub(super) fn range_back(self, ranks: Range<usize>) -> Listed<'a> {
         match (self.of, self.index()) {
-            (CollectionType::SortedSet, Some(index)) => Box::new(index.range_back(ranks, scored)),
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.places_back(ranks, scored)),
             (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks).rev()),
-            (of, _) => Box::new(self.rows.range_back(ranks, move |row| member(of, row))),
+            (of, _) => {
+                Box::new(self.rows.places_back(ranks, move |page, at| member_in(of, page, at)))
+            }
         }
     }
 
     /// The members of a small sorted set with these ranks.
     fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
         let page = self.rows.page_at(&mut 0);
-        let order = |row| order_of_score(member(self.of, row).score());
+        let order = |rank| order_of_score(member_in(self.of, &page, rank).score());
         let mut all = Vec::with_capacity(page.len());
-        all.extend(page.members().map(|row| (order(row), row.at())));
+        all.extend((0..page.len()).map(|rank| (order(rank), rank)));
         // Names are read only among equal scores.
         let name = |at| page.row(at).name();
         all.sort_unstable_by(|one, other| {
             one.0.cmp(&other.0).then_with(|| name(one.1).cmp(&name(other.1)))
         });
         let chosen = all.into_iter().take(ranks.end).skip(ranks.start);
-        chosen.map(move |(_, at)| member(self.of, page.row(at)))
+        chosen.map(move |(_, at)| member_in(self.of, &page, at))
     }
 
     /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
@@ -265,7 +278,7 @@ impl<'a> Members<'a> {
         look: impl FnOnce(Summed<'_, 'a>) -> R,
     ) -> Option<R> {
         let look =
-            |row: RowRef<'_, 'a>| has_increments(row).then(|| with_increments(row, self.key, look));
+            |row: RowRef<'a>| has_increments(row).then(|| with_increments(row, self.key, look));
         self.may_have_sums().then(|| self.rows.get(self.rows.kind.spot(name), look))??
     }
 
@@ -279,7 +292,11 @@ impl<'a> Members<'a> {
             })?;
         }
         if self.len() == 1 {
-            self.rows.nth(0, |row| see(&row.part(self.key)));
+            see(&self
+                .rows
+                .page_at(&mut 0)
+                .row_as(Kind::Of(CollectionType::Counter), 0)
+                .part(self.key));
         } else {
             self.sorted_shards().iter().for_each(see);
         }
@@ -300,7 +317,7 @@ impl<'a> Members<'a> {
 
     /// The last value that a member was set to, without its increments.
     pub(super) fn base(self, name: &[u8]) -> Option<Bytes<'a>> {
-        let base = |row: RowRef<'_, 'a>| match has_increments(row) {
+        let base = |row: RowRef<'a>| match has_increments(row) {
             true => with_increments(row, &[], |it| {
                 it.base(self.of).map(|(_, value)| Bytes::copied(value))
             }),
@@ -326,9 +343,8 @@ impl<'a> Members<'a> {
             return whole.map_or(0, |whole| share(self.of, &[], &whole));
         }
         self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
-            let of_row = |row: RowRef<'_, '_>| {
-                member::shown(self.of, row, |it| share(self.of, &row.name(), it))
-            };
+            let of_row =
+                |row: RowRef<'_>| member::shown(self.of, row, |it| share(self.of, &row.name(), it));
             self.rows.all(of_row).fold(0, u64::wrapping_add)
         })
     }

@@ -12,22 +12,22 @@ use super::collection::Collection;
 use super::large::{Bounds, Large};
 use super::small::{self, Small};
 use super::stored::{Changed, Slot, Standing, standing};
-use crate::page::{Address, RowCursor};
+use crate::page::Address;
 use crate::record::{Gone, Record};
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
+use tombolo_data::Collection as _;
 use tombolo_data::encoding::PartKey;
 
 /// The collection under one key while the writer has it. The key may have none yet.
 #[derive(Default)]
 pub(crate) struct OpenCollection {
-    /// `None` while `view` has the record, or if the collection has no rows.
-    record: Option<Record>,
-    /// The content of a large collection, unless `view` has it.
-    large: Option<Arc<Large>>,
-    /// The collection as commands read it. It is built at the first read after each edit.
-    view: Option<Collection>,
-    /// The standing that the table has counted. For a small collection the first edit sets it.
+    /// `None` until the key has a collection. A small one may have lost all its rows.
+    collection: Option<Collection>,
+    /// False from the opening until the first read, and after an edit that changes what readers
+    /// know about the collection: its type, its lifetime, or the members that it hides.
+    is_settled: bool,
+    /// The standing that the table has counted. `None` if the key had no collection.
     counted: Option<Standing>,
     is_edited: bool,
     /// True if an edit has made the collection large, so that the map does not have its slot yet.
@@ -57,19 +57,20 @@ impl OpenCollection {
     pub(crate) fn open(&mut self, entry: &Record) {
         debug_assert!(self.is_absent() && entry.is_collection());
         let Some(slot) = Slot::of(entry) else {
-            self.record = Some(entry.lend().unwrap_or_else(|| entry.clone()));
+            let record = entry.lend().unwrap_or_else(|| entry.clone());
+            let small = self.collection.insert(Collection::unsettled(record, None));
+            self.counted = Some(Standing::with_lifetime(small.parts().0, small.lifetime()));
             return;
         };
         let (large, counted) = slot.take();
-        self.record = Some(entry.clone());
-        self.large = Some(large);
+        self.collection = Some(Collection::unsettled(entry.clone(), Some(large)));
         self.counted = Some(counted);
     }
 
     /// Returns true if the key had no collection when it was opened, and has not got one since.
     #[inline]
     pub(crate) fn is_absent(&self) -> bool {
-        !self.is_edited && self.record.is_none() && self.view.is_none()
+        !self.is_edited && self.collection.is_none()
     }
 
     /// Returns true once [`OpenCollection::edit`] was called.
@@ -82,30 +83,20 @@ impl OpenCollection {
     /// key has neither members nor a lifetime.
     #[inline]
     pub(crate) fn view(&mut self, now: Millis) -> Option<&Collection> {
-        if self.record.is_some() {
-            self.build_view(now);
+        let collection = self.collection.as_mut()?;
+        if !std::mem::replace(&mut self.is_settled, true) {
+            collection.settle(now);
         }
-        self.view.as_ref().filter(|view| !view.is_bare())
+        Some(&*collection).filter(|view| !view.is_bare())
     }
 
-    #[inline(never)]
-    fn build_view(&mut self, now: Millis) {
-        let Some(record) = self.record.take() else { return };
-        self.view = Some(Collection::from_parts(record, self.large.take(), now));
-    }
-
-    #[inline(always)]
-    fn drop_view(&mut self) {
-        if let Some(view) = self.view.take() {
-            let (record, large) = view.into_parts();
-            self.record = Some(record);
-            self.large = large;
-        }
-    }
-
+    #[inline]
     fn parts(&self) -> Option<(&Record, Option<&Large>)> {
-        let own = self.record.as_ref().map(|record| (record, self.large.as_deref()));
-        own.or(self.view.as_ref().map(Collection::parts))
+        self.collection.as_ref().map(Collection::parts)
+    }
+
+    fn large_mut(&mut self) -> Option<&mut Large> {
+        self.collection.as_mut()?.large_mut()
     }
 
     /// Returns true if a clear marker has removed this version of the record `part`.
@@ -131,45 +122,47 @@ impl OpenCollection {
 
     /// Restores the bounds from before an edit that was just undone.
     pub(crate) fn restore(&mut self, bounds: Bounds) {
-        self.large.iter_mut().for_each(|large| Arc::make_mut(large).restore(bounds));
+        self.large_mut().into_iter().for_each(|large| large.restore(bounds));
     }
 
     /// Does the work of [`OpenCollection::restore`] after edits of a small collection were undone.
     /// The collection may have become large since, but has only the rows of a small one again.
     pub(crate) fn recount(&mut self) {
-        self.large.iter_mut().for_each(|large| Arc::make_mut(large).recount());
+        self.large_mut().into_iter().for_each(Large::recount);
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`. `cursor` must be from a
-    /// [seek](Collection::seek) in the current view.
+    /// Removes the versions `gone` of the record `part`, and adds `new`.
     #[inline]
     pub(crate) fn edit(
         &mut self,
         part: PartKey<'_>,
-        cursor: Option<&RowCursor>,
         gone: &mut Gone<'_>,
         new: Option<EntryRef<'_>>,
         cleared: &mut Cleared,
     ) {
-        self.drop_view();
-        if !std::mem::replace(&mut self.is_edited, true) && self.large.is_none() {
-            self.counted = self.record.as_ref().map(Standing::of_small);
-        }
-        let address = Address::with_cursor(part, cursor);
-        if let Some(large) = &mut self.large {
-            Arc::make_mut(large).replace_at(part, &address, gone, new.as_slice(), cleared);
-        } else if small::edit_at(&mut self.record, part, &address, gone, new).is_err() {
-            Arc::make_mut(self.enlarge(part.key)).replace(part, gone, new.as_slice(), cleared);
+        self.is_edited = true;
+        let edited = match (&mut self.collection, &new) {
+            (Some(collection), _) => collection.edit(part, gone, new.as_slice(), cleared),
+            (None, Some(new)) => small::create(part, new)
+                .map(|record| self.collection = Some(Collection::unsettled(record, None)))
+                .map(|()| false),
+            (None, None) => Ok(false),
+        };
+        self.is_settled &= matches!(edited, Ok(true));
+        if edited.is_err() {
+            self.enlarge(part.key).replace(part, gone, new.as_slice(), cleared);
+            self.collection.iter_mut().for_each(Collection::read_lifetime);
         }
     }
 
     /// Replaces the small collection by an equal large one, and takes that out.
     #[cold]
-    fn enlarge(&mut self, key: &[u8]) -> &mut Arc<Large> {
+    fn enlarge(&mut self, key: &[u8]) -> &mut Large {
         self.is_enlarged = true;
-        let copy = Slot::copy(key, self.record.as_ref());
-        let record = self.record.insert(copy);
-        self.large.insert(Slot::of(record).expect("the copy is large").take().0)
+        let record = Slot::copy(key, self.parts().map(|(record, _)| record));
+        let (large, _) = Slot::of(&record).expect("the copy is large").take();
+        self.collection = Some(Collection::unsettled(record, Some(large)));
+        self.large_mut().expect("the collection is large")
     }
 
     /// Accepts the edits if they were made in place, and have changed no total of the table but its
@@ -177,11 +170,13 @@ impl OpenCollection {
     /// unchanged. After `None`, the caller must [close](OpenCollection::close) it.
     #[inline]
     pub(crate) fn accept_resizing(&mut self) -> Option<[usize; 2]> {
-        self.drop_view();
-        let record = self.record.as_ref()?;
+        let collection = self.collection.as_ref()?;
+        let (record, large) = collection.parts();
         let before = self.counted?;
-        let after = match self.large.as_deref() {
-            None if record.is_busy() => Standing::of_small(record),
+        let after = match large {
+            None if record.is_busy() && !Small::of(record).is_empty() => {
+                Standing::with_lifetime(record, collection.lifetime())
+            }
             Some(large) if !self.is_enlarged && !large.has_copied() => {
                 Small::of_large(record.key(), large).err()?;
                 standing(record.key(), large)
@@ -199,21 +194,21 @@ impl OpenCollection {
     /// Ends the edits.
     #[inline]
     pub(crate) fn close(&mut self) -> Closed {
-        self.drop_view();
         let before = self.counted;
+        let lifetime = self.collection.as_ref().and_then(Collection::lifetime);
         let mut closed =
             Closed { standings: [before, None], replacement: None, copied: 0, loan: None };
-        match (self.record.take(), self.large.take()) {
-            (None, _) => closed.replacement = Some(None),
-            (Some(small), None) => {
-                let after = Some(Standing::of_small(&small));
-                closed.standings = [if self.is_edited { before } else { after }, after];
+        match self.collection.take().map(Collection::into_parts) {
+            None => closed.replacement = Some(None),
+            Some((small, None)) if Small::of(&small).is_empty() => closed.replacement = Some(None),
+            Some((small, None)) => {
+                closed.standings[1] = Some(Standing::with_lifetime(&small, lifetime));
                 match small.is_busy() {
                     true => closed.loan = Some(Loan::Small(small)),
                     false => closed.replacement = Some(Some(small)),
                 }
             }
-            (Some(record), Some(mut large)) => {
+            Some((record, Some(mut large))) => {
                 let mut counted = before.unwrap_or_default();
                 let Changed { shrunk, copied, .. } = Changed::of(&record, &mut large, &mut counted);
                 closed.standings[1] = match &shrunk {
@@ -232,9 +227,10 @@ impl OpenCollection {
     #[inline]
     pub(crate) fn release_unchanged(&mut self) {
         debug_assert!(!self.is_edited, "the table must count the edits");
-        self.drop_view();
-        let Some(record) = self.record.take() else { return };
-        match self.large.take().zip(self.counted) {
+        let Some((record, large)) = self.collection.take().map(Collection::into_parts) else {
+            return;
+        };
+        match large.zip(self.counted) {
             Some((large, counted)) => Loan::Large(record, large, counted).end(),
             None if record.is_busy() => record.give_back(),
             None => {}

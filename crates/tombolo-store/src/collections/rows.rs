@@ -5,7 +5,7 @@
 //! one page to the next.
 
 use super::tree::Tree;
-use crate::page::{self, Address, Anchor, At, Kind, Page, RowRef, Spot, members_in};
+use crate::page::{self, Address, Anchor, Kind, Page, RowRef, Spot, members_in};
 use crate::record::Record;
 use crate::visits::note_visits;
 use std::iter;
@@ -24,7 +24,7 @@ pub(super) struct Rows<'a> {
 enum Source<'a> {
     /// A page without some of its first members.
     Page {
-        anchor: Anchor,
+        anchor: &'a Anchor,
         bytes: &'a [u8],
         skipped: usize,
     },
@@ -35,18 +35,19 @@ enum Source<'a> {
 pub(super) struct Cursor<'a> {
     rows: Rows<'a>,
     page: Page<'a>,
-    at: At,
+    /// The number of members before the place in `page`.
+    within: usize,
     /// The number of members before the place.
     rank: usize,
 }
 
 impl<'a> Rows<'a> {
     #[inline]
-    pub(super) fn in_page(kind: Kind, anchor: Anchor, bytes: &'a [u8]) -> Rows<'a> {
+    pub(super) fn in_page(kind: Kind, anchor: &'a Anchor, bytes: &'a [u8]) -> Rows<'a> {
         Rows { kind, source: Source::Page { anchor, bytes, skipped: 0 } }
     }
 
-    /// Leaves out the first `count` members of a page, in which each member has one row.
+    /// Leaves out the first `count` members of a page.
     #[inline(always)]
     pub(super) fn without_first(mut self, count: usize) -> Rows<'a> {
         if let Source::Page { skipped, .. } = &mut self.source {
@@ -86,9 +87,7 @@ impl<'a> Rows<'a> {
     #[inline(always)]
     pub(super) fn page_for(self, spot: Spot<'_>, pass: impl FnMut(usize)) -> Page<'a> {
         let Source::Tree(tree) = self.source else { return self.page(None) };
-        let leaf = tree.leaf_for(spot, pass);
-        leaf.filter(|_| spot.order != 0).inspect(|leaf| leaf.fetch());
-        self.page(leaf)
+        self.page(tree.leaf_for(spot, pass))
     }
 
     /// The page with the member that has `rank`. Makes `rank` the member's rank in that page.
@@ -103,49 +102,40 @@ impl<'a> Rows<'a> {
     /// The page of a leaf, or else the only page. That of an empty tree has no rows.
     #[inline(always)]
     fn page(self, leaf: Option<&'a Record>) -> Page<'a> {
-        let (anchor, bytes) = match (leaf, self.source) {
-            (Some(leaf), _) => (Anchor::of(leaf), leaf.value()),
-            (None, Source::Page { anchor, bytes, skipped: 0 }) => (anchor, bytes),
-            (None, Source::Page { anchor, bytes, skipped }) => {
-                return Page::without_first(self.kind, anchor, bytes, skipped);
-            }
-            (None, Source::Tree(_)) => (Anchor::NONE, &[][..]),
+        let (anchor, bytes, skipped) = match (leaf, self.source) {
+            (Some(leaf), _) => (leaf.anchor(), leaf.value(), 0),
+            (None, Source::Page { anchor, bytes, skipped }) => (anchor, bytes, skipped),
+            (None, Source::Tree(_)) => (&Anchor::NONE, &[][..], 0),
         };
-        Page::new(self.kind, anchor, bytes)
+        let page = Page::new(self.kind, anchor, bytes);
+        if skipped == 0 { page } else { page.without_first(skipped) }
     }
 
     /// Calls `look` with the member at `spot`, if it is there.
     #[inline(always)]
-    pub(super) fn get<R>(
-        self,
-        spot: Spot<'_>,
-        look: impl FnOnce(RowRef<'_, 'a>) -> R,
-    ) -> Option<R> {
-        self.page_for(spot, |_| ()).member(spot).map(look)
+    pub(super) fn get<R>(self, spot: Spot<'_>, look: impl FnOnce(RowRef<'a>) -> R) -> Option<R> {
+        Some(look(self.page_for(spot, |_| ()).member(spot)?))
     }
 
     /// Calls `look` with the member that has `rank`, which must exist.
     #[inline(always)]
-    pub(super) fn nth<R>(self, mut rank: usize, look: impl FnOnce(RowRef<'_, 'a>) -> R) -> R {
+    pub(super) fn nth<R>(self, mut rank: usize, look: impl FnOnce(RowRef<'a>) -> R) -> R {
         let page = self.page_at(&mut rank);
-        look(page.row(page.nth(rank)))
+        look(page.row(rank))
     }
 
     /// Passes the members with these ranks to `see`, until it returns false.
     #[inline(always)]
-    pub(super) fn each(self, ranks: Range<usize>, mut see: impl FnMut(RowRef<'_, 'a>) -> bool) {
+    pub(super) fn each(self, ranks: Range<usize>, mut see: impl FnMut(RowRef<'a>) -> bool) {
         let end = ranks.end.min(self.len());
         let mut rank = ranks.start;
         while rank < end {
             let mut within = rank;
             let page = self.page_at(&mut within);
-            let mut at = page.nth(within);
-            while rank < end && !page.is_end(at) {
+            for within in within..page.len().min(within + end - rank) {
                 note_visits(1);
-                let row = page.row(at);
-                at = row.next_member();
                 rank += 1;
-                if !see(row) {
+                if !see(page.row(within)) {
                     return;
                 }
             }
@@ -154,14 +144,9 @@ impl<'a> Rows<'a> {
 
     /// Passes the events of the record at `address` to `see`.
     pub(super) fn events(self, address: &Address<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        let page = self.page_for(address.spot, |_| ());
-        let mut next = page.member(address.spot);
-        while let Some(row) = &next {
-            if row.is_of(address) && !row.is_derived() {
-                row.with_entry(|event| see(*event));
-            }
-            next = row.following();
-        }
+        self.get(address.spot, |member| {
+            member.each_of(address, |row| row.with_entry(|event| see(*event)));
+        });
     }
 
     /// Returns the record and the event of each row, in the collection `key`.
@@ -175,7 +160,7 @@ impl<'a> Rows<'a> {
         key: &'a [u8],
         ranks: Range<usize>,
     ) -> impl Iterator<Item = Part<'a>> {
-        let read = move |member: RowRef<'_, 'a>| {
+        let read = move |member: RowRef<'a>| {
             let further: Vec<_> = member.rows().skip(1).map(|row| row.part(key)).collect();
             iter::once(member.part(key)).chain(further)
         };
@@ -186,15 +171,15 @@ impl<'a> Rows<'a> {
     pub(super) fn from(self, spot: Spot<'_>) -> Cursor<'a> {
         let mut before = 0;
         let page = self.page_for(spot, |len| before += len);
-        let at = page.find(spot).map_or_else(|at| at, |row| row.at());
-        Cursor { rows: self, rank: before + page.rank(at), page, at }
+        let within = page.rank(spot);
+        Cursor { rows: self, page, within, rank: before + within }
     }
 
     /// Number of members before `spot`.
     pub(super) fn rank(self, spot: Spot<'_>) -> usize {
         let mut before = 0;
         let page = self.page_for(spot, |len| before += len);
-        before + page.rank_of(spot)
+        before + page.rank(spot)
     }
 
     /// Returns the place before the member with `rank`, or the end.
@@ -203,8 +188,8 @@ impl<'a> Rows<'a> {
         let len = self.len();
         let mut within = rank.min(len.saturating_sub(1));
         let page = self.page_at(&mut within);
-        let at = if rank < len { page.nth(within) } else { page.end() };
-        Cursor { rows: self, page, at, rank: rank.min(len) }
+        let within = if rank < len { within } else { page.len() };
+        Cursor { rows: self, page, within, rank: rank.min(len) }
     }
 
     /// Returns the results of `read` for the members with these ranks, in their order.
@@ -212,16 +197,9 @@ impl<'a> Rows<'a> {
     pub(super) fn range<T>(
         self,
         ranks: Range<usize>,
-        mut read: impl FnMut(RowRef<'_, 'a>) -> T,
+        mut read: impl FnMut(RowRef<'a>) -> T,
     ) -> impl Iterator<Item = T> {
-        let mut cursor = self.at(ranks.start);
-        iter::from_fn(move || {
-            let row = if cursor.rank < ranks.end { cursor.member()? } else { return None };
-            let next = row.next_member();
-            let found = read(row);
-            cursor.advance_to(next);
-            Some(found)
-        })
+        self.places(ranks, move |page, rank| read(page.row(rank)))
     }
 
     /// Does the same as [`Rows::range`] from the last member to the first.
@@ -229,15 +207,43 @@ impl<'a> Rows<'a> {
     pub(super) fn range_back<T>(
         self,
         ranks: Range<usize>,
-        mut read: impl FnMut(RowRef<'_, 'a>) -> T,
+        mut read: impl FnMut(RowRef<'a>) -> T,
+    ) -> impl Iterator<Item = T> {
+        self.places_back(ranks, move |page, rank| read(page.row(rank)))
+    }
+
+    /// Does [`Rows::range`], but passes the page of each member and its rank there.
+    #[inline]
+    pub(super) fn places<T>(
+        self,
+        ranks: Range<usize>,
+        mut read: impl FnMut(&Page<'a>, usize) -> T,
+    ) -> impl Iterator<Item = T> {
+        let mut cursor = self.at(ranks.start);
+        iter::from_fn(move || {
+            (cursor.rank < ranks.end && cursor.has_member()).then_some(())?;
+            cursor.advance();
+            Some(read(&cursor.page, cursor.within - 1))
+        })
+    }
+
+    /// Does the same as [`Rows::places`] from the last member to the first.
+    #[inline]
+    pub(super) fn places_back<T>(
+        self,
+        ranks: Range<usize>,
+        mut read: impl FnMut(&Page<'a>, usize) -> T,
     ) -> impl Iterator<Item = T> {
         let mut cursor = self.at(ranks.end);
-        iter::from_fn(move || (cursor.rank > ranks.start).then(|| read(cursor.retreat())))
+        iter::from_fn(move || {
+            (cursor.rank > ranks.start).then(|| cursor.retreat())?;
+            Some(read(&cursor.page, cursor.within))
+        })
     }
 
     /// Returns the results of `read` for all members.
     #[inline]
-    pub(super) fn all<T>(self, read: impl FnMut(RowRef<'_, 'a>) -> T) -> impl Iterator<Item = T> {
+    pub(super) fn all<T>(self, read: impl FnMut(RowRef<'a>) -> T) -> impl Iterator<Item = T> {
         self.range(0..usize::MAX, read)
     }
 }
@@ -245,36 +251,36 @@ impl<'a> Rows<'a> {
 impl<'a> Cursor<'a> {
     /// The member after the place.
     #[inline(always)]
-    pub(super) fn member(&mut self) -> Option<RowRef<'_, 'a>> {
-        if self.page.is_end(self.at) {
-            (self.rank < self.rows.len()).then(|| self.turn(self.rank))?;
+    pub(super) fn member(&mut self) -> Option<RowRef<'a>> {
+        self.has_member().then(|| self.page.row(self.within))
+    }
+
+    /// Returns true if a member follows the place, and goes to its page.
+    #[inline(always)]
+    fn has_member(&mut self) -> bool {
+        if self.within == self.page.len() && self.rank < self.rows.len() {
+            self.turn(self.rank);
         }
-        Some(self.page.row(self.at))
+        self.within < self.page.len()
     }
 
     /// Passes the member that [`Cursor::member`] has returned.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
-        self.advance_to(self.page.next(self.at));
-    }
-
-    #[inline(always)]
-    fn advance_to(&mut self, next: At) {
         note_visits(1);
-        self.at = next;
+        self.within += 1;
         self.rank += 1;
     }
 
-    /// Goes back over a member, which must exist, and returns it.
+    /// Goes back over a member, which must exist.
     #[inline]
-    fn retreat(&mut self) -> RowRef<'_, 'a> {
+    fn retreat(&mut self) {
         note_visits(1);
         self.rank -= 1;
-        match self.page.is_start(self.at) {
-            true => self.turn(self.rank),
-            false => self.at = self.page.previous(self.at),
+        match self.within.checked_sub(1) {
+            Some(previous) => self.within = previous,
+            None => self.turn(self.rank),
         }
-        self.page.row(self.at)
     }
 
     /// Goes to the page of the member with `rank`.

@@ -11,7 +11,7 @@
 use super::member::{self, has_increments, index_order, score_of_order, share};
 use super::rows::Rows;
 use super::tree::Tree;
-use crate::page::{Address, Anchor, Kind, Row, RowRef, Spot};
+use crate::page::{Address, Anchor, Change, Kind, Old, RowRef, Spot};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents};
 
@@ -90,7 +90,7 @@ impl Summary {
     fn count_row(
         &mut self,
         of: CollectionType,
-        row: RowRef<'_, '_>,
+        row: RowRef<'_>,
         is_added: bool,
     ) -> Option<Indexed> {
         let summed = usize::from(has_increments(row));
@@ -105,11 +105,10 @@ impl Summary {
         &mut self,
         of: Option<CollectionType>,
         address: &Address<'_>,
-        member: &RowRef<'_, '_>,
+        member: &RowRef<'_>,
         see: &mut dyn FnMut(&EntryRef<'_>),
     ) -> Option<Indexed> {
-        let own = member.rows().filter(|row| row.is_of(address) && !row.is_derived());
-        own.for_each(|row| row.with_entry(&mut *see));
+        member.each_of(address, |row| row.with_entry(&mut *see));
         self.count_row(of?, *member, false)
     }
 
@@ -127,13 +126,11 @@ impl Summary {
         }
         let mut copied = 0;
         if let Some(Indexed { order, .. }) = before {
-            copied +=
-                self.index.put(&Address::in_index(Spot { order, name }), &mut [], &mut |_| ());
+            copied += self.index.remove(Spot { order, name });
         }
         if let Some(Indexed { order, expires, odd }) = &after {
             let spot = Spot { order: *order, name };
-            let row = Row::in_index(spot, *expires, odd.as_deref().unwrap_or_default());
-            copied += self.index.put(&Address::in_index(spot), &mut [row], &mut |_| ());
+            copied += self.index.insert(spot, *expires, odd.as_deref().unwrap_or_default());
         }
         copied
     }
@@ -145,11 +142,11 @@ impl Shelf {
     }
 
     /// Returns the shelf that has the one page `bytes`.
-    pub(super) fn of_page(kind: Kind, state: State, anchor: Anchor, bytes: &[u8]) -> Shelf {
+    pub(super) fn of_page(kind: Kind, state: State, anchor: &Anchor, bytes: &[u8]) -> Shelf {
         let mut shelf = Shelf { tree: Tree::of_page(anchor, bytes), ..Shelf::new(kind, state) };
         if let Some(of) = shelf.members_of() {
             let summary = &mut shelf.summary;
-            let add = |row: RowRef<'_, '_>| {
+            let add = |row: RowRef<'_>| {
                 let indexed = summary.count_row(of, row, true);
                 summary.reindex(&row.name(), None, indexed);
             };
@@ -179,7 +176,7 @@ impl Shelf {
 
     /// Returns true if the shelf has a row of the record at `address`.
     pub(super) fn has(&self, address: &Address<'_>) -> bool {
-        let has = |member: RowRef<'_, '_>| member.rows().any(|row| row.is_of(address));
+        let has = |member: RowRef<'_>| member.rows().any(|row| row.is_of(address));
         self.rows().get(address.spot, has) == Some(true)
     }
 
@@ -196,25 +193,21 @@ impl Shelf {
         let name = address.spot.name;
         let Shelf { tree, summary, .. } = self;
         let mut before = None;
-        let mut is_summed = address.is_increments();
-        let remove = &mut |member: &RowRef<'_, '_>| {
-            is_summed |= has_increments(*member);
-            if is_summed {
-                before = summary.remove_rows(of, address, member, see);
-                return;
-            }
-            member.with_entry(|event| {
-                if !member.is_derived() {
-                    see(event);
+        let mut is_summed = address.is_increments;
+        let remove = &mut |old: Old<'_>| {
+            before = match old {
+                Old::Version(version) => {
+                    see(version);
+                    of.and_then(|of| summary.count(of, name, version, false))
                 }
-                before = of.and_then(|of| summary.count(of, name, event, false));
-            });
+                Old::Rows(member) => {
+                    is_summed |= has_increments(*member);
+                    summary.remove_rows(of, address, member, see)
+                }
+            };
+            true
         };
-        let copied = match events {
-            [] => tree.put(address, &mut [], remove),
-            [only] if !is_derived => tree.put_version(address, only, remove),
-            _ => tree.put(address, &mut rows_of(address, events, is_derived), remove),
-        };
+        let copied = tree.put(&Change { address, versions: events, is_derived }, Some(remove));
         let Some(of) = of else { return copied };
         debug_assert!(events.len() <= 1, "readers see one row of a record");
         let after = match is_summed {
@@ -226,13 +219,4 @@ impl Shelf {
         }
         copied + summary.reindex(name, before, after)
     }
-}
-
-#[cold]
-fn rows_of<'r>(address: &Address<'r>, events: &[EntryRef<'r>], is_derived: bool) -> Vec<Row<'r>> {
-    let mut rows: Vec<_> = events.iter().map(|event| Row::new(address, event)).collect();
-    if is_derived {
-        rows.iter_mut().for_each(Row::set_derived);
-    }
-    rows
 }

@@ -5,29 +5,27 @@
 //! head, the page of the TTL record, and the page of the members. Both pages have the record's
 //! version as their anchor.
 //!
-//! Readers use the pages where they lie. [`edit`] splices one row into its page, in place if nobody
-//! else has the record. For example, `INCR c` overwrites a few bytes of the counter's only row.
+//! Readers use the pages where they lie. [`edit`] changes one row of a page, in place if nobody else
+//! has the record. For example, `INCR c` overwrites the few bytes of the counter's only row.
 //!
 //! Invariant: the members have one type, were all written before the deadline, and fit into
 //! [`MOST`] bytes. A change that would break this returns [`Unfit`], and the collection becomes
 //! large.
 //!
-//! A collection of up to [`FEW`] rows also stays small if some of them are siblings, tombstones, or
+//! A collection of up to [`FEW`] members also stays small if some of them are siblings, tombstones, or
 //! left from an expired collection. Expired rows at the start of the page are skipped by readers.
 //! That is the case of a rate limiter, whose new counter shard follows the old one. In the other
 //! cases each reader unpacks the collection into a [`Large`].
 
 use super::cleared::Cleared;
-use super::large::{Large, is_member};
+use super::large::{Large, is_member, keep};
 use super::rows::Rows;
 use super::shelf::State;
-use crate::page::{
-    Address, Anchor, Change, Content, Found, Kind, Page, Row, RowRef, Splice, events_in,
-    lifetime_in,
-};
-use crate::record::{Edit, Gone, Record};
-use std::{iter, slice};
-use tombolo_core::{EntryRef, Millis};
+use crate::page::{self, Address, Anchor, Change, Kind, Old, Page, Placement, RowRef};
+use crate::page::{for_type, members_in};
+use crate::record::{Gone, Record};
+use std::{iter, ops::Range};
+use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
 
@@ -36,17 +34,12 @@ const MOST: usize = 2_048;
 
 /// The same for a set. A tree would add much to the memory of some hundred integers, and no
 /// lookup in a set passes over all members.
-const MOST_OF_SET: usize = 6_144;
+const MOST_OF_SET: usize = 8_192;
 
-/// Number of events up to which a collection stays small although readers must unpack it, because
-/// some events are odd or hidden. An event is odd if it has a sibling, or [is no
-/// member](is_member).
+/// Number of members up to which a collection stays small although readers must unpack it, because
+/// some events are odd or hidden. It also limits the odd events. An event is odd if it has a
+/// sibling, or [is no member](is_member).
 const FEW: usize = 15;
-
-/// Distance of two dots up to which the only row of a collection counts as hot, and gets frames
-/// with room for further overwrites. Any other such row gets a new record, whose anchor is the
-/// row's version. Wide frames would add a fifth to the memory of a counter.
-const HOT_DOTS: u64 = 256;
 
 /// Length of the head: the type, the number of odd events and [`SHOWS`], then the length of the
 /// lifetime's page.
@@ -61,30 +54,22 @@ const TYPES: [CollectionType; 6] = {
 };
 
 /// Error for a change that makes a collection large.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Unfit;
 
 /// A view of a small collection.
 #[derive(Clone, Copy)]
 pub(super) struct Small<'a> {
-    anchor: Anchor,
+    anchor: &'a Anchor,
     head: u8,
     lifetimes: &'a [u8],
     members: &'a [u8],
 }
 
-/// The share of a small collection's members that a lifetime hides.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Hidden {
-    None,
-    Some,
-    All,
-}
-
 impl<'a> Small<'a> {
     /// A collection without records.
     pub(super) const EMPTY: Small<'a> =
-        Small { anchor: Anchor::NONE, head: 0, lifetimes: &[], members: &[] };
+        Small { anchor: &Anchor::NONE, head: 0, lifetimes: &[], members: &[] };
 
     /// The collection in `record`.
     #[inline(always)]
@@ -93,12 +78,18 @@ impl<'a> Small<'a> {
             return Small::EMPTY;
         };
         let (lifetimes, members) = pages.split_at(usize::from(*length));
-        Small { anchor: Anchor::of(record), head: *head, lifetimes, members }
+        Small { anchor: record.anchor(), head: *head, lifetimes, members }
     }
 
     /// Returns the record of a collection without records.
     pub(super) fn empty(key: &[u8]) -> Record {
-        Record::packed(key, (Anchor::NONE.dot, Anchor::NONE.stamp), 0, |_| ())
+        Record::packed(key, Anchor::NONE, &[], &[])
+    }
+
+    /// Returns true if the collection has no records.
+    #[inline]
+    pub(super) fn is_empty(self) -> bool {
+        self.members.is_empty() && self.lifetimes.is_empty()
     }
 
     /// The type of the members, whether or not readers see them.
@@ -123,8 +114,7 @@ impl<'a> Small<'a> {
     #[inline(always)]
     pub(super) fn plain_members(self) -> Option<CollectionType> {
         let is_plain = self.lifetimes.is_empty() && self.odd() == 0;
-        let may_expire = |of| of == CollectionType::Hash && self.rows_of(of).may_expire();
-        self.members_of().filter(|of| is_plain && !may_expire(*of))
+        self.members_of().filter(|_| is_plain && !page::may_expire(self.members))
     }
 
     /// Returns true if both have the same lifetime for sure.
@@ -174,29 +164,57 @@ impl<'a> Small<'a> {
 
     /// The lifetime that counts.
     #[inline(always)]
-    pub(super) fn lifetime(&self) -> Option<Lifetime> {
-        if self.lifetimes.is_empty() { None } else { lifetime_in(&self.anchor, self.lifetimes) }
+    pub(super) fn lifetime(self) -> Option<Lifetime> {
+        if self.lifetimes.is_empty() { None } else { lifetime_in(self.anchor, self.lifetimes) }
     }
 
-    /// Returns the number of members that were written before `cutoff`. `None` unless they are the
+    /// Returns the number of members that `lifetime` hides at `now`. `None` unless they are the
     /// first ones, and no event is odd: readers must then unpack the collection.
     #[inline(always)]
-    pub(super) fn hidden_prefix(&self, cutoff: Millis) -> Option<usize> {
-        if self.odd() > 0 {
-            return None;
+    pub(super) fn hidden_prefix(&self, lifetime: Option<&Lifetime>, now: Millis) -> Option<usize> {
+        let len = members_in(self.members);
+        let cutoff = lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(now));
+        match lifetime {
+            _ if self.odd() > 0 => None,
+            _ if cutoff.0 == 0 || len == 0 => Some(0),
+            Some(lifetime) if cutoff >= lifetime.deadline => Some(len),
+            // The floor hides all of so many members, or none.
+            _ if len > FEW => Some(if self.shows() { 0 } else { len }),
+            _ => self.prefix_before(cutoff),
         }
-        if cutoff.0 == 0 { Some(0) } else { self.prefix_before(cutoff) }
     }
 
     #[inline(never)]
     fn prefix_before(&self, cutoff: Millis) -> Option<usize> {
-        let Some(of) = self.members_of() else { return Some(0) };
-        let page = self.page(Kind::Of(of));
-        match page.written_before(cutoff.0) {
-            0 => Some(0),
-            count if count == page.events() => Some(page.len()),
-            count => page.starts_before(count, cutoff.0).then_some(count),
+        let mut hidden = 0;
+        for (rank, member) in self.members()?.members().enumerate() {
+            let is_hidden = member.written() < cutoff;
+            let is_alike = member.rows().skip(1).all(|row| (row.written() < cutoff) == is_hidden);
+            hidden += usize::from(is_hidden);
+            (is_alike && (!is_hidden || hidden == rank + 1)).then_some(())?;
         }
+        Some(hidden)
+    }
+
+    /// Returns the earliest and the latest time at which the value of a member's row was made.
+    #[inline(never)]
+    pub(super) fn written(self) -> Option<[Millis; 2]> {
+        let mut times = [Millis(u64::MAX), Millis(0)];
+        let mut note = |written: Millis| times = [times[0].min(written), times[1].max(written)];
+        for_type(
+            self.members_of()?,
+            #[inline(always)]
+            |of| {
+                let page = Page::new(Kind::Of(of), self.anchor, self.members);
+                for rank in 0..page.len() {
+                    match page.row(rank) {
+                        row if row.is_alone() => note(row.written()),
+                        first => first.rows().for_each(|row| note(row.written())),
+                    }
+                }
+            },
+        );
+        Some(times)
     }
 
     /// Returns the same collection on shelves.
@@ -204,7 +222,7 @@ impl<'a> Small<'a> {
         let whole = self.members_of().filter(|_| self.odd() == 0).map(Kind::Of);
         let mut large =
             whole.map(|it| Large::of_page(it, self.anchor, self.members)).unwrap_or_default();
-        let mut add = |row: RowRef<'_, '_>| {
+        let mut add = |row: RowRef<'_>| {
             let part = row.part(&[]);
             large.replace(
                 part.key(),
@@ -243,11 +261,7 @@ impl<'a> Small<'a> {
             [shelf] => {
                 let leaf = shelf.tree.only_leaf().filter(|leaf| leaf.value().len() <= MOST / 2);
                 let (leaf, of) = leaf.zip(shelf.members_of()).ok_or(Unfit)?;
-                let head = [of as u8 | SHOWS, 0];
-                Some(Record::packed(key, leaf.version(), HEAD + leaf.value().len(), |value| {
-                    value.put(&head);
-                    value.put(leaf.value());
-                }))
+                Some(Record::packed(key, *leaf.anchor(), &[of as u8 | SHOWS, 0], &[leaf.value()]))
             }
             _ => return Err(Unfit),
         };
@@ -257,274 +271,304 @@ impl<'a> Small<'a> {
         Ok(record)
     }
 
-    /// Returns true if readers see a member until the deadline. Fails if the collection is too
-    /// large, or if each reader would have to sort many members out.
-    ///
-    /// `added` is the time of a member that was just written, if there is one.
-    #[inline(always)]
-    fn judge(&self, added: Option<Millis>) -> Result<bool, Unfit> {
-        if is_too_large(self.members_of(), self.members.len()) {
-            return Err(Unfit);
-        }
-        if self.members.is_empty() || self.lifetimes.is_empty() && self.odd() == 0 {
-            return Ok(!self.members.is_empty());
-        }
-        self.judge_rows(added)
-    }
-
+    /// Returns true if readers see a member until the deadline, after a change of a collection that
+    /// has members. Fails if each reader would have to sort many members out.
     #[inline(never)]
-    fn judge_rows(&self, added: Option<Millis>) -> Result<bool, Unfit> {
-        let lifetime = self.lifetime().unwrap_or_default();
-        let is_few = events_in(self.members) <= FEW;
-        // All other members were written before the deadline, by the invariant.
-        let is_shown = added.is_some_and(|at| lifetime.floor <= at && at < lifetime.deadline);
-        if is_shown && self.odd() == 0 && (is_few || lifetime.floor.0 == 0) {
+    fn judge(&self, edited: &Edited) -> Result<bool, Unfit> {
+        let Lifetime { deadline, floor, .. } = self.lifetime().unwrap_or_default();
+        let is_few = members_in(self.members) <= FEW;
+        // The invariant covers the members that the change has not touched.
+        let (is_in_time, shows_one) = match edited.change {
+            Changed::Lifetime(old) => (old.deadline <= deadline && old.floor == floor, false),
+            Changed::Member(written) => {
+                (written.is_none_or(|at| floor <= at && at < deadline), written.is_some())
+            }
+        };
+        let hides_none = floor.0 == 0 || edited.showed_many;
+        if self.odd() == 0 && is_in_time && (hides_none || is_few && shows_one) {
             return Ok(true);
         }
-        let page = self.page(Kind::Of(TYPES[usize::from(self.head & 7)]));
-        let hidden = |cutoff: Millis| match page.written_before(cutoff.0) {
-            0 => Hidden::None,
-            count if count == page.events() => Hidden::All,
-            _ => Hidden::Some,
-        };
-        // Members from after the deadline are a new collection, which must count as a key.
-        if lifetime.expires().is_some_and(|deadline| hidden(deadline) != Hidden::All) {
-            return Err(Unfit);
-        }
-        match hidden(lifetime.floor) {
-            Hidden::None if self.odd() == 0 => Ok(true),
-            Hidden::All if self.odd() == 0 => Ok(false),
+        let [oldest, newest] = self.written().expect("the collection has members");
+        match self.odd() {
+            // Members from after the deadline are a new collection, which must count as a key.
+            _ if newest >= deadline => Err(Unfit),
+            0 if oldest >= floor => Ok(true),
+            0 if newest < floor => Ok(false),
             _ if !is_few => Err(Unfit),
-            _ => Ok(self.odd() == 0 || self.to_large().in_state(State::Shown).next().is_some()),
+            odd => Ok(odd == 0 || self.to_large().in_state(State::Shown).next().is_some()),
         }
     }
 }
 
-/// Returns true if a page of members with this length must become the leaf of a tree.
-#[inline(always)]
-fn is_too_large(of: Option<CollectionType>, length: usize) -> bool {
-    length > MOST && (of != Some(CollectionType::Set) || length > MOST_OF_SET)
+/// Returns the greatest lifetime in a page of TTL records, which must have rows.
+#[inline(never)]
+fn lifetime_in(anchor: &Anchor, bytes: &[u8]) -> Option<Lifetime> {
+    let first = Page::new(Kind::Lifetime, anchor, bytes).row(0);
+    if first.is_alone() { first.lifetime() } else { greatest_lifetime(first) }
 }
 
-/// Returns the number of odd events of a record that has `count`. `is_member` concerns the last.
+#[cold]
+fn greatest_lifetime(first: RowRef<'_>) -> Option<Lifetime> {
+    first.rows().filter_map(|row| row.lifetime()).max()
+}
+
+/// What [`Small::judge`] must know about an edit.
+struct Edited {
+    change: Changed,
+    /// True if readers saw more than [`FEW`] members before, so that none was hidden.
+    showed_many: bool,
+}
+
+enum Changed {
+    /// The TTL record has changed. This lifetime counted before.
+    Lifetime(Lifetime),
+    /// A member has changed. It has gained a value from this time, if any.
+    Member(Option<Millis>),
+}
+
+/// Returns the length that the page of members of this type, or else that of lifetimes, may have.
 #[inline(always)]
-fn odd_events(count: usize, is_member: bool) -> usize {
-    if count == 1 && is_member { 0 } else { count }
+fn limit(of: Option<CollectionType>) -> usize {
+    of.map_or(u8::MAX.into(), |of| if of == CollectionType::Set { MOST_OF_SET } else { MOST })
+}
+
+/// Returns the number of odd events among the `versions` of a record.
+#[inline(always)]
+fn odd_events(role: Role, versions: &[EntryRef<'_>]) -> usize {
+    match versions {
+        _ if role == Role::Lifetime => 0,
+        [only] if is_member(role, only.value) => 0,
+        _ => versions.len(),
+    }
 }
 
 /// Changes the record `part` of the small collection in `record`: removes the versions `gone`, and
 /// adds `new`. `record` is `None` if the collection has no records, before or after.
 ///
-/// A record without another owner changes in place if its block fits. Only its value changes then,
-/// and neither its key nor its anchor.
+/// A record without another owner changes in place if its block fits.
 ///
 /// # Errors
 ///
-/// If the collection must become large. `record` may have the change already, and its [`SHOWS`] may
-/// be wrong. Either way, the caller converts it and repeats the change with the same `gone`.
+/// If the collection must become large. `record` may have the change already, and its head may be
+/// wrong. Either way, the caller converts it and repeats the change with the same `gone`.
 pub(crate) fn edit(
     record: &mut Option<Record>,
     part: PartKey<'_>,
     gone: &mut Gone<'_>,
     new: Option<EntryRef<'_>>,
 ) -> Result<(), Unfit> {
-    edit_at(record, part, &Address::of(part), gone, new)
-}
-
-/// Does [`edit`] for a caller that has the `address` of `part`.
-pub(super) fn edit_at(
-    record: &mut Option<Record>,
-    part: PartKey<'_>,
-    address: &Address<'_>,
-    gone: &mut Gone<'_>,
-    new: Option<EntryRef<'_>>,
-) -> Result<(), Unfit> {
-    let small = record.as_ref().map_or(Small::EMPTY, Small::of);
-    let of = part.role.of().or(small.members_of());
-    let is_long = |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
-    let is_foreign =
-        part.role == Role::Cleared || small.members_of().is_some_and(|it| Some(it) != of);
-    if is_foreign || new.as_ref().is_some_and(is_long) {
-        return if new.is_none() { Ok(()) } else { Err(Unfit) };
+    match (&mut *record, new) {
+        (Some(record), _) => _ = edit_record(record, part, gone, new.as_slice())?,
+        (None, Some(new)) => *record = Some(create(part, &new)?),
+        (None, None) => {}
     }
-    if small.members.is_empty() && small.lifetimes.is_empty() {
-        *gone = Gone::ALL;
-        return new.map_or(Ok(()), |new| create(record, part, address, &new));
-    }
-    let page = Page::for_edit(address, small.anchor, small.bytes(address.kind));
-    let found = page.find_for_edit(address);
-    let is_lifetime = part.role == Role::Lifetime;
-    let start = if is_lifetime { HEAD } else { HEAD + small.lifetimes.len() };
-    let added = new.as_ref().filter(|_| !is_lifetime).map(|new| new.original().stamp.millis());
-    if let (Ok(row), Some(new)) = (&found, &new)
-        && small.odd() == 0
-        && is_member(part.role, new.value)
-        && let Some(overwrite) = row.overwrite(address, new)
-    {
-        if row.with_entry(|old| gone.takes(*old)) {
-            *gone = Gone::ALL;
-            let head = [small.head | SHOWS, small.lifetimes.len() as u8];
-            let changed = record.as_mut().expect("the collection has rows");
-            overwrite.apply(&mut changed.value_mut()[start..]);
-            // Without a lifetime, nothing that the head tells of has changed.
-            if head[1] > 0 {
-                return finish(changed, head, added);
-            }
-            note_write(changed);
-            return Ok(());
-        }
-        *gone = Gone::These(&[]);
-    }
-    if let (Ok(row), Some(new)) = (&found, &new)
-        && is_only_row_and_cold(&small, &page, row, (address, new))
-    {
-        if row.with_entry(|old| gone.takes(*old)) {
-            *gone = Gone::ALL;
-            return create(record, part, address, new);
-        }
-        *gone = Gone::These(&[]);
-    }
-    let mut splice = Splice::new();
-    let mut row = new.as_ref().map(|new| Row::new(address, new));
-    let target = Target { small: &small, page: &page, address, role: part.role };
-    let Some(odd) = target.splice(&found, gone, row.as_mut().zip(new.as_ref()), &mut splice) else {
-        return Ok(());
-    };
-    let edits = splice.edits(row.as_slice(), start);
-    let pages = Edit::length_after(small.lifetimes.len() + small.members.len(), &edits);
-    if pages == 0 {
-        *record = None;
-        return Ok(());
-    }
-    let lifetimes = if is_lifetime { pages - small.members.len() } else { small.lifetimes.len() };
-    let head = head(of, odd, lifetimes)?;
-    let changed = record.as_mut().expect("the collection has rows");
-    changed.splice(&edits);
-    finish(changed, head, added)
-}
-
-/// Returns true if `row` is all that the collection has, is a version of the record at `address`,
-/// and was written more than [`HOT_DOTS`] writes before `new`.
-#[inline(always)]
-fn is_only_row_and_cold(
-    small: &Small<'_>,
-    page: &Page<'_>,
-    row: &RowRef<'_, '_>,
-    (address, new): (&Address<'_>, &EntryRef<'_>),
-) -> bool {
-    small.lifetimes.is_empty()
-        && page.events() == 1
-        && row.is_of(address)
-        && row.dot().seq.abs_diff(new.dot.seq) > HOT_DOTS
-}
-
-/// The record that a change of a small collection concerns.
-struct Target<'t, 'a> {
-    small: &'t Small<'a>,
-    page: &'t Page<'a>,
-    address: &'t Address<'t>,
-    role: Role,
-}
-
-impl<'t, 'a> Target<'t, 'a> {
-    /// Computes the `splice` that removes the versions `gone` and adds `new`. Returns the number of
-    /// odd events that the collection has then. `None` if nothing changes.
-    #[inline(never)]
-    fn splice(
-        &self,
-        found: &Found<'t, 'a>,
-        gone: &mut Gone<'_>,
-        new: Option<(&mut Row<'_>, &EntryRef<'_>)>,
-        splice: &mut Splice,
-    ) -> Option<usize> {
-        let odd = self.small.odd();
-        let mut kept = Vec::new();
-        // True if the last version that was seen, and the last one that is left, are members.
-        let mut was_member = true;
-        let mut ends_with_member = true;
-        let change = Change::new(self.page, self.address, found, |row| {
-            row.with_entry(|event| {
-                was_member = odd == 0 || is_member(self.role, event.value);
-                if !gone.takes(*event) {
-                    ends_with_member = was_member;
-                    kept.push(row.to_row());
-                }
-            });
-        });
-        *gone = if kept.is_empty() { Gone::ALL } else { all_but(&kept) };
-        let rows = kept.len() + usize::from(new.is_some());
-        if let Some((_, event)) = new {
-            ends_with_member = is_member(self.role, event.value);
-        }
-        match new {
-            None if rows == change.old_rows() => return None,
-            new if !kept.is_empty() => {
-                change.splice_siblings(kept, new.map(|(row, _)| &*row), splice)
-            }
-            Some((row, _)) => change.splice(slice::from_mut(row), splice),
-            None => change.splice(&mut [], splice),
-        }
-        if self.role == Role::Lifetime {
-            return Some(odd);
-        }
-        Some(odd + odd_events(rows, ends_with_member) - odd_events(change.old_rows(), was_member))
-    }
-}
-
-#[cold]
-fn all_but<'g>(kept: &[Row<'_>]) -> Gone<'g> {
-    Gone::AllBut(kept.iter().map(|row| row.anchor().dot).collect())
-}
-
-/// Returns the head of a collection, with [`SHOWS`].
-#[inline(always)]
-fn head(of: Option<CollectionType>, odd: usize, lifetimes: usize) -> Result<[u8; HEAD], Unfit> {
-    let lifetimes = u8::try_from(lifetimes).ok().filter(|_| odd <= FEW).ok_or(Unfit)?;
-    Ok([of.map_or(0, |of| of as u8) | (odd as u8) << 3 | SHOWS, lifetimes])
-}
-
-/// Does [`edit`] for a collection without records.
-#[inline(never)]
-fn create(
-    record: &mut Option<Record>,
-    part: PartKey<'_>,
-    address: &Address<'_>,
-    new: &EntryRef<'_>,
-) -> Result<(), Unfit> {
-    let of = part.role.of();
-    let odd = usize::from(of.is_some() && !is_member(part.role, new.value));
-    let rows = &mut [Row::new(address, new)];
-    let created = Content::of_record(address.kind, rows).build(|anchor, length, write| {
-        let mut head = head(of, odd, if of.is_none() { length } else { 0 })?;
-        if of.is_none() || odd > 0 {
-            head[0] &= !SHOWS;
-        }
-        if is_too_large(of, length) {
-            return Err(Unfit);
-        }
-        Ok(Record::packed(part.key, (anchor.dot, anchor.stamp), HEAD + length, |value| {
-            value.put(&head);
-            write(value);
-        }))
-    })?;
-    record.iter().for_each(|old| created.continue_use(old));
-    *record = Some(created);
+    record.take_if(|record| Small::of(record).is_empty());
     Ok(())
 }
 
-/// Gives a changed record its `head`, without [`SHOWS`] unless readers see a member. `added` is for
-/// [`Small::judge`].
+/// Does [`edit`] for a collection that has a record, and leaves that even without rows. `new` has
+/// one version at most. Returns true if the members are [plain](Small::plain_members) before and
+/// after.
 #[inline(never)]
-fn finish(changed: &mut Record, mut head: [u8; HEAD], added: Option<Millis>) -> Result<(), Unfit> {
-    let (old_head, pages) = changed.value().split_at(HEAD);
-    let (lifetimes, members) = pages.split_at(head[1].into());
-    let small = Small { anchor: Anchor::of(changed), head: head[0], lifetimes, members };
-    let shows = small.judge(added);
-    if matches!(shows, Ok(false)) {
-        head[0] &= !SHOWS;
+pub(super) fn edit_record(
+    record: &mut Record,
+    part: PartKey<'_>,
+    gone: &mut Gone<'_>,
+    new: &[EntryRef<'_>],
+) -> Result<bool, Unfit> {
+    let small = Small::of(record);
+    let is_plain = |new: &EntryRef<'_>| {
+        new.expires.is_none() && is_member(part.role, new.value) && may_be_small(part, Some(new))
+    };
+    let of = small.plain_members();
+    if of.is_none() || of != part.role.of() || !new.first().is_none_or(is_plain) {
+        return edit_any(record, part, gone, new, None).map(|()| false);
     }
-    if head != *old_head {
-        changed.value_mut()[..HEAD].copy_from_slice(&head);
+    // The head stays as it is, unless the record turns out to keep a sibling.
+    let place = placement(HEAD..HEAD + small.members.len(), of, true);
+    let mut seen = Seen::default();
+    seen.edit(record, &place, part, gone, new)?;
+    if !seen.kept.is_empty() {
+        return edit_any(record, part, gone, new, Some(seen)).map(|()| false);
+    }
+    note_write(record);
+    Ok(record.value().len() > HEAD)
+}
+
+/// Does [`edit_record`] for any collection. With `seen`, it continues an edit that has met siblings.
+#[inline(never)]
+fn edit_any(
+    record: &mut Record,
+    part: PartKey<'_>,
+    gone: &mut Gone<'_>,
+    new: &[EntryRef<'_>],
+    seen: Option<Seen>,
+) -> Result<(), Unfit> {
+    let small = Small::of(record);
+    let of = part.role.of().or(small.members_of());
+    if small.is_empty() {
+        let Some(new) = new.first() else { return Ok(()) };
+        let created = create(part, new)?;
+        created.continue_use(record);
+        *record = created;
+        return Ok(());
+    }
+    if small.members_of().is_some_and(|it| Some(it) != of) || !may_be_small(part, new.first()) {
+        return if new.is_empty() { Ok(()) } else { Err(Unfit) };
+    }
+    let members = small.members.len();
+    let lifetimes = small.lifetimes.len();
+    let (change, place) = match part.role.of() {
+        None => (
+            Changed::Lifetime(small.lifetime().unwrap_or_default()),
+            placement(HEAD..HEAD + lifetimes, None, members == 0),
+        ),
+        of => (
+            Changed::Member(new.first().map(|new| new.original().stamp.millis())),
+            placement(HEAD + lifetimes..HEAD + lifetimes + members, of, lifetimes == 0),
+        ),
+    };
+    let edited = Edited { change, showed_many: small.shows() && members_in(small.members) > FEW };
+    let mut odd = small.odd();
+    let mut seen = seen.unwrap_or_default();
+    if seen.kept.is_empty() {
+        seen.edit(record, &place, part, gone, new)?;
+    }
+    // The caller repeats the change after an error. A function must not get a version twice.
+    *gone = Gone::AllBut(seen.kept.iter().map(|version| version.dot).collect());
+    odd += match seen.kept.is_empty() {
+        true => odd_events(part.role, new),
+        false => write_siblings(record, &place, part, &seen.kept, new)?,
+    };
+    odd -= if part.role == Role::Lifetime { 0 } else { seen.odd_events() };
+    let lifetimes =
+        if part.role.of().is_some() { lifetimes } else { record.value().len() - HEAD - members };
+    let head = [of.map_or(0, |of| of as u8) | (odd.min(FEW) as u8) << 3, lifetimes as u8];
+    finish(record, head, &edited).and(if odd > FEW { Err(Unfit) } else { Ok(()) })
+}
+
+/// Returns the placement of the page of members of the type `of`, or else of that of lifetimes.
+#[inline(always)]
+fn placement(bytes: Range<usize>, of: Option<CollectionType>, owns_anchor: bool) -> Placement {
+    // The free space is below an eighth of a larger record, and a thirty-second on average.
+    let step = 1 << ((bytes.end | 256).ilog2() - 4);
+    Placement { bytes, limit: limit(of), is_leaf: false, owns_anchor, step, step_at_ends: step }
+}
+
+/// The versions that a record had before an edit.
+#[derive(Default)]
+struct Seen {
+    versions: usize,
+    /// True if the last of them is no member.
+    is_odd: bool,
+    /// Those that the edit does not remove.
+    kept: Vec<Entry>,
+}
+
+impl Seen {
+    /// Replaces all versions of the record `part` by `new`, unless `gone` leaves some. Siblings are
+    /// rare, so the caller then makes a second edit. After an error, `gone` was not used.
+    #[inline(always)]
+    fn edit(
+        &mut self,
+        record: &mut Record,
+        place: &Placement,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: &[EntryRef<'_>],
+    ) -> Result<(), Unfit> {
+        let address = &Address::of(part);
+        let see = &mut |old: Old<'_>| {
+            match old {
+                Old::Version(version) => self.note(part.role, gone, version),
+                Old::Rows(member) => self.note_rows(part.role, gone, member, address),
+            }
+            self.kept.is_empty()
+        };
+        page::edit(record, place, &Change::new(address, new), Some(see)).or(Err(Unfit))
+    }
+
+    #[inline(always)]
+    fn note(&mut self, role: Role, gone: &mut Gone<'_>, version: &EntryRef<'_>) {
+        self.versions += 1;
+        self.is_odd = !is_member(role, version.value);
+        if !gone.takes(*version) {
+            keep(&mut self.kept, version);
+        }
+    }
+
+    #[inline(never)]
+    fn note_rows(
+        &mut self,
+        role: Role,
+        gone: &mut Gone<'_>,
+        member: &RowRef<'_>,
+        of: &Address<'_>,
+    ) {
+        member.each_of(of, |row| row.with_entry(|version| self.note(role, gone, version)));
+    }
+
+    /// Returns what [`odd_events`] does for the versions of a member.
+    fn odd_events(&self) -> usize {
+        if self.versions == 1 { self.is_odd.into() } else { self.versions }
+    }
+}
+
+/// Returns false if the record `part` with the version `new` makes any collection large.
+#[inline(always)]
+fn may_be_small(part: PartKey<'_>, new: Option<&EntryRef<'_>>) -> bool {
+    let is_long = |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MOST;
+    part.role != Role::Cleared && !new.is_some_and(is_long)
+}
+
+/// Gives the record `part` the versions `kept` and `new`. Returns the number of odd ones.
+#[cold]
+fn write_siblings(
+    record: &mut Record,
+    place: &Placement,
+    part: PartKey<'_>,
+    kept: &[Entry],
+    new: &[EntryRef<'_>],
+) -> Result<usize, Unfit> {
+    let all: Vec<_> = kept.iter().map(Entry::as_ref).chain(new.iter().copied()).collect();
+    let address = &Address::of(part);
+    page::edit(record, place, &Change::new(address, &all), None).or(Err(Unfit))?;
+    Ok(odd_events(part.role, &all))
+}
+
+/// Returns the record of a collection that has only the version `new` of the record `part`.
+#[inline(never)]
+pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, Unfit> {
+    if !may_be_small(part, Some(new)) {
+        return Err(Unfit);
+    }
+    let anchor = Anchor::of(new);
+    let versions = std::slice::from_ref(new);
+    Change::new(&Address::of(part), versions).with_page(&anchor, |page| {
+        let length: usize = page.iter().map(|piece| piece.len()).sum();
+        let head = match part.role.of() {
+            of if length > limit(of) => return Err(Unfit),
+            None => [0, length as u8],
+            Some(of) if odd_events(part.role, versions) > 0 => [of as u8 | 1 << 3, 0],
+            Some(of) => [of as u8 | SHOWS, 0],
+        };
+        Ok(Record::packed(part.key, anchor, &head, page))
+    })
+}
+
+/// Gives a changed record its `head`, with [`SHOWS`] if readers see a member.
+#[inline(always)]
+fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &Edited) -> Result<(), Unfit> {
+    let value = changed.value();
+    let (lifetimes, members) = value[HEAD..].split_at(head[1].into());
+    let small = Small { anchor: changed.anchor(), head: head[0], lifetimes, members };
+    let is_plain = members.is_empty() || lifetimes.is_empty() && small.odd() == 0;
+    let shows = if is_plain { Ok(!members.is_empty()) } else { small.judge(edited) };
+    if !matches!(shows, Ok(false)) {
+        head[0] |= SHOWS;
+    }
+    if head != value[..HEAD] {
+        changed.value_mut(Record::LEAF_STEP)[..HEAD].copy_from_slice(&head);
     }
     note_write(changed);
     shows.map(drop)

@@ -10,7 +10,7 @@ use super::shelf::{Shelf, State};
 use super::small::{Small, edit};
 use crate::backoff::retry;
 use crate::heap::Compaction;
-use crate::page::{Address, Kind, Row};
+use crate::page::{Address, Change, Kind};
 use crate::record::{Attachment, Gone, Rare, Record};
 use parking_lot::{RwLock, RwLockWriteGuard};
 use std::any::Any;
@@ -19,9 +19,6 @@ use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, Replacement};
 use tombolo_data::Part;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
-
-/// Bytes that a row takes at least beside its payload.
-const CELL: usize = 3;
 
 /// Bytes that a large collection takes more than a small one.
 const TREES: i64 = 1_100;
@@ -74,11 +71,16 @@ impl Standing {
 
     /// Returns the standing of a small collection.
     #[inline]
-    pub(super) fn of_small(record: &Record) -> Standing {
-        let small = Small::of(record);
-        let deadline = small.lifetime().and_then(Lifetime::expires);
+    fn of_small(record: &Record) -> Standing {
+        Standing::with_lifetime(record, Small::of(record).lifetime())
+    }
+
+    /// Returns the standing of a small collection whose lifetime is known.
+    #[inline]
+    pub(super) fn with_lifetime(record: &Record, lifetime: Option<Lifetime>) -> Standing {
+        let deadline = lifetime.and_then(Lifetime::expires);
         let bytes = record.collection_length();
-        Standing { shows: small.shows(), is_late: false, deadline, bytes }
+        Standing { shows: Small::of(record).shows(), is_late: false, deadline, bytes }
     }
 }
 
@@ -274,7 +276,8 @@ pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'
 /// its rows gain.
 fn try_out(copy: &mut Option<Record>, change: &Replacement<'_>) -> i64 {
     let part = PartKey::parse(change.key).expect("it belongs to the collection");
-    let size = |event: &EntryRef<'_>| (CELL + Row::new(&Address::of(part), event).size()) as i64;
+    let address = &Address::of(part);
+    let size = |event: &EntryRef<'_>| Change::new(address, &[*event]).least_length() as i64;
     let mut rows = change.new.iter().map(size).sum();
     let mut takes = |event: EntryRef<'_>| {
         change.gone.contains(&event.dot).then(|| rows -= size(&event)).is_some()

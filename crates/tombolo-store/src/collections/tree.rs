@@ -8,32 +8,38 @@
 //! others in place. So a reader can keep a snapshot for the cost of a pointer, while the writer
 //! continues.
 //!
-//! [`Tree::put`] makes every change. It descends to a leaf and splices the row into it. If the leaf
-//! is then too large, it is split, and the way back up adds the new children. A leaf that has
-//! become small is merged with a neighbour.
+//! [`Tree::put`] makes every change. It descends to a leaf and edits the row there. If the leaf is
+//! full, it is split first: the way back up adds the new child, and the change begins again. A leaf
+//! that has become small is merged with a neighbour.
 //!
 //! Invariant: all leaves have the same depth, none is empty, and no member spans two leaves.
 
 mod shared;
 
 use crate::heap::Compaction;
-use crate::page::{
-    Address, Anchor, Change, Content, Kind, Page, Row, RowRef, Span, Splice, Spot, members_in,
-};
+use crate::page::{self, Address, Anchor, Builder, Change, Full, Kind, Page, Placement};
+use crate::page::{RowRef, See, Spot, members_in};
 use crate::record::Record;
 use shared::Shared;
-use std::{iter, mem, slice};
-use tombolo_core::EntryRef;
+use std::{iter, mem};
+use tombolo_core::Millis;
 use tombolo_data::encoding::Bytes;
 
-/// Size in bytes beyond which a leaf with several members is split.
-pub(super) const LEAF: usize = 2_048;
+/// Returns the size in bytes that a leaf with several members has at most. With the headers of its
+/// record and its block, it then takes 2 or 4 KiB.
+///
+/// Members in the order of their hashes leave a third of that unused on average, and the overhead
+/// of a leaf counts for more. They also need the fewest steps to be found in a large leaf.
+#[inline]
+fn leaf_limit(kind: Kind) -> usize {
+    (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
+}
 
 /// Largest number of children of a node.
 const CHILDREN: usize = 32;
 
-/// Bytes that a leaf takes beside its record: its place in the parent, and the rest of its block.
-const OVERHEAD: usize = size_of::<Child>() + 72;
+/// Bytes that a leaf takes beside its page: its place in the parent, and the rest of its block.
+const OVERHEAD: usize = size_of::<Child>() + 108;
 
 /// Members in the order of their [`Spot`]. Every operation on one takes logarithmic time.
 #[derive(Clone, Default)]
@@ -65,7 +71,7 @@ struct Bound {
 
 impl Bound {
     /// Returns the lowest bound above `member`, or nearly so. `next` follows that member.
-    fn above(member: RowRef<'_, '_>, next: u64) -> Bound {
+    fn above(member: &RowRef<'_>, next: u64) -> Bound {
         match member.order() {
             order if order < next => Bound { order: order + 1, name: Bytes::default() },
             order => Bound { order, name: Bytes::joined(&member.name(), &[0]) },
@@ -73,7 +79,7 @@ impl Bound {
     }
 
     /// Returns the highest bound up to `member`, or nearly so. `previous` precedes that member.
-    fn at(member: RowRef<'_, '_>, previous: u64) -> Bound {
+    fn at(member: &RowRef<'_>, previous: u64) -> Bound {
         let order = member.order();
         Bound {
             order,
@@ -89,43 +95,28 @@ impl Bound {
     }
 }
 
-/// The new content of a record.
-enum New<'p, 'r> {
-    Rows(&'p mut [Row<'r>]),
-    /// One version, which is packed into a row only if it cannot overwrite the old one.
-    Version(&'p EntryRef<'r>),
-}
-
 /// One change of a tree on its way down and up again.
-struct Put<'p, 'r> {
-    address: &'p Address<'r>,
-    new: New<'p, 'r>,
-    see: &'p mut dyn FnMut(&RowRef<'_, '_>),
+struct Put<'p, 'f> {
+    change: &'p Change<'p>,
+    see: See<'p, 'f>,
+    /// The bytes of the tree before the change.
+    tree_bytes: usize,
+    /// False if the leaf was only split, so that the change must begin again.
+    is_done: bool,
     /// The change of the number of members, wrapping.
     len: usize,
     /// The change of the bytes, wrapping.
     bytes: usize,
     /// Bytes of the leaves that others keep, and that were replaced.
     copied: usize,
-    /// The new nodes that follow the node just changed, which its parent must adopt.
-    split: Vec<Child>,
+    /// The new node that follows the node just changed, which its parent must adopt.
+    split: Option<Box<Child>>,
 }
 
 impl Tree {
     /// Returns the tree of the one page `bytes`.
-    pub(super) fn of_page(anchor: Anchor, bytes: &[u8]) -> Tree {
-        let version = (anchor.dot, anchor.stamp);
-        Tree::of_leaf(Record::leaf(version, bytes.len(), |value| value.put(bytes)))
-    }
-
-    #[cold]
-    fn of_record(address: &Address<'_>, new: New<'_, '_>) -> Tree {
-        let of_rows = |rows: &mut [Row<'_>]| Content::of_record(address.kind, rows).to_leaf();
-        match new {
-            New::Rows([]) => Tree::default(),
-            New::Rows(rows) => Tree::of_leaf(of_rows(rows)),
-            New::Version(version) => Tree::of_leaf(of_rows(&mut [Row::new(address, version)])),
-        }
+    pub(super) fn of_page(anchor: &Anchor, bytes: &[u8]) -> Tree {
+        Tree::of_leaf(Record::leaf(*anchor, &[bytes]))
     }
 
     fn of_leaf(leaf: Record) -> Tree {
@@ -185,61 +176,64 @@ impl Tree {
         }
     }
 
-    /// Replaces the rows of the record at `address` by `new`. Before that it calls `see` with the
-    /// record's member, if the tree has it. Returns the bytes that stay allocated because a clone
+    /// Adds an entry to an index, or replaces it. Returns what [`Tree::put`] does.
+    pub(super) fn insert(
+        &mut self,
+        spot: Spot<'_>,
+        expires: Option<Millis>,
+        value: &[u8],
+    ) -> usize {
+        let entry = &[Change::index_entry(expires, value)];
+        self.put(&Change::new(&Address::in_index(spot), entry), None)
+    }
+
+    /// Removes an entry from an index, if it is there. Returns what [`Tree::put`] does.
+    pub(super) fn remove(&mut self, spot: Spot<'_>) -> usize {
+        self.put(&Change::new(&Address::in_index(spot), &[]), None)
+    }
+
+    /// Gives a record its new versions. Before that it calls `see` with the record's member, if the
+    /// tree has it, as [`page::edit`] does. Returns the bytes that stay allocated because a clone
     /// has them.
-    #[inline]
-    pub(super) fn put<'r>(
-        &mut self,
-        address: &Address<'r>,
-        new: &mut [Row<'r>],
-        see: &mut dyn FnMut(&RowRef<'_, '_>),
-    ) -> usize {
-        self.change(address, New::Rows(new), see)
-    }
-
-    /// Does the same as [`Tree::put`] for the row of one version.
-    #[inline]
-    pub(super) fn put_version(
-        &mut self,
-        address: &Address<'_>,
-        new: &EntryRef<'_>,
-        see: &mut dyn FnMut(&RowRef<'_, '_>),
-    ) -> usize {
-        self.change(address, New::Version(new), see)
-    }
-
     #[inline(never)]
-    fn change<'p, 'r>(
-        &mut self,
-        address: &'p Address<'r>,
-        new: New<'p, 'r>,
-        see: &'p mut dyn FnMut(&RowRef<'_, '_>),
-    ) -> usize {
+    pub(super) fn put(&mut self, change: &Change<'_>, mut see: See<'_, '_>) -> usize {
         let Some(root) = &mut self.root else {
-            *self = Tree::of_record(address, new);
+            if !change.versions.is_empty() {
+                *self = Tree::of_leaf(change.to_leaf());
+            }
             return 0;
         };
-        let mut put = Put { address, new, see, len: 0, bytes: 0, copied: 0, split: Vec::new() };
+        let tree_bytes = self.bytes;
+        let mut put = Put {
+            change,
+            see: see.as_deref_mut(),
+            tree_bytes,
+            is_done: true,
+            len: 0,
+            bytes: 0,
+            copied: 0,
+            split: None,
+        };
         put.below(root);
-        self.len = self.len.wrapping_add(put.len);
-        self.bytes = self.bytes.wrapping_add(put.bytes);
+        let Put { is_done, len, bytes, copied, split, .. } = put;
+        self.len = self.len.wrapping_add(len);
+        self.bytes = self.bytes.wrapping_add(bytes);
         let is_thin = matches!(root, Node::Inner(children) if children.len() == 1);
-        if is_thin || self.len == 0 || !put.split.is_empty() {
-            self.change_root(mem::take(&mut put.split));
+        if is_thin || self.len == 0 || split.is_some() {
+            self.change_root(split);
         }
-        put.copied
+        if is_done { copied } else { copied + self.put(change, see) }
     }
 
-    /// Adds a level above the root and the nodes of `split`, or removes needless levels.
+    /// Adds a level above the root and the node `split`, or removes needless levels.
     #[cold]
-    fn change_root(&mut self, split: Vec<Child>) {
+    fn change_root(&mut self, split: Option<Box<Child>>) {
         let Some(root) = self.root.as_mut().filter(|_| self.len > 0) else {
             return *self = Tree::default();
         };
-        if !split.is_empty() {
+        if let Some(second) = split {
             let first = Child::new(Bound::default(), root.clone());
-            *root = Node::Inner(Shared::new(iter::once(first).chain(split).collect()));
+            *root = Node::Inner(Shared::new(vec![first, *second]));
         }
         while let Node::Inner(children) = root
             && let [only] = &children[..]
@@ -289,8 +283,9 @@ impl Tree {
     }
 }
 
+#[inline]
 fn size(leaf: &Record) -> usize {
-    OVERHEAD + leaf.length()
+    OVERHEAD + leaf.value().len()
 }
 
 impl Child {
@@ -303,9 +298,9 @@ impl Child {
     }
 
     /// The share of its limit that the node fills, in quarters.
-    fn quarters(&self) -> usize {
+    fn quarters(&self, kind: Kind) -> usize {
         match &self.node {
-            Node::Leaf(leaf) => 4 * leaf.value().len() / LEAF,
+            Node::Leaf(leaf) => 4 * leaf.value().len() / leaf_limit(kind),
             Node::Inner(children) => 4 * children.len() / CHILDREN,
         }
     }
@@ -355,15 +350,6 @@ fn child_at(children: &[Child], len: usize, rank: &mut usize) -> usize {
     at
 }
 
-/// Adds leaves with the rows of `span` to `leaves`: one, or as many as their size needs.
-fn cut(span: Span<'_>, leaves: &mut Vec<Record>) {
-    // A leaf that is nearly full would be split by the next write.
-    match (span.size() > LEAF - LEAF / 8).then(|| span.halves()).flatten() {
-        Some(halves) => halves.into_iter().for_each(|half| cut(half, leaves)),
-        None => leaves.push(Content::of_spans(span, None).to_leaf()),
-    }
-}
-
 impl Put<'_, '_> {
     #[inline]
     fn below(&mut self, node: &mut Node) {
@@ -375,12 +361,13 @@ impl Put<'_, '_> {
 
     #[inline(never)]
     fn in_inner(&mut self, children: &mut Vec<Child>) {
-        let at = child_of(children, &self.address.spot);
+        let Address { kind, spot, .. } = self.change.address;
+        let at = child_of(children, spot);
         let child = &mut children[at];
         self.below(&mut child.node);
         child.len = child.len.wrapping_add(self.len);
-        let has_shrunk = self.bytes.cast_signed() < 0;
-        if !self.split.is_empty() || child.len == 0 || has_shrunk && child.quarters() == 0 {
+        let has_shrunk = self.bytes.cast_signed() < 0 && self.is_done;
+        if self.split.is_some() || child.len == 0 || has_shrunk && child.quarters(*kind) == 0 {
             self.rebalance(children, at);
         }
     }
@@ -388,111 +375,89 @@ impl Put<'_, '_> {
     /// Follows a change that has split the child `at`, or has left little or nothing of it.
     #[inline(never)]
     fn rebalance(&mut self, children: &mut Vec<Child>, at: usize) {
-        if !self.split.is_empty() {
-            let split = mem::take(&mut self.split);
-            children[at].len -= split.iter().map(|child| child.len).sum::<usize>();
-            self.split = adopt(children, at + 1, split);
-        } else if children[at].len == 0 {
-            self.forget(&children.remove(at).node);
-        } else {
+        if let Some(split) = self.split.take() {
+            children[at].len -= split.len;
+            self.split = adopt(children, at + 1, *split);
+        } else if children[at].len > 0 {
             self.merge(children, at);
-        }
-    }
-
-    /// Counts an empty node as gone.
-    fn forget(&mut self, node: &Node) {
-        if let Node::Leaf(leaf) = node {
-            self.bytes = self.bytes.wrapping_sub(size(leaf));
+        } else if let Node::Leaf(empty) = children.remove(at).node {
+            self.bytes = self.bytes.wrapping_sub(size(&empty));
         }
     }
 
     #[inline(never)]
     fn in_leaf(&mut self, leaf: &mut Record) {
-        if self.address.spot.order != 0 && !self.address.is_at_cursor() {
-            leaf.fetch();
-        }
-        let page = Page::for_edit(self.address, Anchor::of(leaf), leaf.value());
-        let found = page.find_for_edit(self.address);
-        if let Ok(member) = &found {
-            (self.see)(member);
-        }
-        let kept = if leaf.is_shared() { size(leaf) } else { 0 };
-        let mut packed;
-        let new = match mem::replace(&mut self.new, New::Rows(&mut [])) {
-            New::Rows(rows) => rows,
-            New::Version(version) => {
-                if let Ok(member) = &found
-                    && let Some(overwrite) = member.overwrite(self.address, version)
-                {
-                    self.copied = kept;
-                    return overwrite.apply(leaf.value_mut());
-                }
-                packed = Row::new(self.address, version);
-                slice::from_mut(&mut packed)
-            }
-        };
+        let kind = self.change.address.kind;
         let length = leaf.value().len();
-        let change = Change::new(&page, self.address, &found, |_| ());
-        if change.old_rows() == 0 && new.is_empty() {
-            return;
+        let len = members_in(leaf.value());
+        let was_shared = leaf.is_shared();
+        // The leaves at the ends of a long queue keep their whole blocks while they fill or drain.
+        let share = if kind.is_queue() { self.tree_bytes / 8 } else { 0 };
+        let place = Placement {
+            bytes: 0..length,
+            limit: leaf_limit(kind),
+            is_leaf: true,
+            owns_anchor: true,
+            step: Record::LEAF_STEP,
+            step_at_ends: 1 << share.clamp(Record::LEAF_STEP, Record::MAX_STEP).ilog2(),
+        };
+        if let Err(Full(found)) = page::edit(leaf, &place, self.change, self.see.as_deref_mut()) {
+            return self.make_room(leaf, found);
         }
-        if let Err(at) = found
-            && page.is_edge(at)
-            && length + new.iter().map(|row| page.stride() + row.size()).sum::<usize>() > LEAF
-        {
-            let is_last = page.is_end(at);
-            return self.add_leaf(leaf, new, is_last);
+        if was_shared && !leaf.is_shared() {
+            self.copied = OVERHEAD + length;
         }
-        let mut splice = Splice::new();
-        change.splice(new, &mut splice);
-        let len = page.len();
-        leaf.splice(&splice.edits(new, 0));
-        let changed = leaf.value();
-        self.copied = kept;
-        self.len = members_in(changed).wrapping_sub(len);
-        self.bytes = changed.len().wrapping_sub(length);
-        if changed.len() > length.max(LEAF) && members_in(changed) > 1 {
-            self.split_leaf(leaf);
-        }
+        self.len = members_in(leaf.value()).wrapping_sub(len);
+        self.bytes = leaf.value().len().wrapping_sub(length);
+    }
+
+    /// Follows a change for which `leaf` is too full. The change's member was `found` there.
+    #[cold]
+    fn make_room(&mut self, leaf: &mut Record, found: Result<usize, usize>) {
+        let kind = self.change.address.kind;
+        let page = Page::of(kind, leaf);
+        let rank = match found {
+            Err(rank) if rank == 0 || rank == page.len() => return self.add_leaf(leaf, rank > 0),
+            Ok(rank) | Err(rank) => rank,
+        };
+        // A long member would not fit into either half.
+        let is_long = self.change.least_length() > leaf_limit(kind) / 2;
+        let cut = if is_long { rank } else { page.middle() }.clamp(1, page.len() - 1);
+        let low = Bound::at(&page.row(cut), page.row(cut - 1).order());
+        let [left, right] = [0..cut, cut..page.len()].map(|ranks| Builder::part_of(&page, ranks));
+        self.copied = if leaf.is_shared() { size(leaf) } else { 0 };
+        self.bytes = (size(&left) + size(&right)).wrapping_sub(size(leaf));
+        self.split = Some(Box::new(Child::new(low, Node::Leaf(right))));
+        self.is_done = false;
+        *leaf = left;
     }
 
     /// Puts a new member into a leaf of its own, behind the full `leaf` or before it.
     ///
     /// So a list that grows at one end leaves full leaves behind. The new leaf gets the whole gap,
     /// so that members which arrive in the opposite order fill it too.
-    #[cold]
-    fn add_leaf(&mut self, leaf: &mut Record, rows: &mut [Row<'_>], is_last: bool) {
-        let order = self.address.spot.order;
-        let mut new = Content::of_record(self.address.kind, rows).to_leaf();
+    fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
+        let Address { kind, spot, .. } = self.change.address;
+        let mut new = self.change.to_leaf();
         self.len = 1;
         self.bytes = size(&new);
-        let page = Page::of(self.address.kind, leaf);
+        let page = Page::of(*kind, leaf);
         let low = match is_last {
-            true => Bound::above(page.row(page.previous(page.end())), order),
-            false => Bound::at(page.row(page.start()), order),
+            true => Bound::above(&page.row(page.len() - 1), spot.order),
+            false => Bound::at(&page.row(0), spot.order),
         };
         if !is_last {
             mem::swap(leaf, &mut new);
         }
-        self.split.push(Child::new(low, Node::Leaf(new)));
-    }
-
-    #[cold]
-    fn split_leaf(&mut self, leaf: &mut Record) {
-        let kind = self.address.kind;
-        let mut leaves = Vec::new();
-        cut(Span::all(&Page::of(kind, leaf)), &mut leaves);
-        self.bytes =
-            self.bytes.wrapping_add(leaves.iter().map(size).sum()).wrapping_sub(size(leaf));
-        self.split = leaves.windows(2).map(|two| follower(kind, &two[0], &two[1])).collect();
-        *leaf = leaves.swap_remove(0);
+        self.split = Some(Box::new(Child::new(low, Node::Leaf(new))));
     }
 
     /// Merges the child `at` with a neighbour, if both together leave room for growth.
     fn merge(&mut self, children: &mut Vec<Child>, at: usize) {
+        let kind = self.change.address.kind;
         let fits = |left: &usize| {
             let both = children.get(*left..left + 2);
-            both.is_some_and(|both| both.iter().map(Child::quarters).sum::<usize>() < 2)
+            both.is_some_and(|both| both[0].quarters(kind) + both[1].quarters(kind) < 2)
         };
         let Some(left) = [Some(at), at.checked_sub(1)].into_iter().flatten().find(fits) else {
             return;
@@ -503,8 +468,10 @@ impl Put<'_, '_> {
             (Node::Leaf(one), Node::Leaf(other)) => {
                 let kept = [&*one, &other].into_iter().filter(|leaf| leaf.is_shared());
                 self.copied += kept.map(size).sum::<usize>();
-                let [first, second] = [&*one, &other].map(|leaf| Page::of(self.address.kind, leaf));
-                let both = Content::of_spans(Span::all(&first), Some(Span::all(&second))).to_leaf();
+                let pages = [&*one, &other].map(|leaf| Page::of(kind, leaf));
+                let mut both = Builder::like(&pages[0]);
+                pages.iter().for_each(|page| both.extend(page, 0..page.len()));
+                let both = both.into_leaf();
                 self.bytes =
                     self.bytes.wrapping_add(size(&both)).wrapping_sub(size(one) + size(&other));
                 *one = both;
@@ -519,22 +486,15 @@ impl Put<'_, '_> {
     }
 }
 
-/// Returns the child for the leaf `right`, which follows `left`.
-fn follower(kind: Kind, left: &Record, right: &Record) -> Child {
-    let [before, page] = [left, right].map(|leaf| Page::of(kind, leaf));
-    let last = before.row(before.previous(before.end()));
-    Child::new(Bound::at(page.row(page.start()), last.order()), Node::Leaf(right.clone()))
-}
-
-/// Inserts `new` children at `at`. Splits the node if it has too many then, and returns the
-/// second half.
-fn adopt(children: &mut Vec<Child>, at: usize, new: Vec<Child>) -> Vec<Child> {
+/// Inserts a `new` child at `at`. Splits the node if it has too many then, and returns the second
+/// half.
+fn adopt(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<Child>> {
     let is_last = at == children.len();
     // Most trees have few leaves, and a `Vec` would double its room.
-    children.reserve_exact(new.len());
-    children.splice(at..at, new);
+    children.reserve_exact(1);
+    children.insert(at, new);
     if children.len() <= CHILDREN {
-        return Vec::new();
+        return None;
     }
     // A tree that grows at one end leaves full nodes behind.
     let cut = match at {
@@ -544,7 +504,7 @@ fn adopt(children: &mut Vec<Child>, at: usize, new: Vec<Child>) -> Vec<Child> {
     };
     let right = children.split_off(cut);
     children.shrink_to_fit();
-    vec![Child::new(right[0].low.clone(), Node::Inner(Shared::new(right)))]
+    Some(Box::new(Child::new(right[0].low.clone(), Node::Inner(Shared::new(right)))))
 }
 
 #[cfg(test)]

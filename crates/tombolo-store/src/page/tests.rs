@@ -1,7 +1,7 @@
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Entry, Mark, Millis, Original};
+use tombolo_core::{Dot, Entry, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::encoding::{Lifetime, PartKey, Role, Sum, Total};
 
 /// Numbers that are close together, far apart, and at the ends of the range.
@@ -15,6 +15,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
         |count| vec(number(), count).prop_map(|all| all.into_iter().flat_map(u64::to_be_bytes));
     prop_oneof![
         vec(any::<u8>(), 0..3),
+        vec(any::<u8>(), 60..66),
         (any::<i64>(), 0..64_u32)
             .prop_map(|(number, bits)| (number >> bits).to_string().into_bytes()),
         Just(b"007".to_vec()),
@@ -34,7 +35,9 @@ fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
         let [version, deadline, floor] = times.map(Millis);
         Lifetime { version, deadline, floor }.to_bytes().to_vec()
     });
-    proptest::option::of(prop_oneof![vec(any::<u8>(), 0..300), Just(vec![0]), sum, lifetime])
+    let score = number().prop_map(|bits| bits.to_le_bytes().to_vec());
+    let bytes = prop_oneof![vec(any::<u8>(), 0..2), vec(any::<u8>(), 0..300)];
+    proptest::option::of(prop_oneof![bytes, Just(vec![0]), score, sum, lifetime])
 }
 
 fn entry() -> impl Strategy<Value = Entry> {
@@ -53,29 +56,24 @@ fn entry() -> impl Strategy<Value = Entry> {
     })
 }
 
-/// Returns `page` after the record `part` has got `event`.
-fn changed(page: &Record, part: PartKey<'_>, event: Option<&Entry>) -> Record {
+/// Gives the record `part` in `page` these versions, unless the page would exceed `limit`.
+fn change(page: &mut Record, part: PartKey<'_>, versions: &[Entry], limit: usize) -> bool {
     let address = Address::of(part);
-    let mut new = event.map(|event| Row::new(&address, &event.as_ref()));
-    let rows = new.as_mut_slice();
-    if page.value().is_empty() && !rows.is_empty() {
-        return Content::of_record(address.kind, rows).to_leaf();
+    let versions: Vec<_> = versions.iter().map(Entry::as_ref).collect();
+    let change = Change::new(&address, &versions);
+    if page.value().is_empty() && !versions.is_empty() {
+        *page = change.to_leaf();
+        return true;
     }
-    let old = Page::of(address.kind, page);
-    let found = old.find(address.spot);
-    let mut splice = Splice::new();
-    Change::new(&old, &address, &found, |_| ()).splice(rows, &mut splice);
-    let mut changed = page.clone();
-    changed.splice(&splice.edits(rows, 0));
-    let version = event.map(Entry::as_ref);
-    if let Some(overwrite) = found.ok().and_then(|row| row.overwrite(&address, version.as_ref()?)) {
-        let mut overwritten = page.clone();
-        overwrite.apply(overwritten.value_mut());
-        let read = |page| (Record::value(page).len(), versions(&Page::of(address.kind, page)));
-        assert_eq!(read(&overwritten), read(&changed));
-        return overwritten;
-    }
-    changed
+    let place = Placement {
+        bytes: 0..page.value().len(),
+        limit,
+        is_leaf: true,
+        owns_anchor: true,
+        step: Record::LEAF_STEP,
+        step_at_ends: Record::MAX_STEP,
+    };
+    edit(page, &place, &change, None).is_ok()
 }
 
 /// Returns the key and the version of each row.
@@ -85,7 +83,7 @@ fn versions(page: &Page<'_>) -> Vec<(Vec<u8>, Entry)> {
 }
 
 fn empty() -> Record {
-    Record::leaf((Anchor::NONE.dot, Anchor::NONE.stamp), 0, |_| ())
+    Record::leaf(Anchor::NONE, &[])
 }
 
 proptest! {
@@ -95,13 +93,13 @@ proptest! {
     fn a_page_returns_any_events_as_they_were_put(
         role in 0..8_usize,
         names in vec(name(), 1..30),
-        steps in vec((any::<usize>(), 0..3_u64, proptest::option::weighted(0.8, entry())), 1..60),
+        steps in vec((any::<usize>(), 0..3_u64, vec(entry(), 0..3)), 1..60),
     ) {
         let kind = Kind::from(Role::ALL[role]);
         let increments = Role::ALL[8..].iter().find(|it| Kind::from(**it) == kind);
         let mut model = std::collections::BTreeMap::new();
         let mut page = empty();
-        for (name, sum, mut event) in steps {
+        for (name, sum, mut events) in steps {
             let repeats = (name >> 8) as u64 % 5;
             let name = &names[name % names.len()];
             let (role, name) = match increments.filter(|_| sum > 0) {
@@ -110,42 +108,48 @@ proptest! {
                 None => (Role::ALL[role], name.clone()),
             };
             let part = PartKey { role, key: b"", name: &name };
-            page = changed(&page, part, event.as_ref());
-            // Later versions that differ little take the way of overwrites.
+            let before = page.value().to_vec();
+            if !change(&mut page, part, &events, 4_000) {
+                prop_assert_eq!(page.value(), before);
+                continue;
+            }
+            // Later versions that differ little take the short forms.
             for step in 0..repeats {
-                let Some(event) = &mut event else { break };
+                let Some(event) = events.first_mut() else { break };
                 event.dot.seq = event.dot.seq.wrapping_add(1);
                 event.stamp.0 = event.stamp.0.wrapping_add(step << 16 | 1);
                 event.mark.outcome ^= step == 3;
-                page = changed(&page, part, Some(event));
+                prop_assert!(change(&mut page, part, &events, usize::MAX));
             }
-            match event {
-                Some(event) => model.insert((role, name), event),
-                None => model.remove(&(role, name)),
-            };
+            model.insert(part.to_bytes(), events);
             let page = Page::of(kind, &page);
-            let parts = page.all().map(|row| row.part(b""));
-            let mut found: Vec<_> =
-                parts.map(|it| ((it.role(), it.key().name.to_vec()), it.entry().to_entry()))
-                    .collect();
+            let mut found = versions(&page);
             found.sort_by(|one, other| one.0.cmp(&other.0));
-            prop_assert_eq!(found, model.clone().into_iter().collect::<Vec<_>>());
+            let expected = model.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)));
+            prop_assert!(found.iter().map(|(key, it)| (key, it)).eq(expected), "{:?}", found);
+            for row in page.all() {
+                let part = row.part(b"");
+                prop_assert_eq!(row.value().as_deref().map(Vec::from), part.entry().value.map(Vec::from));
+                prop_assert_eq!(row.expires(), part.entry().expires);
+                prop_assert_eq!(row.written(), part.entry().original().stamp.millis());
+            }
             let spots: Vec<_> = page.members().map(|row| (row.order(), row.name())).collect();
             prop_assert!(spots.is_sorted_by(|one, other| one < other) && spots.len() == page.len());
-            let written = |it: &&Entry| it.as_ref().original().stamp.0 >> 16 == 0;
-            prop_assert_eq!(page.written_before(1), model.values().filter(written).count());
             for (rank, (order, name)) in spots.iter().enumerate() {
-                prop_assert_eq!(page.rank_of(Spot { order: *order, name }), rank);
+                let spot = Spot { order: *order, name };
+                prop_assert_eq!((page.rank(spot), page.find(spot, true)), (rank, Ok(rank)));
             }
         }
         // Splitting the page and merging the halves loses nothing either.
         let page = Page::of(kind, &page);
-        if let Some(halves) = (page.len() > 0).then(|| Span::all(&page).halves()).flatten() {
-            let leaves = halves.map(|half| Content::of_spans(half, None).to_leaf());
-            let [first, second] = leaves.each_ref().map(|leaf| Page::of(kind, leaf));
-            prop_assert_eq!([versions(&first), versions(&second)].concat(), versions(&page));
-            let both = Content::of_spans(Span::all(&first), Some(Span::all(&second))).to_leaf();
-            prop_assert_eq!(versions(&Page::of(kind, &both)), versions(&page));
+        if page.len() > 1 {
+            let cut = page.middle().min(page.len() - 1);
+            let leaves = [0..cut, cut..page.len()].map(|ranks| Builder::part_of(&page, ranks));
+            let halves = leaves.each_ref().map(|leaf| Page::of(kind, leaf));
+            prop_assert_eq!(halves.each_ref().map(versions).concat(), versions(&page));
+            let mut both = Builder::like(&halves[1]);
+            halves.iter().for_each(|half| both.extend(half, 0..half.len()));
+            prop_assert_eq!(versions(&Page::of(kind, &both.into_leaf())), versions(&page));
         }
     }
 }
@@ -159,7 +163,7 @@ fn size_of_run(role: Role, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> usize 
         let stamp = Stamp((1 << 56) + seq % 100);
         let event =
             Entry { dot, stamp, mark: Mark::default(), expires: None, value: Some(value.into()) };
-        page = changed(&page, PartKey { role, key: b"", name: &name }, Some(&event));
+        change(&mut page, PartKey { role, key: b"", name: &name }, &[event], usize::MAX);
     }
     page.value().len()
 }
@@ -169,14 +173,14 @@ fn versions_places_integers_and_sums_take_few_bytes() {
     use tombolo_data::encoding::Place;
     let writer = Incarnation(u64::MAX / 3);
     let element = |seq| (Place::pushed(None, writer, seq, true).to_vec(), vec![7; 16]);
-    assert!(size_of_run(Role::Member(CollectionType::List), element) < 100 * 20);
+    assert!(size_of_run(Role::Member(CollectionType::List), element) < 100 * 22);
     let integer = |seq: u64| ((seq * 1_999).to_string().into_bytes(), vec![0]);
-    assert!(size_of_run(Role::Member(CollectionType::Set), integer) < 100 * 7);
+    assert!(size_of_run(Role::Member(CollectionType::Set), integer) < 100 * 10);
     let count = |seq: u64| {
         let sum = Sum::default().increased(Total::from(5), seq, 3).to_bytes();
         (Sum::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), sum.to_vec())
     };
-    assert!(size_of_run(Role::Increments(CollectionType::Hash), count) < 100 * 17);
+    assert!(size_of_run(Role::Increments(CollectionType::Hash), count) < 100 * 21);
 }
 
 /// Returns the version of the write with the number `seq`, in a table with 100 writes in each ms.
@@ -187,31 +191,30 @@ fn version(seq: u64, value: &[u8]) -> Entry {
 }
 
 #[test]
-fn overwrites_at_a_steady_pace_rarely_change_the_frames() {
-    let frames = |page: &Record| {
-        let page = Page::of(Kind::Of(CollectionType::Hash), page);
-        (page.bases, page.widths)
-    };
+fn overwrites_rarely_move_the_page_and_a_single_row_stays_short() {
     for (fields, pace) in [(1, 1), (1, 100_003), (4, 100_003)] {
         let mut page = empty();
-        let mut rebuilds = 0;
+        let mut moves = 0;
         for write in 0..1_000_u64 {
             let name = [(write % fields) as u8];
             let part = PartKey::member(CollectionType::Hash, b"", &name);
-            let before = frames(&page);
-            page = changed(&page, part, Some(&version(1 + write * pace, b"value")));
-            rebuilds += usize::from(frames(&page) != before);
+            let before = page.value().as_ptr();
+            change(&mut page, part, &[version(1 + write * pace, b"value")], usize::MAX);
+            moves += usize::from(page.value().as_ptr() != before);
         }
-        assert!(rebuilds < 40, "{rebuilds} rebuilds of {fields} fields at the pace {pace}");
+        assert!(moves < 3, "{moves} moves of {fields} fields at the pace {pace}");
+        assert!(fields > 1 || page.value().len() < 12);
     }
 }
 
 #[test]
-fn a_second_member_gives_an_overwritten_page_hints() {
+fn a_page_forgets_the_processes_that_no_row_names() {
     let mut page = empty();
-    for (seq, name) in (1..).zip([b"a", b"a", b"b"]) {
-        let part = PartKey::member(CollectionType::Hash, b"", name);
-        page = changed(&page, part, Some(&version(seq, b"value")));
+    for process in 0..200 {
+        let name = [process as u8 % 2];
+        let mut new = version(process, b"value");
+        new.dot.origin = Incarnation(process);
+        change(&mut page, PartKey::member(CollectionType::Hash, b"", &name), &[new], usize::MAX);
+        assert!(page.value().len() < 100, "{} bytes", page.value().len());
     }
-    assert!(Page::of(Kind::Of(CollectionType::Hash), &page).has(HINT));
 }

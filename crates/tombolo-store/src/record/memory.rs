@@ -15,16 +15,18 @@ mod entry;
 mod pages;
 mod rare;
 
-pub(crate) use pages::{Edit, Filler};
+pub(crate) use pages::Anchor;
 pub(crate) use rare::{Attachment, Pending, Rare};
 
 use crate::block;
 use crate::heap::Compaction;
 use crate::map::Keyed;
+use pages::Filler;
+use std::cell::UnsafeCell;
 use std::iter;
 use std::ptr::NonNull;
 use std::slice;
-use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering, fence};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Usage;
 
@@ -45,16 +47,11 @@ const ORIGINAL: u8 = 64;
 /// Flag of a collection: it owns the record of the string under the same key. A collection has no
 /// original, so the pointer takes that place.
 const STRING: u8 = ORIGINAL;
-/// Flag: the block has some room behind the value, which changes in place.
-const ROOMY: u8 = 128;
 
 /// The bit that is set in the map's pointer to a collection. A scan of collections then passes over
 /// strings without fetching them from memory. The bit is free because a header is aligned.
 const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
-
-/// Spacing of the lengths of roomy blocks, in bytes.
-const ROOM: usize = 128;
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
 const USE: u32 = u32::BITS - Usage::BITS;
@@ -69,31 +66,31 @@ const REFERENCES: u32 = BUSY - 1;
 /// in 4 bytes.
 const LONG_KEY: u16 = u16::MAX;
 
-/// The beginning of a record. The 64-bit numbers are byte arrays, which avoids padding: with a key
+/// The beginning of a record. The 64-bit numbers are not aligned, which avoids padding: with a key
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
 #[repr(C)]
 pub(crate) struct Header {
-    seq: [u8; 8],
-    stamp: [u8; 8],
-    origin: [u8; 8],
+    /// The dot and the timestamp of a string, or the anchor of a collection's pages. It is in a
+    /// cell because readers borrow the header of a lent record, whose anchor may change.
+    version: UnsafeCell<Anchor>,
     count: AtomicU32,
     /// The length of the value. It is atomic because readers compare the key of a lent record.
     value: AtomicU32,
     key: u16,
-    epoch: u8,
+    /// The epoch of a string. In a collection, the size classes by which the block is larger than
+    /// the record needs.
+    epoch_or_spare: AtomicU8,
     flags: u8,
 }
 
 impl Header {
     fn empty() -> Header {
         Header {
-            seq: [0; 8],
-            stamp: [0; 8],
-            origin: [0; 8],
+            version: Anchor::NONE.into(),
             count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USE),
             value: AtomicU32::new(0),
             key: 0,
-            epoch: 0,
+            epoch_or_spare: AtomicU8::new(0),
             flags: 0,
         }
     }
@@ -101,6 +98,15 @@ impl Header {
     #[inline]
     fn value_length(&self) -> usize {
         self.value.load(Ordering::Relaxed) as usize
+    }
+
+    /// Returns the length of the block, if the record has `length` bytes.
+    #[inline]
+    fn block_length(&self, length: usize) -> usize {
+        if self.flags & COLLECTION == 0 {
+            return length;
+        }
+        length + block::STEP * usize::from(self.epoch_or_spare.load(Ordering::Relaxed))
     }
 }
 
@@ -136,10 +142,8 @@ impl Record {
         let flags = if entry.mark.outcome { OUTCOME } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
-            seq: entry.dot.seq.to_ne_bytes(),
-            stamp: entry.stamp.0.to_ne_bytes(),
-            origin: entry.dot.origin.0.to_ne_bytes(),
-            epoch: entry.mark.epoch,
+            version: Anchor::of(&entry).into(),
+            epoch_or_spare: entry.mark.epoch.into(),
             flags,
             ..Header::empty()
         };
@@ -178,7 +182,7 @@ impl Record {
         *header.value.get_mut() = u32::try_from(length).expect("a value is shorter than 4 GiB");
         let flags = header.flags;
         let key_at = key_at(flags) + if is_long { 4 } else { 0 };
-        let record = block::take(block_length(flags, key_at + key.len() + length));
+        let record = block::take(header.block_length(key_at + key.len() + length));
         // SAFETY: The block has room for the header, the optional data included in `key_at`, the
         // key and the value. Nothing else refers to it yet.
         unsafe {
@@ -240,14 +244,22 @@ impl Record {
             return Record::rare(self.key(), copy);
         }
         let length = self.length();
-        let copy = block::take(block_length(self.header().flags, length));
+        let copy = block::take(length);
         let header = self.header();
         let count = AtomicU32::new(header.count.load(Ordering::Relaxed) >> USE << USE | 1);
         let value = AtomicU32::new(header.value.load(Ordering::Relaxed));
+        let version = UnsafeCell::new(*self.anchor());
+        let epoch_or_spare = header.epoch_or_spare.load(Ordering::Relaxed).into();
         // SAFETY: The block is new and has the same length. All that follows the header is plain
         // data, and never changes.
         unsafe {
-            copy.cast::<Header>().write(Header { count, value, ..*header });
+            copy.cast::<Header>().write(Header {
+                version,
+                count,
+                value,
+                epoch_or_spare,
+                ..*header
+            });
             let rest = self.0.cast::<u8>().add(HEADER);
             copy.add(HEADER).copy_from_nonoverlapping(rest, length - HEADER);
         }
@@ -338,13 +350,12 @@ impl Record {
             Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
         });
         let outcome = header.flags & OUTCOME != 0;
+        let epoch = header.epoch_or_spare.load(Ordering::Relaxed);
+        let Anchor { seq, stamp, origin } = *self.anchor();
         EntryRef {
-            dot: Dot {
-                origin: Incarnation(u64::from_ne_bytes(header.origin)),
-                seq: u64::from_ne_bytes(header.seq),
-            },
-            stamp: Stamp(u64::from_ne_bytes(header.stamp)),
-            mark: Mark { epoch: header.epoch, outcome, owner, original },
+            dot: Dot { origin, seq },
+            stamp,
+            mark: Mark { epoch, outcome, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
             value: value.then(|| self.bytes(key_at + key, header.value_length())),
@@ -384,13 +395,6 @@ impl Record {
         // lives until the record is dropped.
         is_rare.then(|| unsafe { &*self.at::<*mut Rare>(HEADER) })
     }
-}
-
-/// Returns the length of the block for a record of `length` bytes.
-#[inline]
-fn block_length(flags: u8, length: usize) -> usize {
-    // The heap puts 8 bytes before each block.
-    if flags & ROOMY == 0 { length } else { (length + 8).next_multiple_of(ROOM) - 8 }
 }
 
 /// The place of the owner, if there is one.
@@ -441,7 +445,7 @@ impl Drop for Record {
         // All accesses by other owners must happen before the memory is freed.
         fence(Ordering::Acquire);
         let flags = self.header().flags;
-        let length = block_length(flags, self.length());
+        let length = self.header().block_length(self.length());
         // SAFETY: This was the last reference. The length is computed from the same fields as at
         // the allocation, so it is equal, and the box is dropped once.
         unsafe {

@@ -4,4 +4,4 @@ mod content;
 mod memory;
 
 pub(crate) use content::Gone;
-pub(crate) use memory::{Attachment, Edit, Filler, Rare, Record};
+pub(crate) use memory::{Anchor, Attachment, Rare, Record};

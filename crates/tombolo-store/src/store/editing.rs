@@ -60,7 +60,7 @@ impl OpenKeys for ConcurrentStore {
     ) -> Option<Member<'_>> {
         assert!(self.edits.is_open, "only a direct transaction opens keys");
         let number = self.edits.open(&self.writer, key);
-        self.edits.keys[number].collection.view(now)?.seek(of, target, &mut self.edits.cursor)
+        self.edits.keys[number].collection.view(now)?.seek(of, target)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -137,9 +137,7 @@ impl ConcurrentStore {
         };
         let collection = &mut self.edits.keys[key].collection;
         let bounds = collection.bounds(new.as_ref());
-        let cursor = Some(&self.edits.cursor);
-        collection.edit(part, cursor, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
-        self.edits.cursor.clear();
+        collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
         let before = Before::Versions(first..journal.versions.len(), bounds);
         journal.edits.push(Undo { key, record, before, arrived });
     }
@@ -154,7 +152,7 @@ impl ConcurrentStore {
         new: Option<EntryRef<'_>>,
     ) {
         let key = self.edits.open(&self.writer, part.key);
-        self.edits.keys[key].collection.edit(part, None, gone, new, &mut self.cleared);
+        self.edits.keys[key].collection.edit(part, gone, new, &mut self.cleared);
         self.commit_edits();
     }
 
@@ -166,7 +164,6 @@ impl ConcurrentStore {
 
     /// Does [`Store::roll_back`](tombolo_core::Store::roll_back).
     pub(super) fn undo_edits(&mut self, savepoint: usize) {
-        self.edits.cursor.clear();
         let Journal { edits, versions, bytes } = &mut self.edits.journal;
         let mut small_keys = BTreeSet::new();
         for Undo { key, record, before, .. } in edits.drain(savepoint..).rev() {
@@ -181,10 +178,10 @@ impl ConcurrentStore {
                         ..version
                     });
                     let cleared = &mut self.cleared;
-                    open.collection.edit(part, None, &mut { Gone::ALL }, restored.next(), cleared);
+                    open.collection.edit(part, &mut { Gone::ALL }, restored.next(), cleared);
                     for sibling in restored {
                         let gone = &mut Gone::These(&[]);
-                        open.collection.edit(part, None, gone, Some(sibling), cleared);
+                        open.collection.edit(part, gone, Some(sibling), cleared);
                     }
                     match bounds {
                         Some(bounds) => open.collection.restore(bounds),

@@ -5,7 +5,6 @@
 
 use crate::collections::{Bounds, OpenCollection};
 use crate::map::Writer;
-use crate::page::RowCursor;
 use crate::record::Record;
 use hashbrown::HashTable;
 use std::ops::Range;
@@ -33,10 +32,6 @@ pub(super) struct Edits {
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
-    /// The place of the last seek, unless it was cleared.
-    ///
-    /// Invariant: it lies in the collection of `current`, which was not edited since.
-    pub(super) cursor: RowCursor,
     pub(super) journal: Journal,
 }
 
@@ -115,7 +110,6 @@ impl Edits {
 
     #[inline(never)]
     fn open_other(&mut self, map: &Writer<Record>, key: &[u8]) -> usize {
-        self.cursor.clear();
         let hash = map.hash(key);
         if !self.keys.is_empty() {
             self.close_unchanged();

@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use tombolo_data::{Bytes, CollectionType::SortedSet, End, Member, Members, Transaction};
+use tombolo_data::{Bytes, CollectionType::SortedSet, End, Members, Transaction};
 
 use crate::{
     commands::{
@@ -271,20 +271,8 @@ fn pop(
     end: End,
     count: usize,
 ) -> Result<Vec<(Bytes<'static>, f64)>, Failure> {
-    let members = at.members(key, SortedSet)?;
-    let count = count.min(members.len());
-    let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
-    // Read from the end, so that the greatest comes first.
-    let popped: Vec<_> = match end {
-        End::Left => members.range(0..count).map(copy).collect(),
-        End::Right => members.range_back(members.len() - count..members.len()).map(copy).collect(),
-    };
-    drop(members);
-    let mut set = at.sorted_set_mut(key)?;
-    for (name, _) in &popped {
-        set.remove(name)?;
-    }
-    if count > 0 {
+    let popped = at.pop_scored(key, end, count)?;
+    if !popped.is_empty() {
         at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
     }
     Ok(popped)

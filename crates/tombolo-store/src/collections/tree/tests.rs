@@ -7,15 +7,17 @@ type Model = BTreeMap<(u64, Vec<u8>), Vec<u8>>;
 
 fn put(tree: &mut Tree, order: u64, name: &[u8], value: Option<&[u8]>) {
     let spot = Spot { order, name };
-    let mut new = value.map(|value| Row::in_index(spot, None, value));
-    tree.put(&Address::in_index(spot), new.as_mut_slice(), &mut |_| ());
+    match value {
+        Some(value) => tree.insert(spot, None, value),
+        None => tree.remove(spot),
+    };
 }
 
 /// Compares a tree with an ordered map of the same entries.
 fn compare(tree: &Tree, model: &Model) {
     let rows = Rows::in_tree(Kind::Index, tree);
     let read =
-        |row: RowRef<'_, '_>| ((row.order(), row.name().to_vec()), row.value().unwrap().to_vec());
+        |row: RowRef<'_>| ((row.order(), row.name().to_vec()), row.value().unwrap().to_vec());
     let expected: Vec<_> = model.clone().into_iter().collect();
     let len = expected.len();
     assert_eq!(tree.len(), len);
@@ -75,9 +77,10 @@ fn leaves_are_well_filled_in_any_order_of_arrival() {
     for order in orders {
         let mut tree = Tree::default();
         (0..COUNT).for_each(|it| put(&mut tree, 0, &order(it).to_be_bytes(), Some(&[0; 12])));
-        assert!(tree.bytes() < 24 * COUNT as usize, "{}", tree.bytes());
+        // An entry has 20 bytes of data, and 4 for its row and its end in the directory.
+        assert!(tree.bytes() < 28 * COUNT as usize, "{}", tree.bytes());
         let gone = (0..COUNT).map(order).filter(|it| it % 10 > 0);
         gone.for_each(|it| put(&mut tree, 0, &it.to_be_bytes(), None));
-        assert!(tree.bytes() < 28 * tree.len(), "{} for {}", tree.bytes(), tree.len());
+        assert!(tree.bytes() < 33 * tree.len(), "{} for {}", tree.bytes(), tree.len());
     }
 }

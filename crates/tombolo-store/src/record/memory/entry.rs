@@ -10,7 +10,7 @@
 //! Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
 //! new one. For a small collection it can avoid that copy. If no reader has a reference to the
 //! record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
-//! [`Record::splice`] changes the bytes in place. [`Record::give_back`] clears the mark.
+//! [`Record::resize`] changes the bytes in place. [`Record::give_back`] clears the mark.
 //!
 //! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
 //! The reader then looks the key up again, because the writer may have outgrown the record and
@@ -86,9 +86,7 @@ impl Record {
         debug_assert!(self.is_collection());
         let old = self.header();
         let count = AtomicU32::new(old.count.load(Ordering::Relaxed) >> USE << USE | 1);
-        let Header { seq, stamp, origin, .. } = *old;
-        let flags = old.flags & super::ROOMY;
-        let header = Header { seq, stamp, origin, count, flags, ..Header::empty() };
+        let header = Header { version: (*self.anchor()).into(), count, ..Header::empty() };
         let rare = self.as_rare().map(|rare| Box::into_raw(Box::new(rare.clone())));
         let value = self.value();
         let extra = Extra::Collection { rare, string };

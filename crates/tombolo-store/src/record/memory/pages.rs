@@ -1,39 +1,41 @@
-//! Records whose values are pages: they are put together from pieces, and change by edits.
+//! Records whose values are pages: they are put together from pieces, and change in place.
+//!
+//! The block of such a record may have free space behind the value. So a page can grow and shrink
+//! by some rows before it needs another block ([`Record::resize`]).
 
-use super::{BUSY, Extra, Header, REFERENCES, ROOMY, Record, block_length};
+use super::{BUSY, COLLECTION, Extra, HEADER, Header, LONG_KEY, REFERENCES, Record};
 use crate::block;
-use crate::fetch::{LINE, fetch};
 use std::mem::MaybeUninit;
-use std::ops::Range;
-use std::ptr::NonNull;
 use std::slice;
 use std::sync::atomic::Ordering;
-use tombolo_core::{Dot, Incarnation, Stamp};
+use tombolo_core::{EntryRef, Incarnation, Millis, Stamp};
 
-/// Number of bytes at the beginning of a record that [`Record::fetch`] asks for.
-const FETCHED: usize = 2_048;
-
-/// The replacement of some bytes of a value by two pieces.
-pub(crate) struct Edit<'a> {
-    pub(crate) old: Range<usize>,
-    pub(crate) new: [&'a [u8]; 2],
+/// The version from which the rows of a page count their dots and timestamps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(C, packed(4))]
+pub(crate) struct Anchor {
+    pub(crate) seq: u64,
+    pub(crate) stamp: Stamp,
+    pub(crate) origin: Incarnation,
 }
 
-impl Edit<'_> {
-    /// Returns the length that `length` bytes have after `edits`.
+impl Anchor {
+    /// The anchor of records without rows.
+    pub(crate) const NONE: Anchor = Anchor { seq: 0, stamp: Stamp(0), origin: Incarnation(0) };
+
     #[inline]
-    pub(crate) fn length_after(length: usize, edits: &[Edit<'_>]) -> usize {
-        edits.iter().fold(length, |sum, edit| sum + edit.added() - edit.old.len())
+    pub(crate) fn of(version: &EntryRef<'_>) -> Anchor {
+        Anchor { seq: version.dot.seq, stamp: version.stamp, origin: version.dot.origin }
     }
 
-    #[inline(always)]
-    fn added(&self) -> usize {
-        self.new[0].len() + self.new[1].len()
+    #[inline]
+    pub(crate) fn millis(self) -> Millis {
+        self.stamp.millis()
     }
 }
 
 /// The rest of the value of a new record, which is not written yet.
-pub(crate) struct Filler<'a>(&'a mut [MaybeUninit<u8>]);
+pub(super) struct Filler<'a>(&'a mut [MaybeUninit<u8>]);
 
 impl Filler<'_> {
     /// Lets `fill` write all of `value`. Panics if it leaves a part.
@@ -46,7 +48,7 @@ impl Filler<'_> {
 
     /// Appends a piece. Panics if there is no room for it.
     #[inline(always)]
-    pub(crate) fn put(&mut self, piece: &[u8]) {
+    pub(super) fn put(&mut self, piece: &[u8]) {
         if !piece.is_empty() {
             let room = self.0.split_off_mut(..piece.len());
             let room = room.expect("the pieces are not longer than the value");
@@ -56,72 +58,91 @@ impl Filler<'_> {
     }
 }
 
+/// Returns the size classes that the block of a record with `length` bytes has to spare, if its
+/// memory is a multiple of `step`, a power of two.
+#[inline]
+fn spare_classes(length: usize, step: usize) -> u8 {
+    // The heap puts 8 bytes before each block.
+    (((length + 8).wrapping_neg() & (step - 1)) / block::STEP) as u8
+}
+
 impl Record {
-    /// Creates the record of `key` with this version, whose value `fill` puts: `length` bytes.
+    /// The step for [`Record::resize`] in which leaves grow. With few lengths, a freed leaf soon
+    /// serves another.
+    pub(crate) const LEAF_STEP: usize = 128;
+
+    /// The largest step for [`Record::resize`].
+    pub(crate) const MAX_STEP: usize = 128 * block::STEP;
+
+    /// Creates the record of the collection `key`, whose value is `head` and then the `pieces`.
     #[inline]
-    pub(crate) fn packed(
-        key: &[u8],
-        version: (Dot, Stamp),
-        length: usize,
-        fill: impl FnOnce(&mut Filler<'_>),
-    ) -> Record {
-        Record::with_flags(0, key, version, length, fill)
+    pub(crate) fn packed(key: &[u8], anchor: Anchor, head: &[u8], pieces: &[&[u8]]) -> Record {
+        Record::with_step(block::STEP, key, anchor, head, pieces)
     }
 
-    /// Does the same as [`Record::packed`] without a key, and leaves some room for edits.
+    /// Creates a leaf of a tree, whose value consists of the `pieces`.
     #[inline]
-    pub(crate) fn leaf(
-        version: (Dot, Stamp),
-        length: usize,
-        fill: impl FnOnce(&mut Filler<'_>),
-    ) -> Record {
-        Record::with_flags(ROOMY, &[], version, length, fill)
+    pub(crate) fn leaf(anchor: Anchor, pieces: &[&[u8]]) -> Record {
+        Record::with_step(Record::LEAF_STEP, &[], anchor, &[], pieces)
     }
 
-    #[inline]
-    fn with_flags(
-        flags: u8,
-        key: &[u8],
-        (dot, stamp): (Dot, Stamp),
-        length: usize,
-        fill: impl FnOnce(&mut Filler<'_>),
-    ) -> Record {
-        let header = Header {
-            seq: dot.seq.to_ne_bytes(),
-            stamp: stamp.0.to_ne_bytes(),
-            origin: dot.origin.0.to_ne_bytes(),
-            flags,
-            ..Header::empty()
-        };
-        let extra = Extra::Collection { rare: None, string: None };
-        Record::allocate(header, extra, key, length, fill)
+    #[inline(never)]
+    fn with_step(step: usize, key: &[u8], anchor: Anchor, head: &[u8], pieces: &[&[u8]]) -> Record {
+        let length = head.len() + pieces.iter().map(|piece| piece.len()).sum::<usize>();
+        let epoch_or_spare = spare_classes(HEADER + key.len() + length, step).into();
+        let header = Header { version: anchor.into(), epoch_or_spare, ..Header::empty() };
+        Record::allocate(
+            header,
+            Extra::Collection { rare: None, string: None },
+            key,
+            length,
+            |to| {
+                to.put(head);
+                pieces.iter().for_each(|piece| to.put(piece));
+            },
+        )
     }
 
-    /// The dot and the stamp.
+    /// The anchor of the record's pages.
     #[inline]
-    pub(crate) fn version(&self) -> (Dot, Stamp) {
-        let Header { seq, stamp, origin, .. } = *self.header();
-        let origin = Incarnation(u64::from_ne_bytes(origin));
-        (Dot { origin, seq: u64::from_ne_bytes(seq) }, Stamp(u64::from_ne_bytes(stamp)))
+    pub(crate) fn anchor(&self) -> &Anchor {
+        // SAFETY: Only `set_anchor` changes it, through the only reference that may read it.
+        unsafe { &*self.header().version.get() }
+    }
+
+    /// Changes the anchor of a record that has no other owner.
+    #[inline]
+    pub(crate) fn set_anchor(&mut self, anchor: Anchor) {
+        assert!(!self.is_shared(), "a shared record never changes");
+        // SAFETY: No other reference may read the anchor, and this one is borrowed exclusively.
+        unsafe { self.header().version.get().write(anchor) };
     }
 
     /// The value. It is empty if there is none.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self) -> &[u8] {
-        let (key_at, key) = self.key_span();
-        self.bytes(key_at + key, self.header().value_length())
+        self.bytes(self.value_at(), self.header().value_length())
     }
 
-    /// Prefetches the record. A search in a page would otherwise wait for one line after the other.
-    #[inline]
-    pub(crate) fn fetch(&self) {
-        let first = self.0.as_ptr().cast::<u8>();
-        let length = self.header().value_length().min(FETCHED);
-        let mut at = LINE;
-        while at < length {
-            fetch(first.wrapping_add(at));
-            at += 2 * LINE;
+    /// The offset of the value. Most collections have nothing but their key before it.
+    #[inline(always)]
+    fn value_at(&self) -> usize {
+        #[cold]
+        fn of_any(record: &Record) -> usize {
+            record.length() - record.header().value_length()
         }
+        let Header { flags, key, .. } = *self.header();
+        if flags == COLLECTION && key != LONG_KEY {
+            HEADER + usize::from(key)
+        } else {
+            of_any(self)
+        }
+    }
+
+    /// Does [`Record::resize`] without changing the length.
+    #[inline(always)]
+    pub(crate) fn value_mut(&mut self, step: usize) -> &mut [u8] {
+        self.resize(self.header().value_length(), step)
     }
 
     /// Returns true if the record has another owner.
@@ -133,100 +154,57 @@ impl Record {
         count & REFERENCES > 1 + u32::from(count & BUSY != 0)
     }
 
-    /// Returns a copy of a record of [`Record::packed`] or [`Record::leaf`] with `edits`, which
-    /// ascend and do not overlap.
-    #[inline]
-    fn spliced(&self, edits: &[Edit<'_>]) -> Record {
-        let value = self.value();
-        let length = Edit::length_after(value.len(), edits);
-        let flags = self.header().flags & ROOMY;
-        Record::with_flags(flags, self.key(), self.version(), length, |filler| {
-            let mut end = 0;
-            for Edit { old, new } in edits {
-                filler.put(&value[end..old.start]);
-                filler.put(new[0]);
-                filler.put(new[1]);
-                end = old.end;
-            }
-            filler.put(&value[end..]);
-        })
-    }
-
-    /// The value, for changes that keep its length. A record with another owner is copied first.
+    /// Cuts the value of a collection to `length` bytes, or extends it with zeros. Returns the
+    /// value, for changes.
+    ///
+    /// The record is replaced by a copy if it has another owner, if its block is too small, or if
+    /// two `step`s of the block would be free. The new block is a multiple of `step`, which must be
+    /// a power of two up to [`Record::MAX_STEP`].
     #[inline(always)]
-    pub(crate) fn value_mut(&mut self) -> &mut [u8] {
-        if self.is_shared() {
-            self.replace_by_spliced(&[]);
+    pub(crate) fn resize(&mut self, length: usize, step: usize) -> &mut [u8] {
+        if length != self.header().value_length() || self.is_shared() {
+            self.change_length(length, step);
         }
-        let length = self.value().len();
-        let start = self.length() - length;
-        // SAFETY: This is the span of the value. No other reference to the record exists, as in
-        // `splice`, and none can be made while it is borrowed exclusively.
+        let start = self.value_at();
+        // SAFETY: This is the span of the value. No other reference may read it: a map counts as
+        // an owner until its readers have left, unless it has lent the record. None can be made
+        // while the record is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.0.cast::<u8>().add(start).as_ptr(), length) }
     }
 
     #[inline(never)]
-    fn replace_by_spliced(&mut self, edits: &[Edit<'_>]) {
-        let copy = self.spliced(edits);
-        copy.continue_use(self);
-        *self = copy;
+    fn change_length(&mut self, length: usize, step: usize) {
+        assert!(self.is_collection() && step <= Record::MAX_STEP);
+        let header = self.header();
+        let old_length = header.value_length();
+        let old_end = self.value_at() + old_length;
+        let block = block::size(header.block_length(old_end));
+        let spare = block.checked_sub(block::size(old_end - old_length + length));
+        let Some(spare) = spare.filter(|it| it * block::STEP < 2 * step && !self.is_shared())
+        else {
+            return self.replace_by_copy(length, step);
+        };
+        if length > old_length {
+            // SAFETY: The block has room for these bytes, and nothing refers to them.
+            unsafe { self.0.cast::<u8>().add(old_end).write_bytes(0, length - old_length) };
+        }
+        header.epoch_or_spare.store(spare as u8, Ordering::Relaxed);
+        let length = u32::try_from(length).expect("a value is shorter than 4 GiB");
+        header.value.store(length, Ordering::Relaxed);
     }
 
-    /// Does the same as [`Record::spliced`], and in place if the record has no other owner and its
-    /// block stays the right one.
-    #[inline(always)]
-    pub(crate) fn splice<const N: usize>(&mut self, edits: &[Edit<'_>; N]) {
-        let old_length = self.value().len();
-        let start = self.length() - old_length;
-        // For each edit, the end of the bytes that follow it, and the distance by which they move.
-        let mut ends = [old_length; N];
-        let mut shifts = [0; N];
-        let mut shift = 0;
-        for at in 0..N {
-            let old = &edits[at].old;
-            ends[at] = edits.get(at + 1).map_or(old_length, |next| next.old.start);
-            assert!(old.start <= old.end && old.end <= ends[at], "edits ascend within the value");
-            shift += edits[at].added().cast_signed() - (old.end - old.start).cast_signed();
-            shifts[at] = shift;
-        }
-        let length = old_length.wrapping_add_signed(shift);
-        let block = |length: usize| block_length(self.header().flags, start + length);
-        if self.is_shared() || shift != 0 && !block::is_same_size(block(old_length), block(length))
-        {
-            return self.replace_by_spliced(edits);
-        }
-        // SAFETY: No other reference to the record exists: a map counts as an owner until its
-        // readers have left. The loop above has checked that the edits lie within the value, and
-        // the block has room for the result. The moved bytes and the pieces cover all of it. The
-        // pieces cannot be borrowed from the record, because it is borrowed exclusively.
-        unsafe {
-            let value = self.0.cast::<u8>().add(start);
-            let slide = |at: usize| {
-                let from = value.add(edits[at].old.end);
-                from.offset(shifts[at]).copy_from(from, ends[at] - edits[at].old.end);
-            };
-            // In this order no bytes are overwritten before they have moved.
-            for (at, shift) in shifts.iter().enumerate() {
-                if *shift < 0 {
-                    slide(at);
-                }
-            }
-            for at in (0..N).rev() {
-                if shifts[at] > 0 {
-                    slide(at);
-                }
-                let before = if at == 0 { 0 } else { shifts[at - 1] };
-                let mut to = value.add(edits[at].old.start.wrapping_add_signed(before));
-                for piece in edits[at].new {
-                    if !piece.is_empty() {
-                        to.copy_from_nonoverlapping(NonNull::from(piece).cast(), piece.len());
-                        to = to.add(piece.len());
-                    }
-                }
-            }
-            let length = u32::try_from(length).expect("a value is shorter than 4 GiB");
-            self.header().value.store(length, Ordering::Relaxed);
-        }
+    #[inline(never)]
+    fn replace_by_copy(&mut self, length: usize, step: usize) {
+        let kept = &self.value()[..length.min(self.header().value_length())];
+        let epoch_or_spare = spare_classes(HEADER + self.key().len() + length, step).into();
+        let header = Header { version: (*self.anchor()).into(), epoch_or_spare, ..Header::empty() };
+        let extra = Extra::Collection { rare: None, string: None };
+        let copy = Record::allocate(header, extra, self.key(), length, |to| {
+            to.put(kept);
+            std::mem::take(&mut to.0).fill(MaybeUninit::new(0));
+        });
+        copy.continue_use(self);
+        *self = copy;
     }
 }
 
@@ -235,23 +213,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_have_the_same_result_in_place_and_in_a_copy() {
-        let version = (Dot { origin: Incarnation(1), seq: 2 }, Stamp(3));
+    fn a_value_is_resized_in_place_unless_it_is_shared_or_its_block_does_not_fit() {
+        let anchor = Anchor { seq: 2, stamp: Stamp(3), origin: Incarnation(1) };
         let mut model: Vec<u8> = (0..100).collect();
-        let mut record =
-            Record::leaf(version, 100, |value| model.chunks(7).for_each(|it| value.put(it)));
-        for step in 0..60_u8 {
-            let kept = step.is_multiple_of(5).then(|| (record.clone(), model.clone()));
-            let new = [step; 9];
-            let (added, removed) = if step < 30 { (9, 2) } else { (1, 9) };
-            // The first edit moves the bytes behind it to the left, not at all, or to the right.
-            let early = &new[..usize::from(step % 3) * 2];
-            let first = Edit { old: 1..3, new: [early, &[]] };
-            record.splice(&[first, Edit { old: 40..40 + removed, new: [&new[..added], b"!"] }]);
-            model.splice(40..40 + removed, [&new[..added], b"!"].concat());
-            model.splice(1..3, early.iter().copied());
-            assert_eq!((record.value(), record.version()), (&model[..], version));
+        let mut record = Record::leaf(anchor, &model.chunks(7).collect::<Vec<_>>());
+        let mut moves = 0;
+        for round in 0..120_u8 {
+            let kept = (round % 40 == 7).then(|| (record.clone(), model.clone()));
+            let place = record.value().as_ptr();
+            model.resize(if round < 60 { model.len() + 9 } else { model.len() - 10 }, 0);
+            let value = record.resize(model.len(), Record::LEAF_STEP);
+            assert_eq!(*value, model[..]);
+            value[0] = round;
+            model[0] = round;
+            moves += usize::from(record.value().as_ptr() != place);
+            assert!(record.value() == model && *record.anchor() == anchor);
             assert!(kept.is_none_or(|(record, model)| record.value() == model));
+            let free = record.header().block_length(0);
+            assert!(free < 2 * Record::LEAF_STEP, "{free} bytes are free");
         }
+        assert!(moves < 12, "{moves} moves");
     }
 }

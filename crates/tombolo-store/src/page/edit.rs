@@ -1,0 +1,349 @@
+//! Changing one record in a page, where the page lies.
+//!
+//! A write should cost the bytes of its row, and not those of its page. Suppose that `HSET h f 2`
+//! overwrites a field. [`edit`] finds the cell of `f`, packs the new row, and stores it over the
+//! old one. If its length differs, the bytes behind it move, and the later ends in the directory
+//! change by the difference. A new member also gets an end and a tag. No other row is read.
+//!
+//! The page lies in the value of a record, which has some free space behind it. So most edits
+//! allocate nothing ([`Record::resize`]).
+//!
+//! Invariant: an edit that fails has changed nothing.
+
+use super::build::{append_row, append_rows};
+use super::pack::{PackedRow, length_of};
+use super::row::{SEVERAL, rows_in};
+use super::search::Found;
+use super::{Anchor, Bases, Builder, Change, HEADER, Kind, MEMBERS, Page, RowRef, header_of};
+use crate::record::Record;
+use std::ops::Range;
+use tombolo_core::EntryRef;
+
+/// The place of a page in its record, and the rules for its growth.
+#[derive(Clone)]
+pub(crate) struct Placement {
+    /// The page's bytes in the value of the record.
+    pub(crate) bytes: Range<usize>,
+    /// The length beyond which the page must not grow.
+    pub(crate) limit: usize,
+    /// True if a page with only one member may have any length.
+    pub(crate) is_leaf: bool,
+    /// True if no other page has the same anchor, so that the edit may change it.
+    pub(crate) owns_anchor: bool,
+    /// The step for [`Record::resize`].
+    pub(crate) step: usize,
+    /// The step after a change of the first or the last member.
+    pub(crate) step_at_ends: usize,
+}
+
+/// Error for an edit that would make its page too long. It tells where the member lies.
+#[derive(Debug)]
+pub(crate) struct Full(pub(crate) Found);
+
+/// The member that an edit is about to change.
+#[derive(Clone, Copy)]
+pub(crate) enum Old<'a> {
+    /// The member consists of this one version of the record, which holds no increments of a field.
+    Version(&'a EntryRef<'a>),
+    /// The first row of any other member.
+    Rows(&'a RowRef<'a>),
+}
+
+/// A function that gets the member before an edit. It returns false to cancel the edit.
+pub(crate) type See<'s, 'f> = Option<&'s mut (dyn FnMut(Old<'_>) -> bool + 'f)>;
+
+/// Gives the record of `change` its new versions, in a page that lies in `record`. If the page has
+/// the record's member and room for the change, the member is first passed to `see`.
+#[inline(never)]
+pub(crate) fn edit(
+    record: &mut Record,
+    place: &Placement,
+    change: &Change<'_>,
+    see: See<'_, '_>,
+) -> Result<(), Full> {
+    change.address.kind.specialize(
+        #[inline(always)]
+        |kind| edit_as(kind, record, place, change, see),
+    )
+}
+
+/// Does [`edit`] for the usual case: a member has one row at most, before and after.
+#[inline(always)]
+fn edit_as(
+    kind: Kind,
+    record: &mut Record,
+    place: &Placement,
+    change: &Change<'_>,
+    see: See<'_, '_>,
+) -> Result<(), Full> {
+    let Change { address, versions, .. } = *change;
+    let page = Page::new(kind, record.anchor(), &record.value()[place.bytes.clone()]);
+    if page.len == 0 {
+        return add_page(record, place, change);
+    }
+    let found = page.find(address.spot, !versions.is_empty());
+    let old = match found {
+        Ok(rank) => Some(page.row(rank)),
+        Err(_) if versions.is_empty() => return Ok(()),
+        Err(_) => None,
+    };
+    if versions.len() > 1 || old.is_some_and(|row| !row.is_alone() || !row.is_of(address)) {
+        return edit_rows(record, place, change, found, see);
+    }
+    // A counter has one row, which stays short as its own anchor.
+    let is_only_row = page.len == 1 && place.owns_anchor && old.is_some();
+    let mut anchor = *page.bases.anchor;
+    let mut row = PackedRow::new();
+    if let Some(new) = versions.first() {
+        anchor = if is_only_row { Anchor::of(new) } else { anchor };
+        if !row.pack_inline(Bases { anchor: &anchor, ..page.bases }, change, new) {
+            return add_processes(record, place, change, see);
+        }
+    }
+    let cell = row.pieces();
+    let splice = Splice::new(&page, found, length_of(&cell));
+    splice.check(place, change, found)?;
+    if let (Some(old), Some(see)) = (old, see) {
+        let goes_on = match old.is_increments() || old.is_derived() {
+            true => see(Old::Rows(&{ old })),
+            false => old.with_entry(
+                #[inline(always)]
+                |version| see(Old::Version(version)),
+            ),
+        };
+        if !goes_on {
+            return Ok(());
+        }
+    }
+    splice.apply(record, place, change, cell);
+    if is_only_row && !versions.is_empty() {
+        record.set_anchor(anchor);
+    }
+    Ok(())
+}
+
+/// Does [`edit`] for any member, which was `found` in the page.
+#[inline(never)]
+fn edit_rows(
+    record: &mut Record,
+    place: &Placement,
+    change: &Change<'_>,
+    found: Found,
+    mut see: See<'_, '_>,
+) -> Result<(), Full> {
+    let bytes = &record.value()[place.bytes.clone()];
+    let page = Page::new(change.address.kind, record.anchor(), bytes);
+    let Some(cell) = cell_with(page.bases, found.map_or(&[], |rank| page.cell(rank)), change)
+    else {
+        return add_processes(record, place, change, see);
+    };
+    let splice = Splice::new(&page, found, cell.len());
+    splice.check(place, change, found)?;
+    if found.ok().zip(see.as_mut()).is_none_or(|(rank, see)| see(Old::Rows(&page.row(rank)))) {
+        splice.apply(record, place, change, [&cell, &[], &[], &[]]);
+    }
+    Ok(())
+}
+
+/// Returns the cell with the rows of `change`, and those of other records in the `old` cell. `None`
+/// if `bases` lack a process.
+#[inline(never)]
+fn cell_with(bases: Bases<'_>, old: &[u8], change: &Change<'_>) -> Option<Vec<u8>> {
+    let is_other = |row: &&[u8]| !RowRef::first_in(bases, row).is_of(change.address);
+    let others: Vec<_> = rows_in(old).filter(is_other).collect();
+    let are_several = others.len() + change.versions.len() > 1;
+    let mut cell = Vec::with_capacity(old.len() + 64);
+    cell.extend(are_several.then_some(SEVERAL));
+    others.iter().for_each(|row| append_row(&mut cell, &[row], are_several));
+    append_rows(&mut cell, bases, change, are_several).then_some(cell)
+}
+
+/// Does [`edit`] for a page without members.
+#[inline(never)]
+fn add_page(record: &mut Record, place: &Placement, change: &Change<'_>) -> Result<(), Full> {
+    if change.versions.is_empty() {
+        return Ok(());
+    }
+    let anchor = *record.anchor();
+    change.with_page(&anchor, |page| {
+        if length_of(page) > place.limit && !place.is_leaf {
+            return Err(Full(Err(0)));
+        }
+        replace_page(record, place, page);
+        Ok(())
+    })
+}
+
+/// Does [`edit`] for rows that name a process which the page does not list.
+#[cold]
+fn add_processes(
+    record: &mut Record,
+    place: &Placement,
+    change: &Change<'_>,
+    mut see: See<'_, '_>,
+) -> Result<(), Full> {
+    let bytes = &record.value()[place.bytes.clone()];
+    let page = Page::new(change.address.kind, record.anchor(), bytes);
+    let mut builder = Builder::like(&page);
+    builder.admit(change);
+    builder.extend(&page, 0..page.len);
+    let mut copy = builder.into_leaf();
+    let within = Placement { bytes: 0..copy.value().len(), owns_anchor: false, ..place.clone() };
+    let mut is_accepted = true;
+    let ask = &mut |old: Old<'_>| {
+        is_accepted = see.as_mut().is_none_or(|see| see(old));
+        is_accepted
+    };
+    edit(&mut copy, &within, change, Some(ask))?;
+    if is_accepted {
+        replace_page(record, place, &[copy.value()]);
+    }
+    Ok(())
+}
+
+/// Replaces all bytes of the page.
+#[inline(never)]
+fn replace_page(record: &mut Record, place: &Placement, page: &[&[u8]]) {
+    let Range { start, end } = place.bytes;
+    let old_length = record.value().len();
+    let new_end = start + length_of(page);
+    let length = old_length - end + new_end;
+    let value = record.resize(length.max(old_length), place.step);
+    value.copy_within(end..old_length, new_end);
+    page.iter().fold(&mut value[start..], |room, piece| write(room, piece));
+    record.resize(length, place.step);
+}
+
+/// Writes `piece` to the start of `room`, and returns the rest.
+#[inline(always)]
+fn write<'r>(room: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
+    let (place, rest) = room.split_at_mut(piece.len());
+    match piece {
+        [] => {}
+        [only] => place[0] = *only,
+        _ => place.copy_from_slice(piece),
+    }
+    rest
+}
+
+/// The replacement, insertion or removal of one cell. Offsets count from the start of the page.
+#[derive(Clone, Copy)]
+struct Splice {
+    rank: usize,
+    /// The bounds of the old cell. For a new member, both are the start of its cell.
+    start: usize,
+    old_end: usize,
+    /// The change of the cell's length.
+    cell_growth: isize,
+    /// The change of the number of members: -1, 0 or 1.
+    added: isize,
+    /// The number of members afterwards.
+    members: usize,
+    /// The old offset of the directory.
+    directory: usize,
+    has_tags: bool,
+}
+
+impl Splice {
+    /// Prepares a cell of `length` bytes for the member that was `found`. 0 removes the member.
+    #[inline(always)]
+    fn new(page: &Page<'_>, found: Found, length: usize) -> Splice {
+        let rank = found.unwrap_or_else(|rank| rank);
+        let start = page.start_of(rank);
+        let old_end = if found.is_ok() { page.end_of(rank) } else { start };
+        let added = isize::from(length > 0) - isize::from(found.is_ok());
+        Splice {
+            rank,
+            cell_growth: length.cast_signed() - (old_end - start).cast_signed(),
+            start,
+            old_end,
+            added,
+            members: page.len.wrapping_add_signed(added),
+            directory: page.cells.len(),
+            has_tags: page.bases.kind.is_hashed(),
+        }
+    }
+
+    /// The change of the page's length, if members remain.
+    #[inline(always)]
+    fn growth(&self) -> isize {
+        self.cell_growth + self.added * (2 + isize::from(self.has_tags))
+    }
+
+    /// Fails if the page would become too long. A removal always succeeds.
+    #[inline(always)]
+    fn check(&self, place: &Placement, change: &Change<'_>, found: Found) -> Result<(), Full> {
+        let length = (place.bytes.end - place.bytes.start).wrapping_add_signed(self.growth());
+        let is_limited = || !change.versions.is_empty() && (self.members > 1 || !place.is_leaf);
+        if length > place.limit && is_limited() { Err(Full(found)) } else { Ok(()) }
+    }
+
+    #[inline(always)]
+    fn apply(self, record: &mut Record, place: &Placement, change: &Change<'_>, cell: [&[u8]; 4]) {
+        if self.members == 0 {
+            return replace_page(record, place, &[]);
+        }
+        if self.cell_growth != 0 {
+            Splice::resize(&{ self }, record, place, change.address.spot.tag());
+        }
+        let page = &mut record.value_mut(place.step)[place.bytes.start..];
+        let header = header_of(page) & !MEMBERS | self.members as u16 | change.header_flags();
+        page[..HEADER].copy_from_slice(&header.to_le_bytes());
+        let [first, second, third, fourth] = cell;
+        write(write(write(write(&mut page[self.start..], first), second), third), fourth);
+    }
+
+    /// Gives the cell its new length. `tag` is that of a new member.
+    #[inline(never)]
+    fn resize(&self, record: &mut Record, place: &Placement, tag: u8) {
+        let is_at_end = self.rank == 0 || self.rank + 1 >= self.members;
+        let step = if is_at_end { place.step_at_ends } else { place.step };
+        let old_length = record.value().len();
+        let length = old_length.wrapping_add_signed(self.growth());
+        let page = &mut record.resize(length.max(old_length), step)[place.bytes.start..];
+        self.make_room(page, old_length - place.bytes.start, tag);
+        if length < old_length {
+            record.resize(length, step);
+        }
+    }
+
+    /// Moves the bytes between the old cell and `page_end`, and updates the directory.
+    #[inline(always)]
+    fn make_room(&self, page: &mut [u8], page_end: usize, tag: u8) {
+        let Splice { rank, cell_growth, added, members, directory, .. } = *self;
+        let old_members = members.wrapping_add_signed(-added);
+        // The last member has no end in the directory. It gains or loses that of its predecessor.
+        let end_at = directory + 2 * rank.min(members.max(old_members).saturating_sub(2));
+        let tag_at = directory + 2 * (old_members - 1) + rank;
+        let removed = usize::from(added < 0);
+        let mut shift = |bytes: Range<usize>, by: isize| {
+            if !bytes.is_empty() {
+                page.copy_within(bytes.clone(), bytes.start.wrapping_add_signed(by));
+            }
+        };
+        let cells = self.old_end..end_at;
+        let ends = end_at + 2 * removed..if self.has_tags { tag_at } else { page_end };
+        let tags = ends.end + removed..page_end;
+        // In these orders no bytes are overwritten before they have moved.
+        if added == 0 {
+            shift(self.old_end..page_end, cell_growth);
+        } else if added > 0 {
+            shift(tags, cell_growth + 3);
+            shift(ends, cell_growth + 2);
+            shift(cells, cell_growth);
+            let moved = |offset: usize| offset.wrapping_add_signed(cell_growth);
+            page[moved(end_at)..][..2].copy_from_slice(&(self.start as u16).to_le_bytes());
+            if self.has_tags {
+                page[moved(tag_at) + 2] = tag;
+            }
+        } else {
+            shift(cells, cell_growth);
+            shift(ends, cell_growth - 2);
+            shift(tags, cell_growth - 3);
+        }
+        let ends = &mut page[directory.wrapping_add_signed(cell_growth)..][..2 * (members - 1)];
+        for end in ends.as_chunks_mut().0.get_mut(rank..).unwrap_or_default() {
+            *end = u16::from_le_bytes(*end).wrapping_add(cell_growth as u16).to_le_bytes();
+        }
+    }
+}
