@@ -156,16 +156,18 @@ pub fn as_integer(text: &[u8]) -> Option<i64> {
 /// If the bytes end within the number.
 #[inline(always)]
 pub fn take_number(bytes: &mut &[u8]) -> u64 {
-    if let [small @ ..0x80, rest @ ..] = *bytes {
-        *bytes = rest;
-        return u64::from(*small);
-    }
-    let (number, rest) = split_long_number(bytes);
+    let bits = |byte: &u8, shift: u32| u64::from(byte & 0x7f) << shift;
+    let (number, rest) = match *bytes {
+        [a @ ..0x80, rest @ ..] => (u64::from(*a), rest),
+        [a, b @ ..0x80, rest @ ..] => (bits(a, 0) | u64::from(*b) << 7, rest),
+        [a, b, c @ ..0x80, rest @ ..] => (bits(a, 0) | bits(b, 7) | u64::from(*c) << 14, rest),
+        long => split_long_number(long),
+    };
     *bytes = rest;
     number
 }
 
-#[inline]
+#[inline(never)]
 fn split_long_number(mut bytes: &[u8]) -> (u64, &[u8]) {
     let mut number = 0;
     let mut shift = 0;

@@ -307,8 +307,18 @@ impl Child {
 }
 
 /// Index of the child whose range contains `spot`.
-#[inline(never)]
+#[inline(always)]
 fn child_of(children: &[Child], spot: &Spot<'_>) -> usize {
+    if spot.order == 0 {
+        return child_by_name(children, spot);
+    }
+    // Names matter only if a bound has the order of the spot.
+    let at = children[1..].partition_point(|child| child.low.order <= spot.order);
+    if children[at].low.order == spot.order { child_by_name(children, spot) } else { at }
+}
+
+#[inline(never)]
+fn child_by_name(children: &[Child], spot: &Spot<'_>) -> usize {
     // Invariant: the child `low` admits the spot, and those from `high` on do not.
     let mut low = 0;
     let mut high = children.len();

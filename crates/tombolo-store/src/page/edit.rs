@@ -1,9 +1,13 @@
 //! Changing one record in a page, where the page lies.
 //!
 //! A write should cost the bytes of its row, and not those of its page. Suppose that `HSET h f 2`
-//! overwrites a field. [`edit`] finds the cell of `f`, packs the new row, and stores it over the
-//! old one. If its length differs, the bytes behind it move, and the later ends in the directory
-//! change by the difference. A new member also gets an end and a tag. No other row is read.
+//! overwrites a field. [`edit`] finds the cell of `f`, and stores the new version and value over
+//! the old ones. If the length differs, the bytes behind them move, and the later ends in the
+//! directory change by the difference. A new member also gets an end and a tag. No other row is
+//! read.
+//!
+//! [`edit_as`] handles the usual cases: it inserts a member, removes one, or overwrites the end of
+//! a row that has no further flags. [`edit_rows`] can replace any member.
 //!
 //! The page lies in the value of a record, which has some free space behind it. So most edits
 //! allocate nothing ([`Record::resize`]).
@@ -11,7 +15,7 @@
 //! Invariant: an edit that fails has changed nothing.
 
 use super::build::{append_row, append_rows};
-use super::pack::{PackedRow, length_of};
+use super::pack::{PackedRow, is_usual, length_of, packed_value, put_version};
 use super::row::{SEVERAL, rows_in};
 use super::search::Found;
 use super::{Anchor, Bases, Builder, Change, HEADER, Kind, MEMBERS, Page, RowRef, header_of};
@@ -67,7 +71,7 @@ pub(crate) fn edit(
     )
 }
 
-/// Does [`edit`] for the usual case: a member has one row at most, before and after.
+/// Does [`edit`], and leaves all but the usual cases to [`edit_rows`].
 #[inline(always)]
 fn edit_as(
     kind: Kind,
@@ -81,45 +85,76 @@ fn edit_as(
     if page.len == 0 {
         return add_page(record, place, change);
     }
-    let found = page.find(address.spot, !versions.is_empty());
-    let old = match found {
-        Ok(rank) => Some(page.row(rank)),
-        Err(_) if versions.is_empty() => return Ok(()),
-        Err(_) => None,
-    };
-    if versions.len() > 1 || old.is_some_and(|row| !row.is_alone() || !row.is_of(address)) {
-        return edit_rows(record, place, change, found, see);
-    }
-    // A counter has one row, which stays short as its own anchor.
-    let is_only_row = page.len == 1 && place.owns_anchor && old.is_some();
-    let mut anchor = *page.bases.anchor;
-    let mut row = PackedRow::new();
-    if let Some(new) = versions.first() {
-        anchor = if is_only_row { Anchor::of(new) } else { anchor };
-        if !row.pack_inline(Bases { anchor: &anchor, ..page.bases }, change, new) {
-            return add_processes(record, place, change, see);
-        }
-    }
-    let cell = row.pieces();
-    let splice = Splice::new(&page, found, length_of(&cell));
-    splice.check(place, change, found)?;
-    if let (Some(old), Some(see)) = (old, see) {
-        let goes_on = match old.is_increments() || old.is_derived() {
-            true => see(Old::Rows(&{ old })),
-            false => old.with_entry(
-                #[inline(always)]
-                |version| see(Old::Version(version)),
-            ),
-        };
-        if !goes_on {
+    let rank = match (page.find(address.spot, !versions.is_empty()), versions) {
+        (Ok(rank), [] | [_]) => rank,
+        (Err(_), []) => return Ok(()),
+        (Err(rank), [new]) => {
+            let mut row = PackedRow::new();
+            if !row.pack_inline(page.bases, change, new) {
+                return add_processes(record, place, change, see);
+            }
+            let splice = Splice::new(&page, Err(rank), row.len());
+            splice.check(place, change, Err(rank))?;
+            splice.apply(record, place, change, row.pieces());
             return Ok(());
         }
-    }
-    splice.apply(record, place, change, cell);
-    if is_only_row && !versions.is_empty() {
-        record.set_anchor(anchor);
+        (found, _) => return edit_rows(record, place, change, found, see),
+    };
+    let removal = Splice::new(&page, Ok(rank), 0);
+    let old = RowRef::first_in(page.bases, &page.cells[removal.start..removal.old_end]);
+    let Some(ending) = old.usual_ending().filter(
+        #[inline(always)]
+        |_| old.is_of(address),
+    ) else {
+        return edit_rows(record, place, change, Ok(rank), see);
+    };
+    let Some(new) = versions.first() else {
+        if show(old, see) {
+            removal.apply(record, place, change, [&[]; 4]);
+        }
+        return Ok(());
+    };
+    // A counter has one row, which stays short as its own anchor.
+    let is_only_row = page.len == 1 && place.owns_anchor;
+    let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
+    let value = match new.value {
+        Some(value) if kind != Kind::Index && is_usual(page.bases.anchor.origin, change, new) => {
+            packed_value(Bases { anchor: &anchor, ..page.bases }, address, value, old.sum_base())
+        }
+        _ => None,
+    };
+    let Some(value) = &value else { return edit_rows(record, place, change, Ok(rank), see) };
+    // The beginning of the row and its name stay as they are.
+    let at = removal.old_end - ending;
+    let mut version = [0; 24];
+    let version_length = put_version(&mut version, 0, anchor, new);
+    let cell_growth = (version_length + value.len()).cast_signed() - ending.cast_signed();
+    let splice = Splice { cell_growth, added: 0, members: page.len, ..removal };
+    splice.check(place, change, Ok(rank))?;
+    if show(old, see) {
+        write(
+            write(&mut splice.prepare(record, place, 0)[at..], &version[..version_length]),
+            value,
+        );
+        if is_only_row {
+            record.set_anchor(anchor);
+        }
     }
     Ok(())
+}
+
+/// Passes a member to `see` that is one row of the edited record. Returns false if that cancels the
+/// edit.
+#[inline(always)]
+fn show(old: RowRef<'_>, see: See<'_, '_>) -> bool {
+    let Some(see) = see else { return true };
+    match old.is_increments() || old.is_derived() {
+        true => see(Old::Rows(&{ old })),
+        false => old.with_entry(
+            #[inline(always)]
+            |version| see(Old::Version(version)),
+        ),
+    }
 }
 
 /// Does [`edit`] for any member, which was `found` in the page.
@@ -129,18 +164,34 @@ fn edit_rows(
     place: &Placement,
     change: &Change<'_>,
     found: Found,
-    mut see: See<'_, '_>,
+    see: See<'_, '_>,
 ) -> Result<(), Full> {
     let bytes = &record.value()[place.bytes.clone()];
     let page = Page::new(change.address.kind, record.anchor(), bytes);
-    let Some(cell) = cell_with(page.bases, found.map_or(&[], |rank| page.cell(rank)), change)
-    else {
-        return add_processes(record, place, change, see);
+    let old = found.ok().map(|rank| page.row(rank));
+    let is_only_record =
+        old.as_ref().is_some_and(|old| old.is_alone() && old.is_of(change.address));
+    let mut row = PackedRow::new();
+    let several;
+    let cell = match change.versions {
+        [] if is_only_record => Some(row.pieces()),
+        [only] if is_only_record => row.pack(page.bases, change, only).then(|| row.pieces()),
+        _ => {
+            several = cell_with(page.bases, found.map_or(&[], |rank| page.cell(rank)), change);
+            several.as_ref().map(|cell| [cell, &[][..], &[], &[]])
+        }
     };
-    let splice = Splice::new(&page, found, cell.len());
+    let Some(cell) = cell else { return add_processes(record, place, change, see) };
+    let splice = Splice::new(&page, found, length_of(&cell));
     splice.check(place, change, found)?;
-    if found.ok().zip(see.as_mut()).is_none_or(|(rank, see)| see(Old::Rows(&page.row(rank)))) {
-        splice.apply(record, place, change, [&cell, &[], &[], &[]]);
+    // A lone row of another record is no version of this one.
+    let goes_on = match (old, see) {
+        (Some(old), see) if is_only_record => show(old, see),
+        (Some(old), Some(see)) => see(Old::Rows(&old)),
+        _ => true,
+    };
+    if goes_on {
+        splice.apply(record, place, change, cell);
     }
     Ok(())
 }
@@ -283,17 +334,23 @@ impl Splice {
         if self.members == 0 {
             return replace_page(record, place, &[]);
         }
-        if self.cell_growth != 0 {
-            Splice::resize(&{ self }, record, place, change.address.spot.tag());
-        }
-        let page = &mut record.value_mut(place.step)[place.bytes.start..];
+        let page = self.prepare(record, place, change.address.spot.tag());
         let header = header_of(page) & !MEMBERS | self.members as u16 | change.header_flags();
         page[..HEADER].copy_from_slice(&header.to_le_bytes());
         let [first, second, third, fourth] = cell;
         write(write(write(write(&mut page[self.start..], first), second), third), fourth);
     }
 
-    /// Gives the cell its new length. `tag` is that of a new member.
+    /// Gives the cell its new length. Returns the record's value from the start of the page on.
+    /// `tag` is that of a new member.
+    #[inline(always)]
+    fn prepare<'r>(self, record: &'r mut Record, place: &Placement, tag: u8) -> &'r mut [u8] {
+        if self.cell_growth != 0 {
+            Splice::resize(&{ self }, record, place, tag);
+        }
+        &mut record.value_mut(place.step)[place.bytes.start..]
+    }
+
     #[inline(never)]
     fn resize(&self, record: &mut Record, place: &Placement, tag: u8) {
         let is_at_end = self.rank == 0 || self.rank + 1 >= self.members;

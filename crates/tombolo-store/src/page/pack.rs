@@ -113,7 +113,10 @@ impl<'a> Change<'a> {
     /// The flags that the header of a page with these versions must have.
     #[inline(always)]
     pub(super) fn header_flags(&self) -> u16 {
-        let expires = self.versions.iter().any(|version| version.expires.is_some());
+        let expires = match self.versions {
+            [only] => only.expires.is_some(),
+            all => all.iter().any(|version| version.expires.is_some()),
+        };
         let increments = if self.address.is_increments { MAY_HAVE_INCREMENTS } else { 0 };
         if expires { increments | MAY_EXPIRE } else { increments }
     }
@@ -136,7 +139,7 @@ impl<'a> Change<'a> {
             let numbers = &numbers[..self.address.kind.base_length()];
             let mut row = PackedRow::new();
             row.pack(Bases { kind: self.address.kind, anchor, numbers }, self, version);
-            length_of(&row.pieces()) + size_of::<u16>()
+            row.len() + size_of::<u16>()
         };
         self.versions.iter().map(length).sum()
     }
@@ -188,6 +191,11 @@ impl<'a> PackedRow<'a> {
         PackedRow { numbers: [0; NUMBERS_LENGTH], name_at: 0, end: 0, name: &[], value }
     }
 
+    #[inline(always)]
+    pub(super) fn len(&self) -> usize {
+        self.end + self.name.len() + self.value.len()
+    }
+
     /// The bytes of the row.
     #[inline(always)]
     pub(super) fn pieces(&self) -> [&[u8]; 4] {
@@ -220,13 +228,17 @@ impl<'a> PackedRow<'a> {
         let tail = address.tail.filter(|_| matches!(bases.kind, Kind::Of(Hash | SortedSet)));
         let numbers = numbers_in(bases.kind, address.spot.name, anchor.origin).or(tail);
         let [_, writer, last] = numbers.unwrap_or([0, anchor.origin.0, 0]);
-        let mut flags = self.pack_value(bases, address, version.value, last);
-        let is_usual = matches!(
-            version,
-            EntryRef { mark: Mark { epoch: 0, outcome: false, owner: None, original: None }, .. }
-        ) && version.expires.is_none()
-            && [writer, version.dot.origin.0] == [anchor.origin.0; 2]
-            && !change.is_derived
+        let mut flags = 0;
+        match version.value.map(|value| (value, packed_value(bases, address, value, last))) {
+            Some((_, Some(packed))) => self.value = packed,
+            Some((value, None)) => {
+                self.value = value.into();
+                flags = VERBATIM;
+            }
+            None => flags = TOMBSTONE,
+        }
+        let is_usual = is_usual(anchor.origin, change, version)
+            && writer == anchor.origin.0
             && (!address.is_increments || tail.is_some());
         if !is_usual {
             flags |= unusual_flags(anchor.origin, change, version, writer);
@@ -234,33 +246,9 @@ impl<'a> PackedRow<'a> {
         self.pack_name(bases, address.spot, numbers, flags);
         let is_complete = flags & MARKS == 0 || self.push_marks(bases, version, writer, flags);
         if bases.kind != Kind::Index {
-            self.push_version(anchor, version);
+            self.end = put_version(&mut self.numbers, self.end, anchor, version);
         }
         is_complete
-    }
-
-    /// Sets the value, and returns its flags. The versions of a counter shard are near `last`.
-    #[inline(always)]
-    fn pack_value(
-        &mut self,
-        bases: Bases<'_>,
-        address: &Address<'_>,
-        value: Option<&'a [u8]>,
-        last: u64,
-    ) -> u32 {
-        let Some(value) = value else { return TOMBSTONE };
-        let packed = match (bases.kind, value) {
-            _ if holds_sums(bases.kind, address) => Sum::pack(value, last),
-            (Kind::Lifetime, _) => Lifetime::pack(value, bases.anchor.millis()),
-            (Kind::Of(Set), [0]) => return 0,
-            (Kind::Of(Set), []) => None,
-            (Kind::Of(SortedSet), _) => numbers_of(value)
-                .map(|[bits]| value[..8 - bits.trailing_zeros() as usize / 8].into()),
-            _ => Some(value.into()),
-        };
-        let flags = if packed.is_some() { 0 } else { VERBATIM };
-        self.value = packed.unwrap_or(value.into());
-        flags
     }
 
     /// Writes the first byte, the further flags, the name and the numbers.
@@ -365,26 +353,67 @@ impl<'a> PackedRow<'a> {
     }
 
     #[inline(always)]
-    fn push_version(&mut self, anchor: Anchor, EntryRef { dot, stamp, .. }: &EntryRef<'_>) {
-        let writes = dot.seq.wrapping_sub(anchor.seq);
-        if writes <= 0xffff && writes == stamp.0.wrapping_sub(anchor.stamp.0) {
-            return self.push(writes << 1 | 1);
-        }
-        self.push(distance(stamp.millis().0, anchor.millis().0) << 1);
-        self.push(stamp.0 & 0xffff);
-        self.push(distance(dot.seq, anchor.seq));
+    fn push(&mut self, number: u64) {
+        self.end = put_number(&mut self.numbers, self.end, number);
     }
+}
 
-    /// Appends a number, as [`Bytes::push_number`] does.
-    #[inline(always)]
-    fn push(&mut self, mut number: u64) {
-        let mut end = self.end;
-        while number >= 0x80 {
-            self.numbers[end] = number as u8 | 0x80;
-            end += 1;
-            number >>= 7;
+/// Returns true if `version` needs no flag for its marks, beside an anchor with this `origin`.
+#[inline(always)]
+pub(super) fn is_usual(origin: Incarnation, change: &Change<'_>, version: &EntryRef<'_>) -> bool {
+    matches!(version.mark, Mark { epoch: 0, outcome: false, owner: None, original: None })
+        && version.expires.is_none()
+        && version.dot.origin == origin
+        && !change.is_derived
+}
+
+/// Returns the usual form of a value of the record at `address`, if the value has one. The versions
+/// of a counter shard are `near` that number.
+#[inline(always)]
+pub(super) fn packed_value<'v>(
+    bases: Bases<'_>,
+    address: &Address<'_>,
+    value: &'v [u8],
+    near: u64,
+) -> Option<Bytes<'v>> {
+    match (bases.kind, value) {
+        _ if holds_sums(bases.kind, address) => Sum::pack(value, near),
+        (Kind::Lifetime, _) => Lifetime::pack(value, bases.anchor.millis()),
+        (Kind::Of(Set), [0]) => Some(Bytes::default()),
+        (Kind::Of(Set), []) => None,
+        (Kind::Of(SortedSet), _) => {
+            numbers_of(value).map(|[bits]| value[..8 - bits.trailing_zeros() as usize / 8].into())
         }
-        self.numbers[end] = number as u8;
-        self.end = end + 1;
+        _ => Some(value.into()),
     }
+}
+
+/// Writes the dot and the timestamp of `version` at the offset `at`, and returns their end. They
+/// take up to 21 bytes.
+#[inline(always)]
+pub(super) fn put_version<const N: usize>(
+    bytes: &mut [u8; N],
+    mut at: usize,
+    anchor: Anchor,
+    EntryRef { dot, stamp, .. }: &EntryRef<'_>,
+) -> usize {
+    let writes = dot.seq.wrapping_sub(anchor.seq);
+    if writes <= 0xffff && writes == stamp.0.wrapping_sub(anchor.stamp.0) {
+        return put_number(bytes, at, writes << 1 | 1);
+    }
+    at = put_number(bytes, at, distance(stamp.millis().0, anchor.millis().0) << 1);
+    at = put_number(bytes, at, stamp.0 & 0xffff);
+    put_number(bytes, at, distance(dot.seq, anchor.seq))
+}
+
+/// Writes a number at the offset `at`, as [`Bytes::push_number`] does, and returns its end.
+#[inline(always)]
+fn put_number<const N: usize>(bytes: &mut [u8; N], mut at: usize, mut number: u64) -> usize {
+    while number >= 0x80 {
+        bytes[at] = number as u8 | 0x80;
+        at += 1;
+        number >>= 7;
+    }
+    bytes[at] = number as u8;
+    at + 1
 }

@@ -68,49 +68,8 @@ const SHARED: u32 = 1 << 13;
 /// The bit by which the numbers of a list's places differ from signed numbers.
 pub(super) const SIGN: u64 = 1 << 63;
 
-/// The beginning of a row, up to its name.
-#[derive(Clone, Copy)]
-struct Opening<'a> {
-    flags: u32,
-    /// The length of the name. If the whole name consists of numbers, the smaller of them.
-    length: u64,
-    /// The rest of the row.
-    rest: &'a [u8],
-    /// The later rows of the cell, each behind its length.
-    later: &'a [u8],
-}
-
-impl<'a> Opening<'a> {
-    /// Reads only the first byte of `row`.
-    #[inline(always)]
-    fn usual(row: &'a [u8]) -> Opening<'a> {
-        let flags = if row[0] & HAS_NUMBERS == 0 { 0 } else { NUMBERS };
-        Opening { flags, length: (row[0] & SEVERAL).into(), rest: &row[1..], later: &[] }
-    }
-
-    #[inline(never)]
-    fn any(cell: &'a [u8]) -> Opening<'a> {
-        if let [SEVERAL, rows @ ..] = cell {
-            return Opening::among(rows);
-        }
-        let mut opening = Opening::usual(cell);
-        if cell[0] & HAS_FLAGS != 0 {
-            opening.flags |= take_number(&mut opening.rest) as u32;
-        }
-        if opening.length == u64::from(LONG) {
-            opening.length = take_number(&mut opening.rest);
-        }
-        opening
-    }
-
-    /// Reads the first of several `rows`.
-    fn among(mut rows: &'a [u8]) -> Opening<'a> {
-        let opening = Opening::any(take_row(&mut rows));
-        Opening { flags: opening.flags | SHARED, later: rows, ..opening }
-    }
-}
-
 /// Takes a row that lies behind its length.
+#[inline(always)]
 fn take_row<'a>(rows: &mut &'a [u8]) -> &'a [u8] {
     let length = take_number(rows) as usize;
     rows.split_off(..length).expect("a row lies within its cell")
@@ -154,18 +113,33 @@ impl<'a> RowRef<'a> {
     /// The first row in `cell`.
     #[inline(always)]
     pub(super) fn first_in(bases: Bases<'a>, cell: &'a [u8]) -> RowRef<'a> {
-        let mut opening = Opening::usual(cell);
-        if cell[0] & !HAS_NUMBERS >= LONG {
-            // Copied by field, so that the usual opening can stay in registers.
-            let Opening { flags, length, rest, later } = Opening::any(cell);
-            opening = Opening { flags, length, rest, later };
-        }
-        RowRef::new(bases, opening)
+        RowRef::new(bases, cell[0], &cell[1..])
     }
 
+    /// Reads the row that begins with the byte `first`, or the first of [`SEVERAL`].
     #[inline(always)]
-    fn new(bases: Bases<'a>, opening: Opening<'a>) -> RowRef<'a> {
-        let Opening { mut flags, length, mut rest, later } = opening;
+    fn new(bases: Bases<'a>, mut first: u8, mut rest: &'a [u8]) -> RowRef<'a> {
+        let mut flags = 0;
+        let mut later = &[][..];
+        // If the whole name consists of numbers, this is the smaller of them.
+        let mut length = u64::from(first & SEVERAL);
+        if first & !HAS_NUMBERS >= LONG {
+            if first == SEVERAL {
+                let row = take_row(&mut rest);
+                later = rest;
+                first = row[0];
+                rest = &row[1..];
+                flags = SHARED;
+            }
+            if first & HAS_FLAGS != 0 {
+                flags |= take_number(&mut rest) as u32;
+            }
+            length = match first & SEVERAL {
+                LONG => take_number(&mut rest),
+                short => short.into(),
+            };
+        }
+        flags |= if first & HAS_NUMBERS == 0 { 0 } else { NUMBERS };
         let has_numbers = flags & NUMBERS != 0;
         let mut name = &[][..];
         let mut smaller = length;
@@ -197,7 +171,7 @@ impl<'a> RowRef<'a> {
 
     #[inline(never)]
     fn among(bases: Bases<'a>, rows: &'a [u8]) -> RowRef<'a> {
-        RowRef::new(bases, Opening::among(rows))
+        RowRef::new(bases, SEVERAL, rows)
     }
 
     /// This row, and the further ones of its member.
@@ -225,6 +199,20 @@ impl<'a> RowRef<'a> {
     #[inline(always)]
     pub(crate) fn is_alone(&self) -> bool {
         !self.is(SHARED)
+    }
+
+    /// Returns the length of the version and the value, if the row is all that its member has, and
+    /// has no further flags.
+    #[inline(always)]
+    pub(super) fn usual_ending(&self) -> Option<usize> {
+        let implied = if self.is(NUMBERS) { NUMBERS | INCREMENTS } else { 0 };
+        (self.flags & !implied == 0).then_some(self.rest.len())
+    }
+
+    /// The number to which the versions of a counter shard are near.
+    #[inline(always)]
+    pub(super) fn sum_base(&self) -> u64 {
+        self.numbers[1]
     }
 
     #[inline]
@@ -365,7 +353,7 @@ impl<'a> RowRef<'a> {
                 let bits = payload.iter().rfold(0, |bits, byte| bits >> 8 | u64::from(*byte) << 56);
                 Bytes::with_numbers(&[], [bits])
             }
-            _ => Sum::unpack(payload, self.numbers[1]),
+            _ => Sum::unpack(payload, self.sum_base()),
         })
     }
 

@@ -6,7 +6,8 @@
 //!   those first.
 
 use super::pack::numbers_in;
-use super::{Kind, Page, RowRef, Spot};
+use super::row::LONG;
+use super::{Bases, Kind, Page, RowRef, Spot};
 use crate::fetch::{LINE, fetch};
 use std::cmp::Ordering;
 
@@ -47,15 +48,21 @@ impl<'a> Page<'a> {
         let mut rank = 0;
         loop {
             rank += position_of(spot.tag(), &self.tags[rank..])?;
-            if self.row(rank).with_text(
-                #[inline(always)]
-                |name| name == spot.name,
-            ) {
+            let has_name = match self.cell(rank) {
+                [length @ ..LONG, rest @ ..] => rest[..usize::from(*length)] == *spot.name,
+                cell => has_name(self.bases, cell, spot.name),
+            };
+            if has_name {
                 return Some(rank);
             }
             rank += 1;
         }
     }
+}
+
+#[inline(never)]
+fn has_name(bases: Bases<'_>, cell: &[u8], name: &[u8]) -> bool {
+    RowRef::first_in(bases, cell).with_text(|text| text == name)
 }
 
 #[inline(never)]
@@ -116,17 +123,26 @@ fn prefetch(bytes: &[u8]) {
 #[inline(always)]
 fn position_of(tag: u8, tags: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 0xff;
-    // The compiler compares each block in a few instructions.
-    let lacks = |block: &&[u8; 32]| !block.iter().fold(false, |has, it| has | (*it == tag));
-    let passed = 32 * tags.as_chunks().0.iter().take_while(lacks).count();
-    let (words, rest) = tags[passed..].as_chunks::<8>();
-    for (at, word) in words.iter().enumerate() {
+    let mut rest = tags;
+    // The compiler compares such a block in a few instructions.
+    while let Some((block, later)) = rest.split_first_chunk::<32>() {
+        let mut has = false;
+        for other in block {
+            has |= *other == tag;
+        }
+        if has {
+            break;
+        }
+        rest = later;
+    }
+    while let Some((word, later)) = rest.split_first_chunk() {
         // The lowest byte of `different` that is 0 is the lowest one with a bit in `equal`.
         let different = u64::from_le_bytes(*word) ^ (ONES * u64::from(tag));
         let equal = different.wrapping_sub(ONES) & !different & ONES << 7;
         if equal != 0 {
-            return Some(passed + 8 * at + equal.trailing_zeros() as usize / 8);
+            return Some(tags.len() - rest.len() + equal.trailing_zeros() as usize / 8);
         }
+        rest = later;
     }
-    Some(passed + 8 * words.len() + rest.iter().position(|it| *it == tag)?)
+    Some(tags.len() - rest.len() + rest.iter().position(|it| *it == tag)?)
 }
