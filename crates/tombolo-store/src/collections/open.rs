@@ -87,7 +87,10 @@ impl OpenCollection {
         if !std::mem::replace(&mut self.is_settled, true) {
             collection.settle(now);
         }
-        Some(&*collection).filter(|view| !view.is_bare())
+        let has_rows = |(record, large): (&Record, Option<_>)| {
+            large.is_some() || !Small::of(record).is_empty()
+        };
+        Some(&*collection).filter(|it| it.of().is_some() || !it.is_bare() && has_rows(it.parts()))
     }
 
     #[inline]
