@@ -21,9 +21,9 @@
 //! wait for its own commit there.
 
 use crate::changes::{CHANGE_OVERHEAD, Kind};
-use crate::encoding::{CollectionType, PartKey};
-use crate::open_keys::{KeyView, OpenKeys, Seek};
-use crate::records::{Collection, Member};
+use crate::encoding::PartKey;
+use crate::open_keys::{KeyView, OpenKeys};
+use crate::records::Collection;
 use crate::staged::Staged;
 use crate::table_writer::TableWriter;
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store};
@@ -38,13 +38,6 @@ const MAX_DIRECT_BYTES: usize = 1 << 20;
 trait DirectTable {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
-    fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
     fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done;
@@ -69,16 +62,6 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
 
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
         self.writer.table.store_mut().open_collection(key, now)
-    }
-
-    fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>> {
-        self.writer.table.store_mut().seek(key, now, of, target)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -171,19 +154,6 @@ impl<'a> Direct<'a> {
     pub(crate) fn collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
         self.has_opened = true;
         self.table.open_collection(key, now)
-    }
-
-    /// Does [`OpenKeys::seek`].
-    #[inline]
-    pub(crate) fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>> {
-        self.has_opened = true;
-        self.table.seek(key, now, of, target)
     }
 
     /// Notes that a client has read the string under `key`, for eviction.

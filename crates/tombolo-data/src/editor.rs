@@ -12,7 +12,6 @@ use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Sum, Total, as_i
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::meter::{LOOKUP, Meter, VISIT};
-use crate::open_keys::Seek;
 use crate::records::{Collection, Found, Member, ORDERED, Part};
 use crate::transaction::{Start, Transaction, unique_above};
 use tombolo_core::{Incarnation, Millis};
@@ -189,14 +188,15 @@ impl<'t, 'a> Editor<'t, 'a> {
     fn find<'e>(&'e mut self, name: &'e [u8]) -> Done<Option<Member<'e>>> {
         self.read_if(State::Stale)?;
         self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
-        self.seek(Seek::Name(name))
+        let (found, meter) = self.found();
+        charge_visit(found.and_then(|found| found.get(name)), meter)
     }
 
-    /// Returns a member, and charges for the visit.
+    /// Returns the member with this rank, and charges for the visit.
     #[inline(always)]
-    pub(crate) fn seek(&mut self, target: Seek<'_>) -> Done<Option<Member<'_>>> {
-        let (member, meter) = self.transaction.seek(self.key, self.of, target);
-        charge_visit(member, meter)
+    pub(crate) fn nth(&mut self, rank: usize) -> Done<Option<Member<'_>>> {
+        let (found, meter) = self.found();
+        charge_visit(found.and_then(|found| found.nth(rank)), meter)
     }
 
     /// Returns the number of members with all writes so far, including fields that have expired.
@@ -456,11 +456,12 @@ impl Increment {
     ) -> Option<Bytes<'c>> {
         let base = found.and_then(|found| {
             found.sums(name, &mut |stored| {
-                Sum::with_parsed_or_empty(
-                    stored.entry().value,
-                    #[inline(always)]
-                    |sum| self.add_sum(stored.key().name, sum, (writer, members), unique),
-                );
+                let name = stored.key().name;
+                let value = stored.entry().value.unwrap_or_default();
+                if self.add_first_integer(name, value, (writer, members), unique).is_none() {
+                    let sum = Sum::parse(value).unwrap_or_default();
+                    self.add_sum(name, sum, (writer, members), unique);
+                }
             })
         });
         if self.own.is_none() {
@@ -469,8 +470,28 @@ impl Increment {
         base
     }
 
-    /// Does [`Increment::add_to`] for the sum with this name.
+    /// Does [`Increment::add_sum`] in the usual case: the first sum is that of `writer`, and both
+    /// it and the increment are integers. Returns `None` in any other case.
     #[inline(always)]
+    fn add_first_integer(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        (writer, members): (Incarnation, u16),
+        unique: &mut u64,
+    ) -> Option<()> {
+        (self.before.is_none() && Sum::writer(name) == writer).then_some(())?;
+        let (version, before) = Sum::integer_in(value)?;
+        let after = before.checked_add(self.by.as_integer()?)?;
+        self.before = Some(before.into());
+        self.after = after.into();
+        let sum = Sum::of_integer(after, unique_above(unique, version), members);
+        self.own = Some((Bytes::copied(name), sum));
+        Some(())
+    }
+
+    /// Does [`Increment::add_to`] for the sum with this name.
+    #[inline(never)]
     fn add_sum(
         &mut self,
         name: &[u8],

@@ -85,7 +85,7 @@ pub use logged::{Entry, Misplaced, NewEntry, Position};
 pub use long_double::LongDouble;
 pub use members::{Members, MembersRef};
 pub use meter::{Allowance, Halt, Meter, Overseer};
-pub use open_keys::{KeyView, OpenKeys, Seek};
+pub use open_keys::{KeyView, OpenKeys};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use reads::Reads;
 pub use records::{BagSnapshot, Collection, Due, KeyClone, Member, PLACES, Part};

@@ -4,7 +4,6 @@ use crate::editor::Editor;
 use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::open_keys::Seek;
 use crate::records::Member;
 use crate::transaction::Transaction;
 
@@ -116,7 +115,7 @@ impl Editor<'_, '_> {
     fn outermost(&mut self, end: End) -> Done<(usize, Option<Member<'_>>)> {
         let len = self.count()?;
         let Some(last) = len.checked_sub(1) else { return Ok((0, None)) };
-        Ok((len, self.seek(Seek::Rank(if end == End::Left { 0 } else { last }))?))
+        Ok((len, self.nth(if end == End::Left { 0 } else { last })?))
     }
 
     /// Pushes elements onto a list. Returns its new length.

@@ -4,8 +4,7 @@
 //! must see its own edits, and must not wait for them. So it reads through [`OpenKeys`], which the
 //! store implements.
 
-use crate::encoding::CollectionType;
-use crate::records::{Collection, Member};
+use crate::records::Collection;
 use tombolo_core::{EntryRef, Millis, Store};
 
 /// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
@@ -17,38 +16,8 @@ pub trait OpenKeys: Store {
     /// Returns only the collection of [`OpenKeys::open`].
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
 
-    /// Returns a member of the collection under `key`, if that has the type `of`. The store keeps
-    /// the place, so that an edit of that member or beside it needs no second search.
-    fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>>;
-
     /// Notes that a client has read the string under `key`, for eviction.
     fn note_use_of_string(&mut self, key: &[u8]);
-}
-
-/// The member that a command reads before it writes.
-#[derive(Clone, Copy, Debug)]
-pub enum Seek<'a> {
-    /// The member with this name.
-    Name(&'a [u8]),
-    /// The member with this rank.
-    Rank(usize),
-}
-
-impl Seek<'_> {
-    /// Returns the member, without keeping its place.
-    #[inline]
-    pub fn find_in(self, collection: &dyn Collection) -> Option<Member<'_>> {
-        match self {
-            Seek::Name(name) => collection.get(name),
-            Seek::Rank(rank) => collection.nth(rank),
-        }
-    }
 }
 
 /// The content of a key that the writer has opened.

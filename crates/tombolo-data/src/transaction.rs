@@ -6,12 +6,11 @@
 use crate::bag::TransactionBag;
 use crate::changes::{ChangeList, Kind};
 use crate::direct::Direct;
-use crate::encoding::{CollectionType, PartKey, RESERVED};
+use crate::encoding::{PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, Meter, WRITE};
-use crate::open_keys::Seek;
 use crate::reads::Reads;
-use crate::records::{Collection, Found, Member, Records};
+use crate::records::{Collection, Found, Records};
 use crate::rules::Rules;
 use crate::staged::{ClonedKey, Staged};
 use crate::subject::Subject;
@@ -676,24 +675,6 @@ impl<'a> Transaction<'a> {
             records.clone_of(stored.as_deref())
         });
         Some((cloned, meter.as_ref()))
-    }
-
-    /// Returns a member of the collection under `key`, if that has the type `of`. Also returns the
-    /// meter. In a direct transaction, the next edit continues from the member's place.
-    #[inline(always)]
-    pub(crate) fn seek(
-        &mut self,
-        key: &[u8],
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> (Option<Member<'_>>, Option<&Meter>) {
-        if self.direct.is_none() {
-            let (found, meter) = self.open_staged_collection(key);
-            let found = found.filter(|found| found.of() == Some(of));
-            return (found.and_then(|found| target.find_in(found)), meter);
-        }
-        let Transaction { direct, start, meter, .. } = self;
-        (direct.as_mut().and_then(|direct| direct.seek(key, start.now, of, target)), meter.as_ref())
     }
 
     /// Calls `look` with the collection under `key`, with the transaction's own edits. Unlike

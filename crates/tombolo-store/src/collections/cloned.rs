@@ -33,7 +33,7 @@ impl ClonedCollection {
 impl KeyClone for ClonedCollection {
     fn collection(&mut self, now: Millis) -> Option<&dyn data::Collection> {
         if std::mem::replace(&mut self.now, now) != now {
-            self.open.drop_view();
+            self.open.forget_time();
         }
         self.open.view(now).map(|collection| collection as _)
     }
@@ -42,7 +42,7 @@ impl KeyClone for ClonedCollection {
         match (part.role, version) {
             (Role::Cleared, Some(_)) => self.open.drop_members(part.key),
             (Role::Cleared, None) => {}
-            _ => self.open.edit(part, None, &mut { Gone::ALL }, version, &mut Cleared::default()),
+            _ => self.open.edit(part, &mut { Gone::ALL }, version, &mut Cleared::default()),
         }
     }
 }

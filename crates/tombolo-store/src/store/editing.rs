@@ -22,8 +22,8 @@ use crate::collections;
 use crate::record::{Gone, Record, Takes};
 use std::mem;
 use tombolo_core::{BatchKind, EntryRef, KeyCursor, Millis, RecordKey};
-use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_data::{Collection, KeyView, Member, OpenKeys, Seek};
+use tombolo_data::encoding::PartKey;
+use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
 
@@ -46,19 +46,6 @@ impl OpenKeys for ConcurrentStore {
         assert!(self.batch.is_some(), "{IN_BATCH}");
         let number = self.open_number(key);
         self.open.keys[number].collection.view(now).map(|collection| collection as _)
-    }
-
-    #[inline(never)]
-    fn seek(
-        &mut self,
-        key: &[u8],
-        now: Millis,
-        of: CollectionType,
-        target: Seek<'_>,
-    ) -> Option<Member<'_>> {
-        assert!(self.batch.is_some(), "{IN_BATCH}");
-        let number = self.open_number(key);
-        self.open.keys[number].collection.view(now)?.seek(of, target, &mut self.open.cursor)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
@@ -248,9 +235,7 @@ impl ConcurrentStore {
             journal.iter_mut().for_each(|journal| journal.save_version(&old));
             takes(&old)
         };
-        let cursor = Some(&self.open.cursor);
-        collection.edit(part, cursor, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
-        self.open.cursor.clear();
+        collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
     }
 
     /// Follows an edit that may have given `record` its first value, or else taken its last one.

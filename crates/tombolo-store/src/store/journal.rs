@@ -67,7 +67,6 @@ impl Journal {
 
     /// Undoes all edits of the `open` keys but the first `savepoint`.
     pub(super) fn undo(&mut self, savepoint: usize, open: &mut OpenKeyList, cleared: &mut Cleared) {
-        open.cursor.clear();
         let Journal { edits, versions, bytes } = self;
         let mut small_keys = BTreeSet::new();
         for (number, undo) in edits.drain(savepoint..).rev() {
@@ -81,9 +80,9 @@ impl Journal {
                         EntryRef { value: value.map(|value| &bytes[value]), ..version }
                     });
                     let collection = &mut edited.collection;
-                    collection.edit(part, None, &mut { Gone::ALL }, restored.next(), cleared);
+                    collection.edit(part, &mut { Gone::ALL }, restored.next(), cleared);
                     for sibling in restored {
-                        collection.edit(part, None, &mut Gone::These(&[]), Some(sibling), cleared);
+                        collection.edit(part, &mut Gone::These(&[]), Some(sibling), cleared);
                     }
                     match bounds {
                         Some(bounds) => collection.restore(bounds),

@@ -7,7 +7,6 @@
 //! their readers wait until the commit.
 
 use crate::collections::OpenCollection;
-use crate::page::RowCursor;
 use crate::record::Record;
 use hashbrown::HashTable;
 use std::ops::Range;
@@ -36,10 +35,6 @@ pub(super) struct OpenKeyList {
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
-    /// The place of the last seek, unless it was cleared.
-    ///
-    /// Invariant: it lies in the collection of `current`, which was not edited since.
-    pub(super) cursor: RowCursor,
 }
 
 /// The content of a key, with the edits so far.
@@ -101,7 +96,6 @@ impl OpenKeyList {
     /// then. After `None`, the caller must [push](Self::push) the key.
     #[inline]
     pub(super) fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
-        self.cursor.clear();
         if self.keys.is_empty() {
             return None;
         }

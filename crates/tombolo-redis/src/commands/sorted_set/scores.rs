@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use tombolo_data::{Bytes, CollectionType::SortedSet, End, Member, MembersRef, Transaction};
+use tombolo_data::{Bytes, CollectionType::SortedSet, End, MembersRef, Transaction};
 
 use crate::{
     commands::{
@@ -270,21 +270,7 @@ fn pop(
     end: End,
     count: usize,
 ) -> Result<Vec<(Bytes<'static>, f64)>, Failure> {
-    let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
-    let popped: Vec<_> = at.read_members(key, SortedSet, |members| {
-        let length = members.len();
-        // Read from the end, so that the greatest comes first.
-        match (end, count.min(length)) {
-            (End::Left, 1) => members.nth(0).map(copy).into_iter().collect(),
-            (End::Right, 1) => members.nth(length - 1).map(copy).into_iter().collect(),
-            (End::Left, count) => members.range(0..count).map(copy).collect(),
-            (End::Right, count) => members.range_back(length - count..length).map(copy).collect(),
-        }
-    })?;
-    let mut set = at.sorted_set_mut(key)?;
-    for (name, _) in &popped {
-        set.remove(name)?;
-    }
+    let popped = at.pop_scored(key, end, count)?;
     if !popped.is_empty() {
         at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
     }
