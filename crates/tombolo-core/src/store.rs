@@ -64,9 +64,12 @@ impl Cursor {
     }
 }
 
-/// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes about
-/// half a millisecond.
-pub(crate) const MAX_SHORT_BATCH: usize = 256;
+/// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes one or
+/// two milliseconds.
+const MAX_SHORT_BATCH: usize = 1_024;
+
+/// Bytes of values up to which a batch is [short](BatchKind::Short).
+const MAX_SHORT_BATCH_BYTES: usize = 1 << 20;
 
 /// The way in which a store makes the changes of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,10 +83,20 @@ pub enum BatchKind {
 }
 
 impl BatchKind {
-    /// Returns the kind for a batch that changes this number of records, and never rolls back.
+    /// Returns the kind for a batch that never rolls back, and changes this number of `records`
+    /// with values of so many `bytes`.
     #[inline]
-    pub fn of(records: usize) -> BatchKind {
-        if records <= MAX_SHORT_BATCH { BatchKind::Short } else { BatchKind::Long }
+    pub fn of(records: usize, bytes: usize) -> BatchKind {
+        let is_short = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
+        if is_short { BatchKind::Short } else { BatchKind::Long }
+    }
+
+    /// Does [`BatchKind::of`] for a batch that writes these values. `None` is a delete.
+    pub(crate) fn of_values<'v>(values: impl Iterator<Item = Option<&'v [u8]>>) -> BatchKind {
+        let sizes = values.take(MAX_SHORT_BATCH + 1).map(|value| value.map_or(0, <[u8]>::len));
+        let (records, bytes) =
+            sizes.fold((0, 0), |(records, bytes), size| (records + 1, bytes + size));
+        BatchKind::of(records, bytes)
     }
 }
 

@@ -8,7 +8,7 @@
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
 use crate::announcements;
-use crate::changes::ChangeList;
+use crate::changes::{ChangeList, StagedChange};
 use crate::encoding::{PartKey, RESERVED, Role, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Evictor, Neighbours};
@@ -25,8 +25,8 @@ use crate::table_writer::{self, TableWriter};
 use crate::transaction::{Draft, Start, Transaction};
 use std::sync::Arc;
 use tombolo_core::{
-    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef, Request,
-    RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, Written,
+    BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef,
+    Request, RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, Written,
 };
 
 /// The receiver of a table's ops, which sends them to every attached peer in their order.
@@ -200,38 +200,38 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let me = self.table.me();
         let requester = self.requester(request.map(|(request, _)| request));
         let now = began.max(self.now);
+        let as_staged =
+            changes.iter().map(|(record, StagedChange { kind, value, expires, .. })| {
+                let role = PartKey::parse(record).map(|part| part.role);
+                (record, *kind, kind.change(role, value, *expires, requester))
+            });
+        let sized = as_staged.clone().map(|(record, _, change)| (record, change));
+        self.make_room(sized, &|key| changes.has_key(key))?;
         let yielding = sparing::yielding(staged, self.records, now);
         let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
-        let all = changes.iter().map(|(record, staged_change)| {
-            let kind = staged_change.kind;
-            let role = PartKey::parse(record).map(|part| part.role);
-            let change =
-                match kind.change(role, &staged_change.value, staged_change.expires, requester) {
-                    Change::Delete if staged.is_spared.is_some() => Change::Retract,
-                    Change::Put { value, expires, owner } if yields(record) => {
-                        Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
-                    }
-                    change => change,
-                };
-            (record, kind, change)
-        });
-        let sized = all.clone().map(|(record, _, change)| (record, change));
-        self.make_room(sized, &|key| changes.has_key(key))?;
         let pieces = announced.as_deref().map_or(0, |it| announcements::pieces(it).count());
         let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
         let last = Stamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
         let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
-        let in_time = all.filter_map(|(record, kind, change)| match &late {
-            Some(Some(late)) => Some((record, late.amend(record, kind, change, me)?)),
-            _ => Some((record, change)),
+        let amended = as_staged.filter_map(|(record, kind, change)| {
+            let change = match change {
+                Change::Delete if staged.is_spared.is_some() => Change::Retract,
+                Change::Put { value, expires, owner } if yields(record) => {
+                    Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
+                }
+                change => change,
+            };
+            match &late {
+                Some(Some(late)) => Some((record, late.amend(record, kind, change, me)?)),
+                _ => Some((record, change)),
+            }
         });
         let times = [began, now];
-        let is_batch = writes > 1 || changes.collections().len() > 0;
+        let batch = Some(BatchKind::of(writes, changes.bytes()));
+        let is_lone_string = writes == 1 && changes.collections().len() == 0;
         Ok(match announced {
-            None => self.replay(times, in_time, is_batch.then_some(writes), request),
-            Some(all) => {
-                self.replay(times, announcements::around(all, in_time), Some(writes), request)
-            }
+            None => self.replay(times, amended, batch.filter(|_| !is_lone_string), request),
+            Some(all) => self.replay(times, announcements::around(all, amended), batch, request),
         })
     }
 
@@ -316,22 +316,22 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Writes the changes of a transaction that `began` at that time, with timestamps from `now`
     /// on, and sends their ops. Returns the sequence number of the last write.
     ///
-    /// With `batch`, which is about the number of writes, readers see all changes together. Without
-    /// it they see each at once. The changes must then be strings, and only one for a `request`.
+    /// In a `batch`, readers see all changes together. Otherwise they see each at once. The changes
+    /// must then be strings, and only one for a `request`.
     #[inline]
     fn replay<'c>(
         &mut self,
         [began, now]: [Millis; 2],
         changes: impl Changes<'c>,
-        batch: Option<usize>,
+        batch: Option<BatchKind>,
         request: Option<Answered<'_>>,
     ) -> Option<u64> {
         assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
         let before = self.table.last_written();
         let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, buffers, cleaner, recent, evictor, .. } = keyspace;
-        if let Some(writes) = batch {
-            table.begin_batch(writes);
+        if let Some(kind) = batch {
+            table.begin_batch(kind);
         }
         let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
         let send = &mut |op: &OpRef<'_>| ops.add(op);

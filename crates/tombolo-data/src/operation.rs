@@ -273,6 +273,7 @@ impl Transaction<'_> {
                 return Ok(popped);
             }
             Edit::RemoveElement(element) => {
+                self.prepare_long_search()?;
                 let mut list = self.list_mut(key)?;
                 let elements = list.elements()?;
                 let found = elements.iter().find(|it| *it.value() == **element);
@@ -285,7 +286,16 @@ impl Transaction<'_> {
         Ok(Some(digits.into_bytes()))
     }
 
+    /// Stages the transaction before a search that no meter limits. Readers of the key would wait
+    /// for a direct transaction until the search has ended.
+    fn prepare_long_search(&mut self) -> Result<(), TransactionError> {
+        if self.stage() { Ok(()) } else { Err(TransactionError::Halted) }
+    }
+
     fn edit_stream(&mut self, key: &[u8], edit: &Edit) -> Result<Vec<u8>, TransactionError> {
+        if matches!(edit, Edit::Claim { .. }) {
+            self.prepare_long_search()?;
+        }
         let mut stream = self.stream_mut(key)?;
         let mut entries = Vec::new();
         let mut see = |entry: StreamEntry<'_>| {

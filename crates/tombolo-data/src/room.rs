@@ -41,7 +41,10 @@ impl Room {
         records: &dyn Records,
         now: Millis,
     ) -> usize {
-        let values = changes.filter_map(|(record, change)| Some((record, change.value()?)));
+        let values = changes.filter_map(|(record, change)| match change {
+            Change::Put { value, .. } => Some((record, value)),
+            _ => None,
+        });
         let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
         // With enough room, skip the lookups that tell whether each value grows.
         if self.pressure == Pressure::None && self.excess(values.clone().map(size).sum()) == 0 {

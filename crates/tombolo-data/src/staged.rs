@@ -96,6 +96,11 @@ impl Staged {
     ) -> &mut ClonedKey {
         let Staged { changes, clones, .. } = self;
         let index = clones.get_index_of(key).unwrap_or_else(|| {
+            // A script may open millions of keys without changing them.
+            let is_unchanged = |(last, _): (&Bytes<'_>, _)| !changes.has_collection(last);
+            if clones.len() >= KEPT_CLONES && clones.last().is_some_and(is_unchanged) {
+                clones.pop();
+            }
             let cloned = ClonedKey { clone: clone_stored(), next_serial: 0 };
             clones.insert_full(Bytes::copied(key), cloned).0
         });

@@ -41,7 +41,7 @@ impl<S: Store> Table<S> {
         if let Some(arrival) = self.divert(from, ops) {
             return arrival;
         }
-        self.content.replica_mut().begin(BatchKind::of(ops.len()));
+        self.content.replica_mut().begin(BatchKind::of_values(ops.iter().map(|op| op.entry.value)));
         let arrival = ops.iter().fold(Arrival::InOrder, |_, op| self.apply(from, op));
         self.content.replica_mut().commit();
         arrival
@@ -89,7 +89,7 @@ impl<S: Store> Table<S> {
         if ops.len() == 1 {
             return self.apply_in_any_order(from, ops);
         }
-        self.content.replica_mut().begin(BatchKind::of(ops.len()));
+        self.content.replica_mut().begin(BatchKind::of_values(ops.iter().map(|op| op.entry.value)));
         self.apply_in_any_order(from, ops);
         self.content.replica_mut().commit();
     }

@@ -29,14 +29,14 @@ impl<S: Store> Table<S> {
     pub fn write_logged<'c>(
         &mut self,
         now: Millis,
-        changes: impl ExactSizeIterator<Item = (&'c [u8], Change<'c>)>,
+        changes: impl ExactSizeIterator<Item = (&'c [u8], Change<'c>)> + Clone,
     ) {
         assert!(self.is_strict, "only a strict table has a log");
         self.set_wall(now);
         self.make_room_for(changes.len());
         let is_batch = changes.len() > 1;
         if is_batch {
-            self.content.replica_mut().begin(BatchKind::of(changes.len()));
+            self.begin_batch(BatchKind::of_values(changes.clone().map(|(_, it)| it.value())));
         }
         for (key, change) in changes {
             let dot = Dot { origin: Incarnation::LOG, seq: self.logged() + 1 };

@@ -32,7 +32,7 @@ use crate::progress::Peers;
 use crate::replica::{Replica, Written};
 use crate::roster::Roster;
 use crate::stability::Stability;
-use crate::store::{MAX_SHORT_BATCH, Store};
+use crate::store::{BatchKind, Store};
 use crate::sync::{Responses, Syncs};
 use crate::time::Millis;
 use alloc::sync::Arc;
@@ -192,7 +192,7 @@ impl<S: Store> Table<S> {
         mut wrote: impl FnMut(&'c [u8], Change<'c>, &Written<'_>),
     ) {
         let changes = changes.into_iter();
-        self.begin_batch(changes.clone().take(MAX_SHORT_BATCH + 1).count());
+        self.begin_batch(BatchKind::of_values(changes.clone().map(|(_, change)| change.value())));
         for (key, change) in changes {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.

@@ -51,10 +51,11 @@ impl<S: Store> Table<S> {
         may_begin
     }
 
-    /// Begins a batch of about this number of `writes`, which cannot be rolled back. Readers of its
-    /// collections wait for a short batch, so the caller must not read the table as they do.
-    pub fn begin_batch(&mut self, writes: usize) {
-        self.content.replica_mut().begin(BatchKind::of(writes));
+    /// Begins a batch that cannot be rolled back. [`BatchKind::of`] gives its `kind`. Readers of
+    /// its collections wait for a short batch, so the caller must not read the table as they do.
+    pub fn begin_batch(&mut self, kind: BatchKind) {
+        debug_assert_ne!(kind, BatchKind::Direct, "`begin_direct` checks that it is possible");
+        self.content.replica_mut().begin(kind);
     }
 
     /// Writes `record` (rule 2). All writes of a direct transaction must have the same `now`.

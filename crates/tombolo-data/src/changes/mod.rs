@@ -9,8 +9,9 @@
 //! last state of a record takes one lookup. A rollback truncates the list.
 //!
 //! A script that increments one key a million times would make a million changes. So the list is
-//! *compacted* like a log, whenever it has doubled: a change is dropped if a later change of the
-//! same record [supersedes](ChangeList::supersedes) it.
+//! *compacted* like a log: a change is dropped if a later change of the same record
+//! [supersedes](ChangeList::supersedes) it. That happens whenever the list has doubled, or reads
+//! have passed over as many changes as it has.
 //!
 //! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
 //! need a change that was dropped.
@@ -22,6 +23,7 @@ mod tests;
 use crate::encoding::{Bytes, CollectionType, PartKey, Role};
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::iter::successors;
 use std::ops::Range;
@@ -143,6 +145,8 @@ pub(crate) struct ListSavepoint {
     serial: u64,
     /// Size of the changes after this savepoint when they were last compacted, in bytes.
     compacted_size: usize,
+    /// [`ChangeList::visited`] at that time.
+    compacted_visits: usize,
 }
 
 /// The changes of a staged transaction, in the order in which they were made.
@@ -162,6 +166,8 @@ pub(crate) struct ChangeList {
     /// node can always be emptied.
     bytes: usize,
     next_serial: u64,
+    /// Number of changes that [`ChangeList::of_record`] has returned.
+    visited: Cell<usize>,
     /// The HLC timestamp that the first change would get.
     first_stamp: Stamp,
     /// True in a bag where each owner has its own copy of an object.
@@ -239,13 +245,14 @@ impl ChangeList {
     pub(crate) fn of_record(&self, record: &[u8]) -> impl Iterator<Item = &StagedChange> {
         let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
         let last = self.records.get(record).and_then(|last| at(*last));
-        successors(last, move |change| at(change.previous_of_record))
+        let chain = successors(last, move |change| at(change.previous_of_record));
+        chain.inspect(|_| self.visited.update(|visited| visited + 1))
     }
 
     /// Returns the last change of `record`.
     #[inline]
     pub(crate) fn last(&self, record: &[u8]) -> Option<&StagedChange> {
-        self.of_record(record).next()
+        Some(&self.changes[(*self.records.get(record)?)? as usize])
     }
 
     /// Returns the changes of the collection under `key` from the serial number `first` on, the
@@ -322,7 +329,7 @@ impl ChangeList {
         };
         self.next_serial += 1;
         self.link(change);
-        self.compact_if_doubled();
+        self.compact_if_due();
     }
 
     /// Makes `change` the last one of the list, of its record and of its collection.
@@ -385,9 +392,12 @@ impl ChangeList {
     }
 
     #[inline]
-    fn compact_if_doubled(&mut self) {
-        let threshold = MIN_COMPACTED_BYTES.max(2 * self.savepoint.compacted_size);
-        if self.size_since_savepoint() >= threshold {
+    fn compact_if_due(&mut self) {
+        let ListSavepoint { changes, compacted_size, compacted_visits, .. } = self.savepoint;
+        let has_doubled =
+            self.size_since_savepoint() >= MIN_COMPACTED_BYTES.max(2 * compacted_size);
+        let visits = self.visited.get() - compacted_visits;
+        if has_doubled || visits > KEPT_CHANGES + self.changes.len() - changes {
             self.compact();
         }
     }
@@ -401,6 +411,7 @@ impl ChangeList {
             changes.filter(|(_, is_kept)| *is_kept).for_each(|(change, _)| self.link(change));
         }
         self.savepoint.compacted_size = self.size_since_savepoint();
+        self.savepoint.compacted_visits = self.visited.get();
     }
 
     /// Returns false for each change from the index `first` on that a later one supersedes.
@@ -467,6 +478,7 @@ impl ChangeList {
             bytes: self.bytes,
             serial: self.next_serial,
             compacted_size: 0,
+            compacted_visits: self.visited.get(),
         };
         std::mem::replace(&mut self.savepoint, savepoint)
     }
@@ -477,7 +489,7 @@ impl ChangeList {
         let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
         self.patches.extract_if(self.savepoint.patches.., is_needless).for_each(drop);
         self.savepoint = outer;
-        self.compact_if_doubled();
+        self.compact_if_due();
     }
 
     /// Drops the changes since the savepoint. Returns false if there were none.
@@ -516,6 +528,7 @@ impl ChangeList {
         self.logged = 0;
         self.bytes = 0;
         self.next_serial = 0;
+        self.visited.set(0);
     }
 }
 

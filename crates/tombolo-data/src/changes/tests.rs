@@ -28,6 +28,16 @@ fn a_script_that_rewrites_one_key_keeps_few_changes() {
 }
 
 #[test]
+fn reading_all_changes_of_a_record_stays_cheap_in_a_long_list() {
+    let mut list = ChangeList::default();
+    (0..10_000_u32).for_each(|number| put(&mut list, &number.to_be_bytes(), b""));
+    for _ in 0..2_000 {
+        put(&mut list, b"k", b"");
+        assert!(list.of_record(b"k").count() < 200);
+    }
+}
+
+#[test]
 fn a_logged_change_is_neither_patched_nor_dropped() {
     let mut list = ChangeList::default();
     put(&mut list, b"k", b"logged");

@@ -5,15 +5,15 @@
 //! head, the page of the TTL record, and the page of the members. Both pages have the record's
 //! version as their anchor.
 //!
-//! Readers use the pages where they lie. [`edit`] changes one row of a page, in place if nobody else
-//! has the record. For example, `INCR c` overwrites the few bytes of the counter's only row.
+//! Readers use the pages where they lie. [`edit`] changes one row of a page, in place if nobody
+//! else has the record. For example, `INCR c` overwrites the few bytes of the counter's only row.
 //!
 //! Invariant: the members have one type, were all written before the deadline, and fit into
 //! [`MOST`] bytes. A change that would break this returns [`Unfit`], and the collection becomes
 //! large.
 //!
-//! A collection of up to [`FEW`] members also stays small if some of them are siblings, tombstones, or
-//! left from an expired collection. Expired rows at the start of the page are skipped by readers.
+//! A collection of up to [`FEW`] members also stays small if some of them are siblings, tombstones,
+//! or left from an expired collection. Readers skip expired rows at the start of the page.
 //! That is the case of a rate limiter, whose new counter shard follows the old one. In the other
 //! cases each reader unpacks the collection into a [`Large`].
 
@@ -384,7 +384,7 @@ pub(super) fn edit_record(
     Ok(record.value().len() > HEAD)
 }
 
-/// Does [`edit_record`] for any collection. With `seen`, it continues an edit that has met siblings.
+/// Does [`edit_record`] for any collection. With `seen`, it continues an edit that met siblings.
 #[inline(never)]
 fn edit_any(
     record: &mut Record,

@@ -129,7 +129,8 @@ proptest! {
             prop_assert!(found.iter().map(|(key, it)| (key, it)).eq(expected), "{:?}", found);
             for row in page.all() {
                 let part = row.part(b"");
-                prop_assert_eq!(row.value().as_deref().map(Vec::from), part.entry().value.map(Vec::from));
+                let value = row.value().as_deref().map(Vec::from);
+                prop_assert_eq!(value, part.entry().value.map(Vec::from));
                 prop_assert_eq!(row.expires(), part.entry().expires);
                 prop_assert_eq!(row.written(), part.entry().original().stamp.millis());
             }

@@ -44,7 +44,7 @@ fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
         });
         let mut first = 0;
         for end in ends {
-            store.begin(BatchKind::of((end - first) as usize));
+            store.begin(BatchKind::of((end - first) as usize, 0));
             (first..end)
                 .for_each(|it| store.replace(&record(it), &[], Some(event(1, it + 1, b""))));
             store.commit();

@@ -134,6 +134,16 @@ fn a_table_with_a_limit_edits_in_place_until_it_is_full_and_never_exceeds_the_li
 }
 
 #[test]
+fn a_value_that_gets_its_ttl_in_the_same_transaction_needs_its_memory_only_once() {
+    let mut cache = Cache::new(Evict::NoEviction, Some(1 << 20));
+    cache.write(|at| {
+        at.put(b"k", &vec![7; 600_000], None)?;
+        at.set_expiry(b"k", Some(at.now() + std::time::Duration::from_secs(60)))
+    });
+    assert!(cache.reader.bytes() > 600_000);
+}
+
+#[test]
 fn lru_evicts_the_keys_that_were_written_first() {
     let mut cache = Cache::new(Evict::AllKeysLru, Some(2_000 * RECORD));
     cache.fill(b'c', 0..6_000);

@@ -469,7 +469,7 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
-            // A write that can be sent to the leader runs no code of the application.
+            // Only a write that cannot be sent to the leader may call a closure of the application.
             let locking =
                 if request.remote.is_some() { Locking::EditInPlace } else { Locking::Hold };
             let outcome =
