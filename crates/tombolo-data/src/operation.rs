@@ -195,7 +195,7 @@ impl Transaction<'_> {
         key: &[u8],
         edit: &Edit,
     ) -> Result<Option<Vec<u8>>, TransactionError> {
-        let spared = |it: &Self| it.staged.as_ref().map(|staged| staged.spared);
+        let spared = |it: &Self| it.staged.as_ref().map_or(0, |staged| staged.spared);
         let before = spared(self);
         let result = self.edit(key, edit)?;
         let removes = matches!(

@@ -182,6 +182,7 @@ impl Staged {
         self.written_keys = None;
         self.revoked = Vec::new();
         self.is_spared = None;
+        self.spared = 0;
         self.lost_gaps = 0;
         self.announced = None;
         self.record_buffer.clear();

@@ -1,6 +1,6 @@
 //! Batches: pipelines that travel to the leader together, and writes that are seen together.
 
-use crate::support::{Server, pair};
+use crate::support::{Client, Server, pair};
 use serde_json::json;
 use tombolo_server::resp::Settings;
 
@@ -22,22 +22,32 @@ fn a_mixed_pipeline_is_answered_alike_by_the_leader_and_by_other_nodes() {
     assert_eq!(on_leader, elsewhere);
 }
 
+/// Makes the server stage its transactions while the result lives. A staged transaction drops the
+/// writes that it repeats, so the number of writes tells the number of transactions.
+fn stage_all_writes(server: &Server) -> Client {
+    let mut tracker = server.connect();
+    tracker.ask("client tracking on bcast prefix none:", "+OK|");
+    tracker
+}
+
 #[test]
 fn a_mixed_pipeline_travels_to_the_leader_in_batches() {
     let servers = pair();
+    let _tracker = stage_all_writes(&servers[0]);
     let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
     let mut client = servers[1].connect();
     client.ask("append s x", ":1|");
     let before = writes().sequence();
     client.send("append s x\r\nexpire s 100\r\n".repeat(500) + "append s x\r\n");
     assert_eq!((0..=1_000).map(|_| client.reply()).last().unwrap(), 502);
-    // A batch writes each key once. Single commands would make 501 writes on the leader.
+    // A batch writes the value and its TTL once. Single commands would make 1,001 writes.
     assert!(writes().sequence() - before < 100);
 }
 
 #[test]
 fn transactions_travel_with_the_pipeline_around_them() {
     let servers = pair();
+    let _tracker = stage_all_writes(&servers[0]);
     let writes = || servers[0].node.raw_table("default").unwrap().last_write(b"s").unwrap();
     let mut client = servers[1].connect();
     client.ask("append s x", ":1|");

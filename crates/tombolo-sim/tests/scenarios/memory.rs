@@ -136,7 +136,7 @@ fn the_lifetimes_of_collections_that_stay_make_no_room() {
          send 0 {create} \n wait 60 \n cut 0 1 \n send 1 {add}
          unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
          send 0 {empty} \n wait 100 \n short 0 \n send 0 SET k3 {value} \n records 0 1
-         limit 1 460 \n heal 0 1 \n link 0 1 \n wait 200 \n held 1 0
+         limit 1 425 \n heal 0 1 \n link 0 1 \n wait 200 \n held 1 0
          limit 1 600 \n wait 200 \n joined 1 0 \n whole"
     );
     scenario(2, &script);
