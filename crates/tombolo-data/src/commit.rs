@@ -2,8 +2,9 @@
 //! list. `transact.rs` has the commit of a direct transaction.
 //!
 //! For example, a script has run without the table's lock, has read `a`, and has written `b`. Under
-//! the lock, the commit checks that `a` is unchanged, and that the table has room for `b`. It then
-//! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done.
+//! the lock, the commit checks that `a` is unchanged, and that there is memory for `b`. It then
+//! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done. If `a`
+//! has changed, the commit returns [`Refusal::Changed`], and the caller runs the script again.
 //!
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 

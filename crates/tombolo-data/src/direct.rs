@@ -8,7 +8,7 @@
 //!   the commit, and an undo journal serves a rollback.
 //! - A **staged** transaction edits clones of the keys, and lists its changes (`staged.rs`). Its
 //!   commit replays the list. Long commands, proposals and strict tables are staged, because they
-//!   lack the lock or the dots.
+//!   lack the lock or the dots. A script is direct until it turns out to be long.
 //!
 //! The code of the data types is the same for both. For example, `INCR hits` reads the key through
 //! `Transaction::read_key`, and writes its counter shard through `Transaction::put_part`.

@@ -9,8 +9,8 @@
 //! replaced must go all the same: readers would see it if their clocks are behind the timestamps,
 //! or if the other side of a network partition has extended the TTL.
 //!
-//! A direct transaction needs none of this. If its timestamps leave its millisecond, it is rolled
-//! back, and runs again as a staged one.
+//! A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
+//! millisecond in which it began, it is rolled back, and runs again as a staged one.
 
 use crate::changes::{ChangeList, Kind};
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role};

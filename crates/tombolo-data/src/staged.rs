@@ -4,7 +4,8 @@
 //! right to assign dots. Such a transaction *opens* a collection by cloning it into a private map.
 //! A clone shares all pages with the table until it is edited. The code of the data types then
 //! reads and edits the clone as it would the table's own key. Each change is also appended to the
-//! [`ChangeList`], which the commit replays (`commit.rs`).
+//! [`ChangeList`], which the commit replays (`commit.rs`). The clones serve only the transaction's
+//! own reads: they are dropped before the replay, and never become part of the table.
 //!
 //! For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
 //! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is

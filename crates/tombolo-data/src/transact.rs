@@ -4,7 +4,8 @@
 //! staged one, because it cannot be undone, or has to see all changes before it makes the first:
 //! writing a range tombstone, replacing siblings, scanning the table. Such code first calls
 //! [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a
-//! staged one. Otherwise it fails from then on, and `transact` runs it a second time.
+//! staged one. Otherwise its further writes fail, and `transact` rolls it back and runs it a second
+//! time, staged from the start. Both runs hold the table's lock.
 //!
 //! Memory is handled in the same way. A direct transaction may write as many bytes as the table is
 //! sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot

@@ -39,8 +39,8 @@ impl<S: Store> Table<S> {
     /// Tries to begin a direct transaction. After `true`, the caller must call [`Table::commit`],
     /// even if it has rolled all writes back.
     ///
-    /// Returns false if the table is strict, has watchers or hides owners, or if the store cannot
-    /// roll back.
+    /// Returns false if the table is strict or a bag, has watchers or leases, hides owners or
+    /// defers expiries, or if the store cannot roll back.
     #[inline]
     pub fn begin_direct(&mut self) -> bool {
         let replica = self.content.replica_mut();

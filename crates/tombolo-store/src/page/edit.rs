@@ -1,4 +1,4 @@
-//! Changing one record in a page, where the page lies.
+//! Changes the rows of one replicated record in place, without building their page anew.
 //!
 //! A write should cost the bytes of its row, and not those of its page. Suppose that `HSET h f 2`
 //! overwrites a field. [`edit`] finds the cell of `f`, and stores the new version and value over
@@ -9,7 +9,8 @@
 //! [`edit_as`] handles the usual cases: it inserts a member, removes one, or overwrites the end of
 //! a row that has no further flags. [`edit_rows`] can replace any member.
 //!
-//! The page lies in the value of a record, which has some free space behind it. So most edits
+//! The page lies in the value of a [`Record`]. That is the store's block of memory, and not the
+//! replicated record of a member. The block has some free space behind the value, so most edits
 //! allocate nothing ([`Record::resize`]).
 //!
 //! Invariant: an edit that fails has changed nothing.

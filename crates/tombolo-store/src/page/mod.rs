@@ -19,7 +19,8 @@
 //! | ends | 2 each | the offset at which each cell ends, except for the last |
 //! | tags | 1 each | in a hash, a set or a sorted set: a byte of each member's hash |
 //!
-//! The anchor lies in the header of the record around the page. A page depends on nothing else.
+//! The anchor lies in the header of the [`Record`], the block of memory that contains the page.
+//! A page depends on nothing else.
 //!
 //! [`search`] finds a member, and [`row`] reads it. A write [`pack`]s one row, and [`mod@edit`]
 //! moves the bytes behind it. No other row is decoded. [`build`] makes pages from other pages.

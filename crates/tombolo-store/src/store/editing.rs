@@ -13,6 +13,10 @@
 //! | `Direct` | in place | wait from the opening to the commit | yes |
 //! | `Long` | in a clone | see the old collection | no |
 //!
+//! A *batch* here is a group of changes that readers see at once, not a pipeline of commands.
+//! [`BatchKind::of`] chooses `Short` or `Long` by the size of the changes, so the commit of a long
+//! script that writes little is `Short`. The collections of a bag are always edited in a clone.
+//!
 //! Invariant: the writer reads an open key only through its [`OpenKey`]. The entry in the map lacks
 //! the edits, and may be busy until the commit, so the writer would wait for itself.
 
