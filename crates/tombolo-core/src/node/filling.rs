@@ -19,6 +19,8 @@ pub(super) struct Filling {
     open_at_begin: BTreeSet<Incarnation>,
     /// True if the table was synced with an open copy.
     synced_with_open: bool,
+    /// The unresponsive peers that the table does not wait for.
+    skipped: BTreeSet<Incarnation>,
 }
 
 impl Filling {
@@ -40,6 +42,16 @@ impl Filling {
     /// Notes that the part of `peer` has arrived, or will not.
     pub(super) fn end_part(&mut self, peer: Incarnation) {
         self.parts.remove(&peer);
+    }
+
+    /// Sets the peers that the table does not wait for, and stops waiting for their parts.
+    pub(super) fn skip(&mut self, peers: BTreeSet<Incarnation>) {
+        self.parts.retain(|peer| !peers.contains(peer));
+        self.skipped = peers;
+    }
+
+    pub(super) fn skips(&self, peer: Incarnation) -> bool {
+        self.skipped.contains(&peer)
     }
 
     pub(super) fn end_all_parts(&mut self) {

@@ -145,9 +145,20 @@ impl Replicated {
     /// copy, or with every peer that may fill it. When nodes begin a cluster together, none has an
     /// open copy, and each may have records that the others lack.
     pub(super) fn is_filled(&self, cx: &Context<impl Tables>) -> bool {
-        let mut sources = self.peers.iter().filter(|(peer, _)| cx.feeds(**peer)).peekable();
+        let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
+        let mut sources = sources.peekable();
         self.filling.has_synced_with_open()
             || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
+    }
+
+    /// Returns true if the table may ask `peer` for its records.
+    fn is_source(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
+        cx.feeds(peer) && !self.filling.skips(peer)
+    }
+
+    /// Returns true if the table has a peer that it does not skip as unresponsive.
+    pub(super) fn awaits_any_peer(&self) -> bool {
+        self.peers().any(|peer| !self.filling.skips(peer))
     }
 
     pub(super) fn has_synced_with_open(&self) -> bool {
@@ -165,7 +176,8 @@ impl Replicated {
         self.leave_to_leader(cx, id);
         let Settings { ask_timeout, sync_interval, .. } = cx.settings;
         // Neighbours go first, and far peers take turns.
-        let mut sources: Vec<Incarnation> = self.peers().filter(|peer| cx.feeds(*peer)).collect();
+        let mut sources: Vec<Incarnation> =
+            self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
         let turn = |peer: Incarnation| cx.links.is_far(peer).then(|| Some(peer) <= self.last_far);
         sources.sort_by_key(|peer| turn(*peer));
         let Replicated { peers, filling, differs, .. } = self;

@@ -8,6 +8,7 @@ use crate::node::host::Tables;
 use crate::node::links::Link;
 use crate::sync::{Aim, MemoryUse};
 use crate::time::Millis;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// `is_open` is true for a peer whose copy of the table is open.
@@ -32,6 +33,36 @@ impl Replication {
         self.of(id).filling.begin(&[]);
         self.restored.insert(id);
         self.has_restored = true;
+    }
+
+    /// Lets the initial sync of a new table go on without the peers that have become unresponsive.
+    ///
+    /// Suppose that a client creates a table, and node C is suspended just after it has declared
+    /// that table. The other nodes would wait for the records of C until their links time out. But
+    /// C has nothing that they need, unless it has the only open copy: a copy that is not open
+    /// takes no writes, and any open copy has the content of the entire cluster.
+    pub(in crate::node) fn skip_unresponsive(
+        &mut self,
+        cx: &Context<impl Tables>,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        let state = self.of(id);
+        let mut skipped = BTreeSet::new();
+        if cx.catalog[id].is_late && !cx.catalog[id].writable {
+            let is_unresponsive = |peer: &Incarnation| cx.liveness.is_unresponsive(*peer);
+            let has_open_source = state.peers().filter(|it| !is_unresponsive(it)).any(&is_open);
+            let is_needless = |peer: &Incarnation| has_open_source || !is_open(*peer);
+            skipped.extend(state.peers().filter(is_unresponsive).filter(is_needless));
+        }
+        for peer in skipped.iter().copied() {
+            cx.catalog.with(id, |table| {
+                if !table.is_finishing(peer) {
+                    table.abandon(peer);
+                }
+            });
+        }
+        state.filling.skip(skipped);
     }
 
     /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
@@ -92,7 +123,7 @@ impl Replication {
             let (far, near): (Vec<_>, Vec<_>) = peers.iter().partition(|it| cx.links.is_far(**it));
             if near.is_empty() && !cx.catalog[id].opens_in_its_site() { far } else { near }
         };
-        let feeders = self[id].peers().filter(|peer| cx.feeds(*peer));
+        let feeders = self[id].peers().filter(|peer| self[id].is_source(cx, *peer));
         let (open, closed) = feeders.partition(|peer| is_open(*peer));
         (nearest(open), nearest(closed))
     }
