@@ -313,3 +313,9 @@ fn a_late_revocation_frees_the_records_that_wait() {
 fn a_peer_is_no_rival_for_lacking_lost_writes() {
     passes(7_423_974);
 }
+
+/// A link is replaced, and the peer with the only open copy is unresponsive before it has said so.
+#[test]
+fn a_new_table_does_not_skip_a_peer_whose_copy_is_older_than_the_link() {
+    passes(9_205_193);
+}

@@ -15,6 +15,8 @@ pub(super) struct Link {
     pub(super) is_far: bool,
     /// The peer's progress in joining a cluster. It reports this after its declarations.
     pub(super) join: Option<JoinState>,
+    /// The time of the first such report. The peer had declared all its tables by then.
+    pub(super) declared_all: Option<Millis>,
     /// True from the peer's goodbye until this node has released the peer.
     is_leaving: bool,
     /// True once the peer has released this node, which is leaving.
@@ -37,8 +39,15 @@ pub(super) struct Links {
 
 impl Links {
     pub(super) fn add(&mut self, now: Millis, peer: NodeId, is_far: bool) {
-        let link =
-            Link { peer, since: now, is_far, join: None, is_leaving: false, has_released: false };
+        let link = Link {
+            peer,
+            since: now,
+            is_far,
+            join: None,
+            declared_all: None,
+            is_leaving: false,
+            has_released: false,
+        };
         self.up.insert(link.peer.incarnation(), link);
     }
 
@@ -51,8 +60,11 @@ impl Links {
         was_up
     }
 
-    pub(super) fn set_join(&mut self, peer: Incarnation, state: JoinState) {
-        self.up.entry(peer).and_modify(|link| link.join = Some(state));
+    pub(super) fn set_join(&mut self, now: Millis, peer: Incarnation, state: JoinState) {
+        if let Some(link) = self.up.get_mut(&peer) {
+            link.join = Some(state);
+            link.declared_all.get_or_insert(now);
+        }
     }
 
     pub(super) fn is_far(&self, peer: Incarnation) -> bool {

@@ -156,11 +156,6 @@ impl Replicated {
         cx.feeds(peer) && !self.filling.skips(peer)
     }
 
-    /// Returns true if the table has a peer that it does not skip as unresponsive.
-    pub(super) fn awaits_any_peer(&self) -> bool {
-        self.peers().any(|peer| !self.filling.skips(peer))
-    }
-
     pub(super) fn has_synced_with_open(&self) -> bool {
         self.filling.has_synced_with_open()
     }

@@ -195,7 +195,7 @@ impl<T: Tables> Node<T> {
             }
             Message::Atomic { table, body } => self.leaders.on_message(cx, now, from, table, body),
             Message::Join(state) => {
-                cx.links.set_join(from, state);
+                cx.links.set_join(now, from, state);
                 self.meetings.on_join_state(from, state);
                 // From now on tables may be filled from the peer, or need not wait for it.
                 cx.wake_all();

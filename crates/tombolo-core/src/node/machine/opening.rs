@@ -134,9 +134,9 @@ impl<T: Tables> Node<T> {
         let state = &self.replication[id];
         let awaits = self.awaits_declaration(now, id);
         // No peer can fill the table: no peer was ever linked, all linked peers declare the table
-        // differently or are skipped, or the link broke in the first sync and no peer came back.
-        let nobody = !state.awaits_any_peer()
-            && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
+        // differently, or the link broke during the first sync and no peer came back.
+        let nobody =
+            !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
         // The peer that does not fit into the memory may have the only open copy (rule 19).
         let is_short = self.holds.peers(id).any(|peer| self.holds.is_short(peer, id));
         // It has a part of one island's records, and the peers may be of another (rule 8).

@@ -39,8 +39,13 @@ impl Replication {
     ///
     /// Suppose that a client creates a table, and node C is suspended just after it has declared
     /// that table. The other nodes would wait for the records of C until their links time out. But
-    /// C has nothing that they need, unless it has the only open copy: a copy that is not open
-    /// takes no writes, and any open copy has the content of the entire cluster.
+    /// C has nothing that they need, if one of these is true:
+    ///
+    /// - A responsive peer has an open copy, which has the content of the entire cluster.
+    /// - C lacked the table when its link came up, and has not opened its copy since. An older copy
+    ///   may be open although this node has not been told yet.
+    ///
+    /// Invariant: the table still opens only after a sync with at least one peer.
     pub(in crate::node) fn skip_unresponsive(
         &mut self,
         cx: &Context<impl Tables>,
@@ -52,7 +57,12 @@ impl Replication {
         if cx.catalog[id].is_late && !cx.catalog[id].writable {
             let is_unresponsive = |peer: &Incarnation| cx.liveness.is_unresponsive(*peer);
             let has_open_source = state.peers().filter(|it| !is_unresponsive(it)).any(&is_open);
-            let is_needless = |peer: &Incarnation| has_open_source || !is_open(*peer);
+            let lacked_table = |peer: Incarnation| {
+                let declared_all = cx.links.get(peer).and_then(|link| link.declared_all);
+                declared_all.is_some_and(|at| at < cx.catalog[id].created)
+            };
+            let is_needless =
+                |peer: &Incarnation| has_open_source || lacked_table(*peer) && !is_open(*peer);
             skipped.extend(state.peers().filter(is_unresponsive).filter(is_needless));
         }
         for peer in skipped.iter().copied() {
