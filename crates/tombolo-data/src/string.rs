@@ -121,7 +121,9 @@ impl Transaction<'_> {
         let has_members = |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
         let is_whole = length.is_some() && !self.read_collection(key, has_members);
         let room = self.start.room.unwrap_or(0);
-        let staged = self.staged.as_mut().filter(|it| is_whole && it.changes.bytes() <= room);
+        // A patch keeps the owner of the earlier write, so it cannot give the string to a lease.
+        let may_patch = is_whole && self.owner().is_none();
+        let staged = self.staged.as_mut().filter(|it| may_patch && it.changes.bytes() <= room);
         if let Some(value) = staged.and_then(|staged| staged.changes.patch(key, part.clone())) {
             return Ok(change(value));
         }

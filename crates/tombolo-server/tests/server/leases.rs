@@ -539,6 +539,33 @@ fn a_change_of_a_bag_invalidates_caches_and_breaks_a_watch() {
 }
 
 #[apply(simulated)]
+fn an_append_gives_a_string_to_its_lease_after_a_write_of_the_same_transaction() {
+    let (_server, mut client) = server();
+    client.ask(&format!("tombolo create a {HIDES}"), "+OK|");
+    client.ask("select a", "+OK|");
+    for earlier in ["set k 1", "append k 1", "incr k"] {
+        let id = grant(&mut client, 60_000);
+        client.ask("multi", "+OK|");
+        client.ask(earlier, "+QUEUED|");
+        client.ask(&format!("tombolo with {id} append k 1"), "+QUEUED|");
+        client.call("exec");
+        assert_eq!(client.call("get k"), "11", "{earlier}");
+        client.ask(&format!("tombolo lease revoke {id}"), ":1|");
+        assert_eq!(client.call("exists k"), 0, "{earlier}");
+    }
+}
+
+#[apply(simulated)]
+fn dbsize_counts_a_key_with_the_prefix_of_collections_in_a_table_that_has_none() {
+    let (_server, mut client) = server();
+    client.ask(&format!("tombolo create a {HIDES}"), "+OK|");
+    client.ask("select a", "+OK|");
+    grant(&mut client, 60_000);
+    client.ask(r"eval return(redis.call('set','\255T\255x','v')) 0", "+OK|");
+    client.ask("dbsize", ":1|");
+}
+
+#[apply(simulated)]
 fn a_lease_is_bound_to_its_table() {
     let (_server, mut client) = server();
     let mut ids = std::collections::BTreeSet::new();

@@ -9,7 +9,8 @@
 use crate::collections::{Standing, adjust};
 use crate::record::Record;
 use crate::records::Records;
-use tombolo_data::encoding::RESERVED;
+use tombolo_core::LeaseId;
+use tombolo_data::Announcement;
 
 /// The contribution of one key to the totals of its table. The default is that of a missing key.
 #[derive(Clone, Copy, Default)]
@@ -77,7 +78,8 @@ impl Records {
     #[inline(never)]
     fn account_shape(&self, key: &[u8], before: KeyShape, after: KeyShape) {
         adjust(&self.keys_with_siblings, before.has_siblings.into(), after.has_siblings.into());
-        if !key.starts_with(&RESERVED) {
+        // A table without collections accepts all other keys with the reserved prefix.
+        if key != Announcement::RECORD && !key.starts_with(&LeaseId::RECORDS) {
             adjust(&self.strings, before.has_string.into(), after.has_string.into());
         }
         if before.collection.is_some() || after.collection.is_some() {
