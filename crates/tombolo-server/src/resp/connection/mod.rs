@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tombolo::raw::aside;
+use tombolo::raw::{after_ready_tasks, aside};
 use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, RequestBatch};
 
 use self::input::poll_receive;
@@ -268,6 +268,10 @@ impl Connection {
             if matches!(end, BatchEnd::Close) {
                 self.session.client.ends();
                 self.session.tracking = None;
+            }
+            if matches!(end, BatchEnd::Drained) && !self.reply.bytes().is_empty() {
+                self.hold()?;
+                after_ready_tasks().await;
             }
             self.send().await?;
             match end {
