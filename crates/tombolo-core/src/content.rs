@@ -225,15 +225,45 @@ impl<S: Store> Content<S> {
         record: &RecordKey<'_>,
         change: Change<'_>,
     ) -> Result<Option<Written<'_>>, NeedsStaging> {
-        let key = record.encoded;
-        // These changes begin by freeing other events, which a direct transaction cannot undo.
-        let is_direct = self.replica.is_direct();
+        match self.replica.is_direct() {
+            true => self.write_pending(now, record, change).map(|()| None),
+            false => Ok(self.write_at_once(now, record, change)),
+        }
+    }
+
+    /// Does [`Content::write`] in a direct transaction. The table has neither watchers nor leases
+    /// then, so only the replica has work to do before the commit.
+    #[inline(never)]
+    fn write_pending(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        debug_assert!(!self.replica.has_unsettled_keys() && !self.feed.tells_expiries());
         match change {
-            Change::Reclaim { .. } if is_direct => return Err(NeedsStaging),
+            // These changes begin by freeing other events, which cannot be undone.
+            Change::Reclaim { .. } => Err(NeedsStaging),
+            Change::Renew { .. } if !self.replica.cleared(record.encoded).is_empty() => {
+                Err(NeedsStaging)
+            }
+            _ => self.replica.write_pending(now, record, change),
+        }
+    }
+
+    /// Does [`Content::write`] outside of a direct transaction.
+    #[inline(never)]
+    fn write_at_once(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Option<Written<'_>> {
+        let key = record.encoded;
+        match change {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
             // A renewal names the newest value of the key as its original.
             Change::Renew { .. } if self.replica.cleared(key).is_empty() => {}
-            Change::Renew { .. } if is_direct => return Err(NeedsStaging),
             Change::Renew { .. } => self.free(key),
             Change::Put { .. } | Change::Delete | Change::Withdraw { .. } | Change::Retract => {}
         }
@@ -241,12 +271,12 @@ impl<S: Store> Content<S> {
         self.settle_before_change(key);
         self.tell_expiry_of(key, now);
         self.feed.before_change(key, now, &self.replica);
-        let event = self.replica.write(now, record, change)?;
+        let event = self.replica.write(now, record, change);
         if let Some(event) = &event {
             self.follow_event(key, event);
         }
         self.replica.end_change();
-        Ok(event.map(|event| self.replica.written(&event)))
+        event.map(|event| self.replica.written(&event))
     }
 
     /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.

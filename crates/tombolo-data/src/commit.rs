@@ -509,9 +509,9 @@ impl<'o> OpSender<'o> {
         {
             evictor.wake();
         }
-        match self.request.take() {
+        match self.request {
             None => self.outbox.add(op),
-            request => self.outbox.add(&OpRef { request, ..*op }),
+            Some(_) => self.outbox.add(&OpRef { request: self.request.take(), ..*op }),
         }
     }
 }

@@ -15,6 +15,9 @@ use tombolo_core::{EntryRef, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
+/// Length of the longest value that is copied before the meter was asked for the memory, in bytes.
+const UNANNOUNCED_COPY: usize = 4_096;
+
 impl Transaction<'_> {
     /// Returns true if `key` holds a value.
     pub fn exists(&mut self, key: &[u8]) -> bool {
@@ -292,11 +295,6 @@ impl Transaction<'_> {
         record: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let size = self.record(record, |entry| Some(entry?.value?.len()));
-        self.charge(0, size.unwrap_or(0))?;
-        if size.is_none() {
-            return Ok(());
-        }
         // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
         let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
@@ -305,7 +303,15 @@ impl Transaction<'_> {
                 if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
             Some((Bytes::copied(entry.value?), kind))
         };
-        let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
+        // The meter has to grant the memory of a long value before it is copied.
+        let found = self.record(record, |entry| {
+            let size = entry?.value?.len();
+            Some((size, entry.filter(|_| size <= UNANNOUNCED_COPY).and_then(copy)))
+        });
+        let Some((size, short)) = found else { return Ok(()) };
+        self.charge(0, size)?;
+        let Some((value, renewal)) = short.or_else(|| self.record(record, |entry| copy(entry?)))
+        else {
             return Ok(());
         };
         self.write(record, renewal, &value, expires)

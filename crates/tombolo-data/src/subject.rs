@@ -1,7 +1,7 @@
 //! The meaning of a stored record, for code that reports changes and must not know the encoding.
 
 use crate::encoding::stream::{Run, Section};
-use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId};
+use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId, Sum};
 use crate::time::moment;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -86,13 +86,14 @@ impl<'a> Subject<'a> {
             Some(PartKey { role: Role::Member(Hash | SortedSet | Set | List), key, .. }) => {
                 Some(key)
             }
+            Some(part) if part.role.is_sum() => Sum::has_increments(value).then_some(part.key),
             Some(part) => Subject::of(record).gains(value).then_some(part.key),
         }
     }
 
     #[inline(never)]
     fn gains(self, value: &[u8]) -> bool {
-        !self.is_removal(value) && !self.is_fold(value) && !self.is_of_group()
+        !self.is_removal(value) && !self.is_of_group()
     }
 
     /// Returns true if the record belongs to a consumer group. Redis does not count those for
@@ -124,7 +125,7 @@ impl<'a> Subject<'a> {
     /// between records without changing the number.
     #[inline]
     pub fn is_fold(self, value: &[u8]) -> bool {
-        matches!(self.aspect, Aspect::Increments(..)) && crate::encoding::Sum::is_sealed(value)
+        matches!(self.aspect, Aspect::Increments(..)) && Sum::is_sealed(value)
     }
 
     /// Returns true if this value of the record has increments that no reset has seen.
@@ -139,7 +140,7 @@ impl<'a> Subject<'a> {
         match self.aspect {
             Aspect::String | Aspect::Member(..) | Aspect::Lifetime => false,
             Aspect::Cleared => true,
-            Aspect::Increments(..) => crate::encoding::Sum::is_reset(value),
+            Aspect::Increments(..) => Sum::is_reset(value),
         }
     }
 

@@ -67,7 +67,7 @@ pub(crate) struct TableWriter<'t, S> {
 impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// Returns the writer of a transaction that has read the table at `now`, and writes at
     /// `write_time`. A replay passes `send`, and a direct transaction does not.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(
         table: &'t mut Table<S>,
         buffers: &'t mut WriteBuffers,

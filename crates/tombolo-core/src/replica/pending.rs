@@ -41,13 +41,18 @@ pub(super) struct PendingWrites {
     bytes: Vec<u8>,
 }
 
+/// One of the [`PendingWrites`], without its key and its value.
 #[derive(Debug)]
-struct PendingWrite {
-    /// The write. The value of its event is empty, and stands for the one in `bytes`.
-    edit: Edit<'static>,
-    removed: Option<Removed>,
-    key_end: usize,
-    value_end: usize,
+pub(super) struct PendingWrite {
+    /// Its value is empty, and stands for the one in `bytes`.
+    pub(super) event: EntryRef<'static>,
+    /// See [`Edit::is_stored`].
+    pub(super) is_stored: bool,
+    /// The event that the write has replaced.
+    pub(super) removed: Option<Removed>,
+    key_length: usize,
+    /// The offset in `bytes` at which the next write begins.
+    end: usize,
 }
 
 /// Error for a write that a direct transaction cannot make, because its effects cannot wait for the
@@ -73,42 +78,40 @@ impl PendingWrites {
         &mut self,
         now: Millis,
         key: &[u8],
-        Edit { event, is_stored, kept }: Edit<'_>,
+        Edit { event, is_stored, kept }: &Edit<'_>,
         removed: &[Removed],
     ) -> Result<(), NeedsStaging> {
-        if kept > 0 || removed.len() > 1 || event.stamp.millis() > now {
+        if *kept > 0 || removed.len() > 1 || event.stamp.millis() > now {
             return Err(NeedsStaging);
         }
         self.bytes.extend_from_slice(key);
-        let key_end = self.bytes.len();
         self.bytes.extend_from_slice(event.value.unwrap_or_default());
-        let event = EntryRef { value: event.value.map(|_| &[][..]), ..event };
         self.writes.push(PendingWrite {
-            edit: Edit { event, is_stored, kept },
+            event: EntryRef { value: event.value.map(|_| &[][..]), ..*event },
+            is_stored: *is_stored,
             removed: removed.first().copied(),
-            key_end,
-            value_end: self.bytes.len(),
+            key_length: key.len(),
+            end: self.bytes.len(),
         });
         Ok(())
     }
 
-    /// Passes each write to `see`, with its key and the events that it has replaced.
+    /// Returns each write after its key and its value.
     #[inline(always)]
-    pub(super) fn for_each(&self, mut see: impl FnMut(&[u8], Edit<'_>, &[Removed])) {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>, &PendingWrite)> {
         let mut start = 0;
-        for PendingWrite { edit, removed, key_end, value_end } in &self.writes {
-            let (key, value) = self.bytes[start..*value_end].split_at(key_end - start);
-            let event = EntryRef { value: edit.event.value.map(|_| value), ..edit.event };
-            see(key, Edit { event, is_stored: edit.is_stored, kept: 0 }, removed.as_slice());
-            start = *value_end;
-        }
+        self.writes.iter().map(move |write| {
+            let (key, value) = self.bytes[start..write.end].split_at(write.key_length);
+            start = write.end;
+            (key, write.event.value.map(|_| value), write)
+        })
     }
 
     /// Drops all writes but the first `count`.
     #[inline]
     pub(super) fn truncate(&mut self, count: usize) {
         self.writes.truncate(count);
-        self.bytes.truncate(self.writes.last().map_or(0, |last| last.value_end));
+        self.bytes.truncate(self.writes.last().map_or(0, |last| last.end));
         let is_large = self.writes.capacity() > KEPT_WRITES || self.bytes.capacity() > KEPT_BYTES;
         if count == 0 && is_large {
             *self = PendingWrites::default();

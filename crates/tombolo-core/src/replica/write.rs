@@ -90,20 +90,52 @@ impl EventSource<'_> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Writes `record` (rule 2), and returns the event once it is counted. That leaves `None` for a
-    /// write of a direct transaction, and for a delete of a record without a value, which does
-    /// nothing.
-    ///
-    /// # Errors
-    ///
-    /// [`NeedsStaging`], only in a direct transaction.
+    /// Writes `record` (rule 2) outside of a direct transaction, and returns the event. Returns
+    /// `None` for a delete of a record without a value, which does nothing.
     #[inline(always)]
     pub fn write<'c>(
         &mut self,
         now: Millis,
         record: &RecordKey<'_>,
         change: Change<'c>,
-    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
+    ) -> Option<EntryRef<'c>> {
+        debug_assert!(!self.is_direct, "a direct transaction counts its writes at the commit");
+        let Edit { event, is_stored, kept } = self.edit(now, record, change)?;
+        self.basis.on_write(self.me, &self.origins);
+        self.count(record.encoded, kept, is_stored.then_some(event));
+        if event.value.is_none() && event.expires.is_some() {
+            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
+        }
+        // A dot that is covered and not live counts as dead, so `seen` advances last.
+        self.origins.advance(self.me, event.dot.seq);
+        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
+        Some(event)
+    }
+
+    /// Writes `record` in a direct transaction, and appends the write to the pending list.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`] if the effects of the write cannot wait for the commit.
+    #[inline(always)]
+    pub fn write_pending(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        let Some(edit) = &self.edit(now, record, change) else { return Ok(()) };
+        self.pending.push(now, record.encoded, edit, self.delta.removed_events())
+    }
+
+    /// Does the first half of a write: changes the store, and describes that in the delta.
+    #[inline(always)]
+    fn edit<'c>(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'c>,
+    ) -> Option<Edit<'c>> {
         self.time = now;
         self.delta.clear();
         match change {
@@ -112,9 +144,12 @@ impl<S: Store> Replica<S> {
                 let event = self.next_event(now).event(Some(value), expires, mark);
                 key_writer::open(&mut self.store, &mut self.delta, record)
                     .take(|_| true, Some(event));
-                self.count_or_defer(record, Edit { event, is_stored: true, kept: 0 })
+                Some(Edit { event, is_stored: true, kept: 0 })
             }
-            _ => self.write_other(now, record, change),
+            Change::Delete if self.needs_one_pass() && !self.remembers_deletes() => {
+                self.delete(now, record)
+            }
+            _ => self.write_over_entries(now, record, change),
         }
     }
 
@@ -125,47 +160,6 @@ impl<S: Store> Replica<S> {
         !self.owners.are_watched() && !self.delta.is_recording()
     }
 
-    /// Handles the changes that [`Replica::write`] keeps out of line.
-    #[inline(never)]
-    fn write_other<'c>(
-        &mut self,
-        now: Millis,
-        record: &RecordKey<'_>,
-        change: Change<'c>,
-    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
-        let edit = match change {
-            Change::Delete if self.needs_one_pass() && !self.remembers_deletes() => {
-                self.delete(now, record).map(|event| Edit { event, is_stored: false, kept: 0 })
-            }
-            _ => self.write_over_entries(now, record, change),
-        };
-        let Some(edit) = edit else { return Ok(None) };
-        self.count_or_defer(record, edit)
-    }
-
-    /// Does the second half of a write, or appends it to the pending list.
-    #[inline(always)]
-    fn count_or_defer<'c>(
-        &mut self,
-        record: &RecordKey<'_>,
-        edit: Edit<'c>,
-    ) -> Result<Option<EntryRef<'c>>, NeedsStaging> {
-        if self.is_direct {
-            self.pending.push(self.time, record.encoded, edit, self.delta.removed_events())?;
-            return Ok(None);
-        }
-        let Edit { event, is_stored, kept } = edit;
-        self.basis.on_write(self.me, &self.origins);
-        self.count(record.encoded, kept, is_stored.then_some(event));
-        if event.value.is_none() && event.expires.is_some() {
-            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
-        }
-        // A dot that is covered and not live counts as dead, so `seen` advances last.
-        self.origins.advance(self.me, event.dot.seq);
-        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
-        Ok(Some(event))
-    }
-
     /// Returns true if no derived state has to see a key right before it changes, as the feed and
     /// the index of leases do.
     #[inline]
@@ -173,6 +167,7 @@ impl<S: Store> Replica<S> {
         !self.delta.is_recording()
             && !self.owners.are_watched()
             && !self.has_leases()
+            && !self.has_unsettled_keys()
             && !self.is_bag
             && self.deferral.is_none()
             && self.store.can_roll_back()
@@ -206,21 +201,23 @@ impl<S: Store> Replica<S> {
         // would remember that as removed ahead. Nobody asks for dead dots before the loop ends.
         self.origins.advance(self.me, self.next_dot().seq - 1);
         let mut pending = mem::take(&mut self.pending);
-        pending.for_each(|key, Edit { event, is_stored, kept }, removed| {
+        for (key, value, write) in pending.iter() {
+            let removed = write.removed.as_slice();
             let replaces = removed.first().map_or(&[][..], |old| slice::from_ref(&old.dot));
-            let mut op = OpRef { key, entry: event, replaces, after: &[], request: None };
+            let entry = EntryRef { value, ..write.event };
+            let mut op = OpRef { key, entry, replaces, after: &[], request: None };
             self.basis.on_write(self.me, &self.origins);
-            self.count_change(key, kept, removed, is_stored.then_some(&op.entry));
+            self.count_change(key, 0, removed, write.is_stored.then_some(&op.entry));
             op.after = self.basis.after();
             follow(self, &op);
-        });
+        }
         pending.truncate(0);
         self.pending = pending;
     }
 
     /// Deletes `record` without a tombstone, if it has a visible value.
-    #[inline]
-    fn delete(&mut self, now: Millis, record: &RecordKey<'_>) -> Option<EntryRef<'static>> {
+    #[inline(never)]
+    fn delete(&mut self, now: Millis, record: &RecordKey<'_>) -> Option<Edit<'static>> {
         let mut newest = None;
         let mut has_expired = false;
         let is_visible = |entry: &EntryRef<'_>| {
@@ -237,7 +234,11 @@ impl<S: Store> Replica<S> {
         }
         drop(writer);
         let mark = Mark { epoch: self.epoch(), original, ..Mark::default() };
-        Some(self.next_event(now).event(None, None, mark))
+        Some(Edit {
+            event: self.next_event(now).event(None, None, mark),
+            is_stored: false,
+            kept: 0,
+        })
     }
 
     /// Returns true if a write of the entry's key does not see the entry, and so keeps it.

@@ -276,6 +276,13 @@ impl Sum {
         Sum::with_parsed(value, |sum| sum.folded.version == sum.latest.version) == Some(true)
     }
 
+    /// Returns true if `value` comes from an increment: it is neither a reset nor sealed.
+    #[inline]
+    pub(crate) fn has_increments(value: &[u8]) -> bool {
+        let is_increment = |sum: Sum| sum.is_open() && sum.folded.version != sum.latest.version;
+        Sum::with_parsed(value, is_increment) != Some(false)
+    }
+
     /// Number of members that the cluster had at the latest increment or seal.
     pub fn members(self) -> u16 {
         self.members

@@ -313,8 +313,36 @@ fn child_of(children: &[Child], spot: &Spot<'_>) -> usize {
         return child_by_name(children, spot);
     }
     // Names matter only if a bound has the order of the spot.
-    let at = children[1..].partition_point(|child| child.low.order <= spot.order);
+    let at = child_by_order(children, spot.order);
     if children[at].low.order == spot.order { child_by_name(children, spot) } else { at }
+}
+
+/// Index of the last child whose lower bound has at most this `order`, or else 0.
+///
+/// A binary search would wait for five cache misses, one after the other. Hashes are spread evenly,
+/// and neighbouring scores and deadlines mostly are. So the search begins where `order` would lie
+/// between the outer bounds (interpolation search), and passes over at most [`CHILDREN`] from there.
+#[inline(always)]
+fn child_by_order(children: &[Child], order: u64) -> usize {
+    let [_, second, ..] = children else { return 0 };
+    let last = children.len() - 1;
+    let lowest = second.low.order;
+    let highest = children[last].low.order;
+    if order < lowest {
+        return 0;
+    }
+    if order >= highest {
+        return last;
+    }
+    let step = (highest - lowest).div_ceil(last as u64 - 1);
+    let mut at = 1 + ((order - lowest) / step) as usize;
+    while children[at].low.order > order {
+        at -= 1;
+    }
+    while children[at + 1].low.order <= order {
+        at += 1;
+    }
+    at
 }
 
 #[inline(never)]

@@ -584,8 +584,10 @@ impl TransactionBatch<'_> {
             Ok(LocalOutcome::Committed(seq.map(|it| table.receipt(it)), output))
         };
         if locking == Locking::EditInPlace && !rules.has_function {
+            let was_locked = self.is_locked();
             return self.with_writer(|writer| {
-                if let Some(early) = admit(writer) {
+                // If the batch had the lock, `route` is current, and `transact` checks the rest.
+                if !was_locked && let Some(early) = admit(writer) {
                     return early;
                 }
                 let checked_run = |transaction: &mut Transaction<'_>| {
