@@ -97,8 +97,8 @@ impl Transaction<'_> {
     /// its length, and returns the bytes that may change. `change` gets the whole string, filled
     /// with zeros up to the end of that part. The expiry stays. Returns the result of `change`.
     ///
-    /// The first change in a transaction copies the string, and further ones do not. For merges
-    /// this is a [`Transaction::put`] of the whole string.
+    /// Each change copies the string, except for a repeated one in a staged transaction without a
+    /// lease. For merges this is a [`Transaction::put`] of the whole string.
     ///
     /// # Errors
     ///

@@ -20,7 +20,7 @@ pub(crate) mod encoded;
 #[cfg(test)]
 mod tests;
 
-use crate::encoding::{Bytes, CollectionType, PartKey, Role};
+use crate::encoding::{Bytes, CollectionType, PartKey, Role, Sum};
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use std::cell::Cell;
@@ -431,7 +431,7 @@ impl ChangeList {
             let supersedes_all = later.kind == Kind::Delete && deleted.contains(&later.collection);
             let previous = |index: &usize| self.changes[*index].previous_from(first);
             for index in successors(later.previous_from(first), previous) {
-                if supersedes_all || self.supersedes(later, self.changes[index].kind) {
+                if supersedes_all || self.supersedes(later, &self.changes[index]) {
                     is_needed[index - first] = false;
                 }
             }
@@ -444,14 +444,21 @@ impl ChangeList {
         PartKey::parse(self.with_record(change).0).map(|part| part.role)
     }
 
+    fn is_reset(&self, change: &StagedChange) -> bool {
+        self.role_of(change).is_some_and(|role| role.is_sum() && Sum::is_reset(&change.value))
+    }
+
     /// Returns true if the change `later` makes an `earlier` change of the same record needless.
     ///
     /// A delete does not supersede a put: `WATCH` and notifications on every node must see that the
-    /// key came and went.
-    fn supersedes(&self, later: &StagedChange, earlier: Kind) -> bool {
-        match (later.kind, earlier) {
+    /// key came and went. Nor does the reset of a counter shard supersede an increment.
+    fn supersedes(&self, later: &StagedChange, earlier: &StagedChange) -> bool {
+        match (later.kind, earlier.kind) {
+            (Kind::Put(_), Kind::Put(_)) if self.is_reset(later) && !self.is_reset(earlier) => {
+                false
+            }
             (Kind::Renew(owner, _), Kind::Renew(earlier_owner, _)) => owner == earlier_owner,
-            (kind, _) if kind == earlier => true,
+            (kind, _) if kind == earlier.kind => true,
             // A put leaves the copies of other owners.
             (Kind::Put(_), _) if self.keeps_copies => false,
             // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).

@@ -125,6 +125,12 @@ fn a_watch_notices_a_key_that_came_and_went() {
                 .ask("multi\r\nset k 1\r\ndel k\r\nexec", "+OK|+QUEUED|+QUEUED|*2|+OK|:1|");
             clients[watcher].ask(&format!("multi\r\n{queued}\r\nexec"), "+OK|+QUEUED|*-1|");
         }
+        for (add, remove) in [("incr k", "del k"), ("hincrby k f 1", "hdel k f")] {
+            clients[watcher].ask("watch k", "+OK|");
+            let transaction = format!("multi\r\n{add}\r\n{remove}\r\nexec");
+            clients[writer].ask(&transaction, "+OK|+QUEUED|+QUEUED|*2|:1|:1|");
+            clients[watcher].ask("multi\r\nset other 1\r\nexec", "+OK|+QUEUED|*-1|");
+        }
         clients[watcher].ask("watch k", "+OK|");
         clients[writer].ask("set unwatched 1", "+OK|");
         clients[watcher].ask("multi\r\nset other 1\r\nexec", "+OK|+QUEUED|*1|+OK|");

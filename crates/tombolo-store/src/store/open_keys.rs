@@ -3,8 +3,8 @@
 //! One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
 //! changes the open keys, and `commit.rs` shows them to readers.
 //!
-//! A key that was only read is closed when the next one is opened, so only changed keys can make
-//! their readers wait until the commit.
+//! A key that was only read is closed when the next one is opened, so only the changed keys and
+//! the last one can make their readers wait until the commit.
 
 use crate::collections::OpenCollection;
 use crate::record::Record;
