@@ -74,7 +74,8 @@ const MAX_SHORT_BATCH_BYTES: usize = 1 << 20;
 /// The way in which a store makes the changes of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BatchKind {
-    /// Edits collections in place, so their readers wait until the commit.
+    /// Edits collections in place, so their readers wait until the commit. Readers of its strings
+    /// wait during the commit.
     Short,
     /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
     Long,

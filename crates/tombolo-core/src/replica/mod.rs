@@ -332,7 +332,9 @@ impl<S: Store> Replica<S> {
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
         self.is_direct = kind == BatchKind::Direct;
-        self.store.begin(kind);
+        // Readers of a table without collections never wait, and it has nothing to clone.
+        let must_not_block = kind == BatchKind::Short && !self.has_collections;
+        self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }
 
     /// Shows all changes since [`Replica::begin`] to readers at once.
@@ -519,9 +521,9 @@ impl<S: Store> Replica<S> {
         new: Option<&EntryRef<'_>>,
     ) {
         self.stirred = true;
+        self.owners.count_change(removed, new);
         let mut before = kept;
-        for &Removed { dot, print, owner, .. } in removed {
-            self.owners.count(dot, owner, -1);
+        for &Removed { dot, print, .. } in removed {
             // A hostile peer can forge a dot of this process, which then stands for two events.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
@@ -538,7 +540,6 @@ impl<S: Store> Replica<S> {
                 "a dot is stored once"
             );
             self.origins.insert(entry.dot, fingerprint_of(key, entry));
-            self.owners.count(entry.dot, entry.mark.owner, 1);
             // The next local write must win over this event.
             self.clock.observe(entry.stamp);
             if entry.value.is_some() {

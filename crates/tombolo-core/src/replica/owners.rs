@@ -1,10 +1,10 @@
 //! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
 
-use super::Replica;
 use super::leases::LeaseIndex;
+use super::{Removed, Replica};
 use crate::client_lease::LeaseId;
 use crate::clock::Dot;
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -64,15 +64,26 @@ impl Owners {
         !self.purged.is_empty()
     }
 
-    /// Counts the event `dot` as added or removed. `owner` is that of its mark.
+    /// Counts a change that has replaced the events `removed` by `new`.
     #[inline]
-    pub(super) fn count(&mut self, dot: Dot, owner: Option<Incarnation>, by: i64) {
-        if let Some(owner) = owner {
-            self.count_lent(dot, owner, by);
+    pub(super) fn count_change(&mut self, removed: &[Removed], new: Option<&EntryRef<'_>>) {
+        // A client that overwrites its own records through the same leader changes no count.
+        if let ([old], Some(new)) = (removed, new)
+            && (old.owner, old.dot.origin) == (new.mark.owner, new.dot.origin)
+        {
+            return;
+        }
+        for old in removed {
+            if let Some(owner) = old.owner {
+                self.count_lent(old.dot, owner, -1);
+            }
+        }
+        if let Some((new, owner)) = new.and_then(|new| Some((new, new.mark.owner?))) {
+            self.count_lent(new.dot, owner, 1);
         }
     }
 
-    /// Does [`Owners::count`] for a record whose owner is not its origin.
+    /// Counts the event `dot` as added or removed. Its `owner` is not its origin.
     fn count_lent(&mut self, dot: Dot, owner: Incarnation, by: i64) {
         debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);

@@ -7,7 +7,7 @@
 //! read.
 //!
 //! [`edit_as`] handles the usual cases: it inserts a member, removes one, or overwrites the end of
-//! a row that has no further flags. [`edit_rows`] can replace any member.
+//! a row whose flags and marks stay the same. [`edit_rows`] can replace any member.
 //!
 //! The page lies in the value of a [`Record`]. That is the store's block of memory, and not the
 //! replicated record of a member. The block has some free space behind the value, so most edits
@@ -103,7 +103,7 @@ fn edit_as(
     };
     let removal = Splice::new(&page, Ok(rank), 0);
     let old = RowRef::first_in(page.bases, &page.cells[removal.start..removal.old_end]);
-    let Some(ending) = old.usual_ending().filter(
+    let Some((ending, owner)) = old.usual_ending().filter(
         #[inline(always)]
         |_| old.is_of(address),
     ) else {
@@ -118,8 +118,9 @@ fn edit_as(
     // A counter has one row, which stays short as its own anchor.
     let is_only_row = page.len == 1 && place.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
+    let keeps_marks = new.mark.owner == owner && is_usual(page.bases.anchor.origin, change, new);
     let value = match new.value {
-        Some(value) if kind != Kind::Index && is_usual(page.bases.anchor.origin, change, new) => {
+        Some(value) if kind != Kind::Index && keeps_marks => {
             packed_value(Bases { anchor: &anchor, ..page.bases }, address, value, old.sum_base())
         }
         _ => None,

@@ -238,6 +238,7 @@ impl<'a> PackedRow<'a> {
             None => flags = TOMBSTONE,
         }
         let is_usual = is_usual(anchor.origin, change, version)
+            && version.mark.owner.is_none()
             && writer == anchor.origin.0
             && (!address.is_increments || tail.is_some());
         if !is_usual {
@@ -358,10 +359,10 @@ impl<'a> PackedRow<'a> {
     }
 }
 
-/// Returns true if `version` needs no flag for its marks, beside an anchor with this `origin`.
+/// Returns true if `version` needs no mark but for its owner, beside an anchor with this `origin`.
 #[inline(always)]
 pub(super) fn is_usual(origin: Incarnation, change: &Change<'_>, version: &EntryRef<'_>) -> bool {
-    matches!(version.mark, Mark { epoch: 0, outcome: false, owner: None, original: None })
+    matches!(version.mark, Mark { epoch: 0, outcome: false, original: None, .. })
         && version.expires.is_none()
         && version.dot.origin == origin
         && !change.is_derived

@@ -201,12 +201,20 @@ impl<'a> RowRef<'a> {
         !self.is(SHARED)
     }
 
-    /// Returns the length of the version and the value, if the row is all that its member has, and
-    /// has no further flags.
+    /// Returns the length of the version and the value, and the owner. `None` unless the row is all
+    /// that its member has, and has no further flags but that of an owner.
+    ///
+    /// The owner is usual, because every write through a follower belongs to that follower.
     #[inline(always)]
-    pub(super) fn usual_ending(&self) -> Option<usize> {
+    pub(super) fn usual_ending(&self) -> Option<(usize, Option<Incarnation>)> {
         let implied = if self.is(NUMBERS) { NUMBERS | INCREMENTS } else { 0 };
-        (self.flags & !implied == 0).then_some(self.rest.len())
+        let mut rest = self.rest;
+        let owner = match self.flags & !implied {
+            0 => None,
+            OWNER => Some(take_process(self.bases, &mut rest)),
+            _ => return None,
+        };
+        Some((rest.len(), owner))
     }
 
     /// The number to which the versions of a counter shard are near.

@@ -320,6 +320,12 @@ impl Record {
         self.key() == key
     }
 
+    /// Returns true if the record is a string with one version, which has a value.
+    #[inline]
+    pub(crate) fn is_single_value(&self) -> bool {
+        self.header().flags & (TOMBSTONE | RARE | COLLECTION) == 0
+    }
+
     /// Returns true if the record is a single value, with no optional data except an expiry.
     #[inline]
     pub(crate) fn is_simple_value(&self) -> bool {

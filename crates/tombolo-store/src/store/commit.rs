@@ -2,20 +2,22 @@
 //!
 //! One key needs one step: the map gets its new entry, or its collection stops being busy.
 //!
-//! Several keys must change together, although the map changes one slot at a time. Suppose that a
-//! batch sets the string `s`, and edits the hash `h` in place:
+//! Several keys must change together, although the map changes one slot at a time. The commit of a
+//! short batch or a direct transaction first marks its strings as busy, as its collections are
+//! already. It releases the keys once all have their new content.
 //!
-//! 1. The map gets a *pending* entry for `s`. That has the old entry, the new one, and a flag which
-//!    tells readers which of them to take. `h` needs no such entry, because its readers wait.
-//! 2. One atomic store sets the flag, which all pending entries share. Then `h` is released.
-//! 3. The new entry of `s` replaces the pending one.
+//! Readers must not wait for a long batch, nor ever in a table without collections, whose batches
+//! all count as long. Suppose that such a batch sets the strings `a` and `b`:
 //!
-//! Invariant: a reader that has seen one change of a batch sees all of them from then on. No reader
-//! waits for a key that has only a string, or whose collection was edited in a clone.
+//! 1. The map gets a *pending* entry for each. That has the old entry, the new one, and a flag
+//!    which tells readers which of them to take.
+//! 2. One atomic store sets the flag, which all pending entries share.
+//! 3. The new entries replace the pending ones.
 //!
-//! The exception is a direct transaction, for which readers may wait anyway. It marks its strings
-//! as busy, because pending entries would make `MSET` a third slower. A table without collections
-//! has no direct transactions.
+//! That costs a third more than busy marks. A short batch uses a pending entry only for a key that
+//! gains a collection, or whose collection a reader still has.
+//!
+//! Invariant: a reader that has seen one change of a batch sees all of them from then on.
 
 use super::ConcurrentStore;
 use super::open_keys::Marker;
@@ -124,17 +126,19 @@ impl ConcurrentStore {
     #[inline(never)]
     fn publish_together(&mut self) {
         self.prepare_bag_commit();
+        // Readers of a bag look records up while they hold a lock that the commit needs.
+        let is_short = matches!(self.batch, Some(BatchKind::Short | BatchKind::Direct))
+            && self.records.bag.is_none();
         // A read of several keys is repeated if it overlaps with a commit, at last under the
-        // table's lock. Only a direct transaction is short enough to include its totals in that.
-        let is_direct = self.batch == Some(BatchKind::Direct);
-        if is_direct {
+        // table's lock. A long batch must keep its totals out of that.
+        if is_short {
             self.records.count_commit();
         }
         self.records.collections.begin_commit();
         let mut is_committed = None;
         let mut busy_keys = Vec::new();
         for number in 0..self.open.keys.len() {
-            if is_direct && self.open.keys[number].collection.is_absent() {
+            if is_short && self.open.keys[number].collection.is_absent() {
                 self.store_busy_string(number);
                 continue;
             }
@@ -147,7 +151,7 @@ impl ConcurrentStore {
             }
         }
         self.with_bag_index(|store| {
-            if !is_direct {
+            if !is_short {
                 store.records.count_commit();
             }
             if let Some(owners) = store.at_commit.owners.take() {
@@ -155,7 +159,7 @@ impl ConcurrentStore {
             }
             is_committed.inspect(|flag| flag.store(true, Ordering::Release));
             busy_keys.into_iter().for_each(|closed| store.release_key(closed));
-            if is_direct {
+            if is_short {
                 store.release_busy_strings();
             }
             store.records.count_commit();

@@ -35,7 +35,7 @@ impl KeyTotals {
     pub(crate) fn new(string: Option<&Record>, collection: Option<Standing>) -> KeyTotals {
         let totals = match string {
             None => KeyTotals::default(),
-            Some(value) if value.is_simple_value() => KeyTotals {
+            Some(value) if value.is_single_value() => KeyTotals {
                 bytes: value.length(),
                 shape: KeyShape { has_string: true, ..KeyShape::default() },
             },
