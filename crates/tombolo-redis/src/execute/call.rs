@@ -23,7 +23,12 @@ pub struct Call(Reply);
 impl Call {
     /// Begins a call without commands.
     pub fn new(header: &Header<'_>) -> Call {
-        Call(Reply::after(header.encode(Vec::with_capacity(256))))
+        Call::with_capacity(header, 0)
+    }
+
+    /// Does [`Call::new`], and reserves memory for commands of so many `bytes`.
+    pub fn with_capacity(header: &Header<'_>, bytes: usize) -> Call {
+        Call(Reply::after(header.encode(Vec::with_capacity(256 + bytes))))
     }
 
     /// Adds a command.

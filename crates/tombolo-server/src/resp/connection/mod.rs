@@ -77,6 +77,9 @@ pub(crate) struct Connection {
     /// Number of further commands that travel to the leader alone, because it has refused them
     /// together.
     singly: usize,
+    /// True if the last command was forwarded to the leader. The next one probably is too, and its
+    /// [pipeline](dispatch::Pipeline) parses those behind it, so a batch would be parsed in vain.
+    has_forwarded: bool,
     /// The words of the current command, once it waits for an element.
     pinned: Option<Arc<Command>>,
 }
@@ -130,6 +133,7 @@ impl Connection {
             found: Some(found),
             login: None,
             singly: 0,
+            has_forwarded: false,
             pinned: None,
         }
     }
@@ -342,7 +346,7 @@ impl Connection {
     fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
         // The parser has lower limits for a client that has not authenticated.
-        if !session.login.is_done {
+        if !session.login.is_done || self.has_forwarded {
             return self.execute_one();
         }
         let mut requests = parser.parse_batch(read_buffer.unread(), batch);
@@ -398,7 +402,12 @@ impl Connection {
                 match by_size(advance.used, || dispatch::begin(session, parser.args(input), reply))
                 {
                     Step::Done => {
-                        dispatch::count(session, parser.args(input), advance.used == input.len());
+                        dispatch::count(
+                            session,
+                            || parser.args(input),
+                            advance.used == input.len(),
+                        );
+                        self.has_forwarded = false;
                         session.closes.then_some(BatchEnd::Close)
                     }
                     step => return Some(BatchEnd::Waiting(step, advance.used)),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::io::AsyncWriteExt;
-use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
+use tombolo_redis::protocol::{Advance, Args, Command, Failure, Outcome, Parser};
 use tombolo_redis::spec::Done;
 use tombolo_redis::{Answer, Yields};
 
@@ -19,12 +19,14 @@ use super::input::hung_up;
 use crate::resp::commands::row::Later;
 use crate::resp::data::{Behind, Pace, Pop, execute_long, read_answer};
 use crate::resp::dispatch;
-use crate::resp::dispatch::{Pipeline, Results, Sent, Step};
+use crate::resp::dispatch::{Pipeline, ReceivedCommand, Results, Sent, Step};
 use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
 
 /// Bytes of input behind a command that may travel with it. The read buffer can have far more.
 const GATHERED: usize = 256 << 10;
+/// Bytes of that input for which a pipeline reserves memory at once. Not all of it may join.
+const RESERVED: usize = 16 << 10;
 
 impl Connection {
     /// Takes the current command from `step` to its end, and consumes its `size` bytes.
@@ -137,7 +139,8 @@ impl Connection {
 
     /// Counts the current command, and consumes it.
     fn end(&mut self, size: usize, is_last: bool) {
-        dispatch::count(&mut self.session, self.parser.args(self.read_buffer.unread()), is_last);
+        let Connection { session, parser, read_buffer, .. } = self;
+        dispatch::count(session, || first_command(parser, read_buffer.unread()), is_last);
         self.read_buffer.consume(size);
         self.pinned = None;
         self.session.ticket = None;
@@ -280,11 +283,15 @@ impl Connection {
     ///
     /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
     async fn travel(&mut self, size: usize, pace: Pace) -> Step {
-        let args = self.parser.args(self.read_buffer.unread());
-        let mut pipeline = Pipeline::new(&mut self.session, args);
-        if self.singly == 0 && pace == Pace::Short {
-            self.gather(&mut pipeline, size);
+        let (bytes, behind) = self.read_buffer.unread().split_at(size);
+        let first = ReceivedCommand { args: self.parser.args(bytes), bytes };
+        let may_gather = self.singly == 0 && pace == Pace::Short;
+        let behind = &behind[..if may_gather { behind.len().min(GATHERED) } else { 0 }];
+        let mut pipeline = Pipeline::new(&mut self.session, first, behind.len().min(RESERVED));
+        if !behind.is_empty() {
+            gather(&mut pipeline, &self.session, &mut self.parser, behind);
         }
+        self.has_forwarded = true;
         self.singly = self.singly.saturating_sub(1);
         let sent = pipeline.send(&mut self.session, self.reply.protocol, pace).await;
         // The way to the leader is not the commands' run time.
@@ -323,22 +330,6 @@ impl Connection {
         self.end_each(pipeline, Results::All(failure.to_string())).await
     }
 
-    /// Offers the complete commands behind the current one to a pipeline. Consumes nothing.
-    fn gather(&mut self, pipeline: &mut Pipeline, size: usize) {
-        let behind = &self.read_buffer.unread()[size..];
-        let mut input = &behind[..behind.len().min(GATHERED)];
-        // Parse as authenticated, because the current command has passed its checks.
-        while let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
-        {
-            if !pipeline.offer(&self.session, self.parser.args(input)) {
-                return;
-            }
-            input = &input[used..];
-        }
-        // The rest is parsed again in its turn, and an error is reported then.
-        self.parser.restart();
-    }
-
     /// Parses the first command in the read buffer once more. Returns its size.
     pub(super) fn parse_again(&mut self) -> usize {
         let advance = self.parser.advance(self.read_buffer.unread(), true);
@@ -362,12 +353,18 @@ impl Connection {
     async fn end_each(&mut self, mut pipeline: Pipeline, mut ran: Results<'_>) -> Step {
         let mut place = 0;
         loop {
-            let size = self.parse_again();
+            let size = pipeline.size_of(place);
             let Connection { session, reply, parser, read_buffer, .. } = self;
-            let args = parser.args(read_buffer.unread());
-            match pipeline.end_command(session, place, args, &mut ran, reply).await {
+            let input = read_buffer.unread();
+            match pipeline
+                .end_command(session, place, || first_command(parser, input), &mut ran, reply)
+                .await
+            {
                 Step::Done => place += 1,
-                step => return step,
+                step => {
+                    self.parse_again();
+                    return step;
+                }
             }
             let is_last = !pipeline.has_reached(session, place, &mut ran);
             self.end(size, is_last);
@@ -377,4 +374,24 @@ impl Connection {
             }
         }
     }
+}
+
+/// Offers the complete commands in `input` to a pipeline, until it refuses one.
+fn gather(pipeline: &mut Pipeline, session: &Session, parser: &mut Parser, mut input: &[u8]) {
+    // Parse as authenticated, because the pipeline's first command has passed its checks.
+    while let Ok(Advance { used, outcome: Outcome::Command }) = parser.advance(input, true) {
+        let (bytes, rest) = input.split_at(used);
+        if !pipeline.offer(session, ReceivedCommand { args: parser.args(bytes), bytes }) {
+            return;
+        }
+        input = rest;
+    }
+    // The rest is parsed again in its turn, and an error is reported then.
+    parser.restart();
+}
+
+/// Parses the command at the beginning of `input` once more.
+fn first_command<'a>(parser: &'a mut Parser, input: &'a [u8]) -> Args<'a> {
+    parser.advance(input, true).expect("the command was parsed before");
+    parser.args(input)
 }

@@ -16,6 +16,7 @@ use tombolo_redis::{
 use crate::resp::kill::Kill;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
+use crate::resp::shared::Shared;
 use crate::resp::sources::text_of;
 use crate::resp::statistics::Words;
 
@@ -210,6 +211,20 @@ pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
     if notes.has_more() {
         take_further_notes(session, notes);
     }
+}
+
+/// Returns true if [`take_notes`] may take a lock, so that the caller must not hold a table's. It
+/// does so to log a refusal, to show the commands of a script, and to report the use of a queue.
+pub(super) fn needs_other_locks(session: &Session, notes: &Notes) -> bool {
+    let Shared { commands, uses, .. } = &*session.shared;
+    let is_news = |name: &str| {
+        let found = commands.named(name.as_bytes()).and_then(|spec| uses.shown_in_script(spec));
+        found.is_some_and(|found| !session.has_reported(found))
+    };
+    !notes.refused.is_empty()
+        || !notes.called.is_empty()
+        || !notes.messages.is_empty()
+        || notes.ran.iter().any(|(name, _)| is_news(name))
 }
 
 #[inline(never)]

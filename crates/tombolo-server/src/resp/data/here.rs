@@ -17,7 +17,7 @@ use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::Spec;
 use tombolo_redis::{Executed, Executor, Header, Host};
 
-use super::calls::{header, take_notes};
+use super::calls::{header, needs_other_locks, take_notes};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::sources::text_of;
@@ -234,8 +234,7 @@ impl MeteredTransactions<'_> {
 
     #[inline(never)]
     fn take_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
-        // Logging a refusal, or showing the commands of a script, takes other locks.
-        if executor.notes().has_more() {
+        if needs_other_locks(session, executor.notes()) {
             self.batch.unlock();
         }
         take_notes(session, executor.notes());

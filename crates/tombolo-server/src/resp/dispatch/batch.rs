@@ -25,7 +25,7 @@
 //!   tracking keys for a client's cache, reporting a use, the slow log, and [`begin`].
 
 use tombolo_redis::protocol::{Args, Reply, Requests};
-use tombolo_redis::spec::{Run, Spec};
+use tombolo_redis::spec::{Run, ScriptKind, Spec};
 
 use super::ending::{Step, conclude, count, log_slow, received};
 use super::steps::{begin, on_data};
@@ -97,14 +97,15 @@ fn run_checked(
     let step = begin(session, args, reply);
     if let Step::Done = step {
         requests.advance();
-        count(session, args, requests.is_input_drained());
+        count(session, || args, requests.is_input_drained());
     }
     step
 }
 
 /// Returns the command table entry of a command that may join a batch, ACL permissions aside.
 ///
-/// A script does not join, because it takes long to prepare, which must not happen under the lock.
+/// FCALL does not join, because finding its library takes another lock. Nor does the script of a
+/// restricted user, whose permissions take long to encode, or that of a client with a cache.
 #[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     let Session { shared, table, .. } = session;
@@ -115,7 +116,13 @@ fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
         | table.is_paused()
         | table.is_congested()
         | !table.is_writable();
-    let is_on_data = matches!(spec.run, Run::Data(_) | Run::OfUser(_) | Run::Pop(_));
+    let is_on_data = match spec.run {
+        Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => true,
+        Run::Script(ScriptKind::Text | ScriptKind::Sha1) => {
+            session.login.is_unrestricted && session.tracking.is_none()
+        }
+        _ => false,
+    };
     (is_on_data && !is_rare && spec.takes(args.len())).then_some(spec)
 }
 

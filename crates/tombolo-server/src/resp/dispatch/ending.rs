@@ -131,11 +131,12 @@ pub(super) fn received(session: &mut Session, spec: Option<&'static Spec>) {
 }
 
 /// Counts the command that has ended. `is_last` is true if no further command has arrived.
+/// `args` is called only if the command was slow.
 #[inline]
-pub(crate) fn count(session: &mut Session, args: Args<'_>, is_last: bool) {
+pub(crate) fn count<'a>(session: &mut Session, args: impl FnOnce() -> Args<'a>, is_last: bool) {
     let Some(spec) = session.command else { return };
     if let Some(time) = session.meter.ended(&session.shared.statistics, spec, is_last) {
-        log_slow(session, spec, args, time);
+        log_slow(session, spec, args(), time);
     }
 }
 
@@ -159,6 +160,12 @@ pub(super) fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
     if let Some(found) = session.shared.uses.shown_by(spec, args) {
         session.report_use(found);
     }
+    show_to_monitors(session, spec, args);
+}
+
+/// Shows a command that has passed its checks to the clients that monitor this node.
+#[inline]
+pub(super) fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
     let monitors = &session.shared.monitors;
     // As in Redis, administrative commands are hidden, because they may contain secrets.
     if monitors.are_there() && !spec.has(ADMIN) {

@@ -17,6 +17,6 @@ mod steps;
 pub(super) use batch::run_batch;
 pub(super) use checks::Pause;
 pub(super) use ending::{Step, conclude, count, refuse_unread};
-pub(super) use pipeline::{Pipeline, Sent};
+pub(super) use pipeline::{Pipeline, ReceivedCommand, Sent};
 pub(super) use results::Results;
 pub(super) use steps::{again, begin};

@@ -1,21 +1,27 @@
-//! Consecutive commands of one connection that travel to the leader as one call. Otherwise each
-//! write of a pipeline would cost a round trip.
+//! Consecutive commands of one connection that are forwarded to the leader as one call. Otherwise
+//! each write of a pipeline would cost a round trip.
 //!
-//! The leader runs them in their order, and each fails alone. So the replies are those that the
-//! commands would get one by one. The first may be an EXEC, which brings the session's transaction.
-//! A later transaction travels too if it is in the input from its MULTI to its EXEC, and has only
-//! commands that could travel alone. It is queued as any other once the call has been answered.
+//! For example, a follower receives `SET a 1`, `GET a`, `INCR n` and `GET b` together. It parses
+//! and checks each command once, and copies the client's bytes of the first three into a call. The
+//! last read is faster on this node. When the leader has answered, the follower copies each reply
+//! to the client. It remembers enough of each command to count it without a second parse.
+//!
+//! The leader runs the commands in their order, and each fails alone. So the replies are those that
+//! the commands would get one by one. The first may be an EXEC, which brings the session's
+//! transaction. A later transaction is forwarded too if it is in the input from its MULTI to its
+//! EXEC, and has only commands that could be forwarded alone. It is queued as any other once the
+//! call has been answered.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use tombolo::{Refused, WriteError};
-use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, Header, Notes, spec};
 
 use super::checks::{begins_long, is_client_paused};
-use super::ending::{Step, conclude, observe, received};
+use super::ending::{Step, conclude, received, show_to_monitors};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
@@ -24,6 +30,7 @@ use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
 use crate::resp::session::Session;
 use crate::resp::sources::{Stored, check_arrived, writes};
+use crate::resp::uses::Use;
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
 const MOST: usize = 512;
@@ -31,15 +38,18 @@ const MOST: usize = 512;
 /// Size of the scripts and libraries that a pipeline carries, from which no more commands join.
 const MOST_SOURCES: usize = 256 << 10;
 
+/// Number of commands for which a pipeline reserves memory at once.
+const USUAL_COMMANDS: usize = 16;
+
 /// Commands for the leader.
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    /// The rows of all commands in the input, MULTI and EXEC included.
-    specs: Vec<&'static Spec>,
+    /// All commands in the input, MULTI and EXEC included.
+    joined: Vec<JoinedCommand>,
     /// The transaction of the first command, if that is EXEC.
     exec: Option<Exec>,
-    /// The commands on data in the input.
-    commands: Commands,
+    /// The commands on data in the input, as the client has sent them.
+    commands: Vec<u8>,
     /// The bytes of `commands` that belong to each transaction.
     execs: Vec<Range<usize>>,
     /// The transaction whose EXEC has not come yet.
@@ -55,6 +65,24 @@ pub(crate) struct Pipeline {
     has_revocation: bool,
 }
 
+/// What a pipeline remembers about one of its commands.
+#[derive(Clone, Copy)]
+struct JoinedCommand {
+    spec: &'static Spec,
+    /// The number of its bytes in the input.
+    size: usize,
+    /// The sign of a lock or a queue in its arguments.
+    shown_use: Option<Use>,
+}
+
+/// A complete command in the input of a connection.
+#[derive(Clone, Copy)]
+pub(crate) struct ReceivedCommand<'a> {
+    pub(crate) args: Args<'a>,
+    /// The command as the client has sent it.
+    pub(crate) bytes: &'a [u8],
+}
+
 struct Open {
     /// The place of its first command, in bytes.
     start: usize,
@@ -64,7 +92,7 @@ struct Open {
 /// The first commands of a pipeline.
 #[derive(Default)]
 struct Prefix {
-    specs: usize,
+    commands: usize,
     bytes: usize,
 }
 
@@ -95,22 +123,32 @@ fn is_lease_command(spec: &Spec) -> bool {
 }
 
 impl Pipeline {
-    /// Begins a pipeline with the current command, which needs the leader or is EXEC.
-    pub(crate) fn new(session: &mut Session, args: Args<'_>) -> Pipeline {
+    /// Begins a pipeline with the current command, which needs the leader or is EXEC. Further
+    /// commands with up to `more_bytes` bytes in all may be offered.
+    pub(crate) fn new(
+        session: &mut Session,
+        first: ReceivedCommand<'_>,
+        more_bytes: usize,
+    ) -> Pipeline {
         let spec = session.spec();
-        let mut pipeline = Pipeline::default();
+        let mut pipeline = Pipeline {
+            joined: Vec::with_capacity(if more_bytes > 0 { USUAL_COMMANDS } else { 1 }),
+            commands: Vec::with_capacity(first.bytes.len() + more_bytes),
+            ..Pipeline::default()
+        };
         if let Run::Exec = run_of(spec) {
             let exec = Exec::take(session);
             pipeline.is_closed = !exec.is_plain() || !takes_transactions(session);
             pipeline.exec = Some(exec);
-            pipeline.specs.push(spec);
+            pipeline.join(session, spec, first);
             pipeline.let_all_travel();
             return pipeline;
         }
         assert!(session.queue.is_none(), "a command after MULTI is queued, and does not travel");
         // A NOLOOP client must learn for each write whether it has changed its keys.
         pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.skips_own);
-        pipeline.push(spec, args, Stored::named_by(&session.shared, spec, args), true);
+        pipeline.join(session, spec, first);
+        pipeline.push(spec, first, Stored::named_by(&session.shared, spec, first.args), true);
         pipeline
     }
 
@@ -121,34 +159,47 @@ impl Pipeline {
 
     /// Number of commands of the input that travel.
     pub(crate) fn len(&self) -> usize {
-        self.travelling.specs
+        self.travelling.commands
+    }
+
+    /// Returns the number of bytes that the command at `place` has in the input.
+    pub(crate) fn size_of(&self, place: usize) -> usize {
+        self.joined[place].size
     }
 
     /// Offers the client's next command. Returns false if the pipeline ends before it, for example
     /// because it would be refused or has to wait. It gets its turn in the dispatch afterwards.
-    pub(crate) fn offer(&mut self, session: &Session, args: Args<'_>) -> bool {
+    pub(crate) fn offer(&mut self, session: &Session, command: ReceivedCommand<'_>) -> bool {
+        let args = command.args;
         let Ok(Some(spec)) = session.shared.commands.resolve(args) else {
             return false;
         };
         let may_join = !self.is_closed
             && (!self.has_revocation || is_lease_command(spec))
-            && self.specs.len() < MOST
+            && self.joined.len() < MOST
             && spec.takes(args.len())
             && session.permits(spec, args).is_ok()
             && !is_client_paused(session, spec, args);
         match run_of(spec) {
             _ if !may_join => false,
-            Run::OnData => self.offer_on_data(session, spec, args),
+            Run::OnData => self.offer_on_data(session, spec, command),
             Run::Multi if self.open.is_none() && takes_transactions(session) => {
-                self.begin(spec);
+                self.join(session, spec, command);
+                self.open = Some(Open { start: self.commands.len(), writes: false });
                 true
             }
-            Run::Exec => self.end(spec),
+            Run::Exec => self.offer_exec(session, spec, command),
             _ => false,
         }
     }
 
-    fn offer_on_data(&mut self, session: &Session, spec: &'static Spec, args: Args<'_>) -> bool {
+    fn offer_on_data(
+        &mut self,
+        session: &Session,
+        spec: &'static Spec,
+        command: ReceivedCommand<'_>,
+    ) -> bool {
+        let args = command.args;
         // The queue of a transaction keeps the commands without keys for this node.
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
@@ -162,34 +213,44 @@ impl Pipeline {
         // A client's cache is told of its reads on this node.
         let joins = writes || session.tracking.is_none();
         if joins {
-            self.push(spec, args, stored, writes);
+            self.join(session, spec, command);
+            self.push(spec, command, stored, writes);
         }
         joins
     }
 
-    fn begin(&mut self, multi: &'static Spec) {
-        assert!(self.open.is_none(), "transactions are not nested");
-        self.specs.push(multi);
-        self.open = Some(Open { start: self.commands.bytes().len(), writes: false });
-    }
-
     /// Ends the open transaction. Returns false if there is none, or it only reads.
-    fn end(&mut self, exec: &'static Spec) -> bool {
+    fn offer_exec(
+        &mut self,
+        session: &Session,
+        exec: &'static Spec,
+        command: ReceivedCommand<'_>,
+    ) -> bool {
         let Some(open) = self.open.take().filter(|open| open.writes) else { return false };
-        self.specs.push(exec);
-        self.execs.push(open.start..self.commands.bytes().len());
+        self.join(session, exec, command);
+        self.execs.push(open.start..self.commands.len());
         self.let_all_travel();
         true
     }
 
     fn let_all_travel(&mut self) {
-        let bytes = self.commands.bytes().len();
-        self.travelling = Prefix { specs: self.specs.len(), bytes };
+        self.travelling = Prefix { commands: self.joined.len(), bytes: self.commands.len() };
     }
 
-    fn push(&mut self, spec: &'static Spec, args: Args<'_>, text: Option<Stored>, writes: bool) {
-        self.specs.push(spec);
-        self.commands.push(args.from(0));
+    fn join(&mut self, session: &Session, spec: &'static Spec, command: ReceivedCommand<'_>) {
+        let shown_use = session.shared.uses.shown_by(spec, command.args);
+        self.joined.push(JoinedCommand { spec, size: command.bytes.len(), shown_use });
+    }
+
+    /// Adds the command on data that has joined last to the call.
+    fn push(
+        &mut self,
+        spec: &'static Spec,
+        ReceivedCommand { args, bytes }: ReceivedCommand<'_>,
+        text: Option<Stored>,
+        writes: bool,
+    ) {
+        self.commands.extend_from_slice(bytes);
         match &mut self.open {
             Some(open) => open.writes |= writes,
             None if writes => self.let_all_travel(),
@@ -274,9 +335,10 @@ impl Pipeline {
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
-        let mut call = Call::new(&Header { execs, manners: session.manners(), ..header });
+        let header = Header { execs, manners: session.manners(), ..header };
+        let mut call = Call::with_capacity(&header, shift + self.travelling.bytes);
         call.push_raw(queued.unwrap_or_default());
-        call.push_raw(&self.commands.bytes()[..self.travelling.bytes]);
+        call.push_raw(&self.commands[..self.travelling.bytes]);
         call
     }
 
@@ -300,23 +362,30 @@ impl Pipeline {
 
     /// Ends the command at `place` with the next results of `ran`. The first one is the current
     /// command. The others pass here in the place of [`begin`](super::begin).
-    pub(crate) async fn end_command(
+    ///
+    /// `parse` returns the command's arguments, which only monitors and transactions need.
+    pub(crate) async fn end_command<'a>(
         &mut self,
         session: &mut Session,
         place: usize,
-        args: Args<'_>,
+        parse: impl FnOnce() -> Args<'a>,
         ran: &mut Results<'_>,
         reply: &mut Reply,
     ) -> Step {
         assert!(place < self.len(), "only a command that has travelled gets its reply here");
-        let spec = self.specs[place];
+        let JoinedCommand { spec, shown_use, .. } = self.joined[place];
         let start = reply.begin(usize::MAX);
         if place > 0 {
             received(session, Some(spec));
-            observe(session, spec, args);
-            if session.queue.is_some() && !spec.has(AT_ONCE) {
-                let queued = queue(session, Ok(spec), args, reply);
-                return conclude(session, queued, start, reply);
+            shown_use.into_iter().for_each(|found| session.report_use(found));
+            let is_queued = session.queue.is_some() && !spec.has(AT_ONCE);
+            if is_queued || session.shared.monitors.are_there() {
+                let args = parse();
+                show_to_monitors(session, spec, args);
+                if is_queued {
+                    let queued = queue(session, Ok(spec), args, reply);
+                    return conclude(session, queued, start, reply);
+                }
             }
             session.meter.starts(&session.shared.statistics, spec);
         }

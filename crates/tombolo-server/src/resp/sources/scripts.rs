@@ -3,6 +3,7 @@
 //! Only what compiles is stored. Scripts of SCRIPT LOAD stay until SCRIPT FLUSH. Those of EVAL are
 //! a cache with a room of its own, and have an expiry.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -13,6 +14,7 @@ use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::Done;
 
+use super::SHA1_DIGITS;
 use crate::resp::failure;
 use crate::resp::kill::Kill;
 use crate::resp::own_tables::{check_filled, own_table, room};
@@ -33,6 +35,22 @@ const OVERHEAD: usize = 128;
 /// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
 const MOST_TOMBSTONES: usize = 4 * MOST_CACHED;
 
+/// Number of SHA1s that a thread remembers.
+const RECENT_SLOTS: usize = 127;
+
+thread_local! {
+    /// The SHA1s of the texts that EVAL has brought recently, each at the [slot](slot_of) of its
+    /// text. An entry is only a guess, which the comparison with the stored text confirms.
+    static RECENT_NAMES: RefCell<[[u8; SHA1_DIGITS]; RECENT_SLOTS]> =
+        const { RefCell::new([[0; SHA1_DIGITS]; RECENT_SLOTS]) };
+}
+
+/// Returns the index in [`RECENT_NAMES`] for a script. Its length tells most scripts apart.
+fn slot_of(text: &[u8]) -> usize {
+    let middle = text.get(text.len() / 2).copied().unwrap_or(0);
+    (text.len() + 31 * usize::from(middle)) % RECENT_SLOTS
+}
+
 /// The scripts, as a node knows them.
 pub(crate) struct Scripts<'n>(pub(crate) &'n Node);
 
@@ -43,7 +61,7 @@ impl Scripts<'_> {
     }
 
     pub(crate) fn find(&self, sha1: &[u8]) -> Option<Value> {
-        let mut sha1: [u8; 40] = sha1.try_into().ok()?;
+        let mut sha1: [u8; SHA1_DIGITS] = sha1.try_into().ok()?;
         sha1.make_ascii_lowercase();
         self.0.raw_table(SCRIPTS)?.get(&sha1)
     }
@@ -52,7 +70,18 @@ impl Scripts<'_> {
     /// scripts.
     pub(super) fn is_fresh(&self, text: &[u8]) -> bool {
         let is_far = |expires| expires > cluster_time() + KEPT / 2;
-        self.find(lua::sha1_of(text).as_bytes()).is_some_and(|it| it.expires().is_none_or(is_far))
+        self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far))
+    }
+
+    /// Finds the script with this `text`, usually without computing its SHA1.
+    fn find_text(&self, text: &[u8]) -> Option<Value> {
+        RECENT_NAMES.with_borrow_mut(|names| {
+            let guess = &mut names[slot_of(text)];
+            self.find(guess).filter(|stored| **stored == *text).or_else(|| {
+                guess.copy_from_slice(lua::sha1_of(text).as_bytes());
+                self.find(guess)
+            })
+        })
     }
 
     /// Forgets all scripts, on all nodes. Returns the write, if there were any.
