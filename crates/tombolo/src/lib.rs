@@ -101,7 +101,7 @@ pub mod raw {
     pub use crate::clock::cluster_time;
     pub use crate::memory::Account;
     pub use crate::model::record::RawRecord;
-    pub use crate::patience::{after_ready_tasks, aside, runtime};
+    pub use crate::patience::{aside, has_stayed_busy, runtime};
     #[cfg(feature = "strict")]
     pub use crate::strict::Reservation;
     pub use crate::table::batch::RawBatch;

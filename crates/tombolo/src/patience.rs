@@ -6,12 +6,10 @@
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;
-use std::future::poll_fn;
 use std::io;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::task::Poll;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
@@ -22,7 +20,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_millis(2);
 thread_local! {
     /// True on the threads of a [`runtime`]. On others, tokio may panic at a handover.
     static CAN_HAND_OVER: Cell<bool> = const { Cell::new(false) };
-    /// True if [`after_ready_tasks`] was called since this thread last ran out of tasks.
+    /// True if [`has_stayed_busy`] was called since this thread last ran out of tasks.
     static IS_BUSY: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -47,26 +45,10 @@ pub fn aside<R>(step: impl FnOnce() -> R) -> R {
     if CAN_HAND_OVER.get() { tokio::task::block_in_place(step) } else { step() }
 }
 
-/// On a busy thread of a [`runtime`], lets the tasks that are ready run before the caller.
-///
-/// A server calls this before it sends a reply. Suppose that 50 connections have input. If each one
-/// replied at once, the client's thread would be woken 50 times, and would sleep in between. Waking
-/// a thread costs the sender as much as several commands. With this call, the connections execute
-/// first, and then send one after the other, as in the event loop of Redis.
-///
-/// The first caller after the thread was idle goes on at once, so a lone client never waits. Unlike
-/// tokio's `yield_now`, this does not wait for the tasks that further input wakes.
-pub async fn after_ready_tasks() {
-    let mut must_wait = CAN_HAND_OVER.get() && IS_BUSY.replace(true);
-    poll_fn(|context| {
-        if !std::mem::take(&mut must_wait) {
-            return Poll::Ready(());
-        }
-        // A task that wakes itself goes to the end of its thread's queue.
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+/// Returns true if this is a thread of a [`runtime`], and has not been idle since the last call on
+/// it. Other tasks are probably ready to run then.
+pub fn has_stayed_busy() -> bool {
+    CAN_HAND_OVER.get() && IS_BUSY.replace(true)
 }
 
 /// A mutex that may be held for long. A long wait for it is made [`aside`].

@@ -321,7 +321,7 @@ fn child_of(children: &[Child], spot: &Spot<'_>) -> usize {
 ///
 /// A binary search would wait for five cache misses, one after the other. Hashes are spread evenly,
 /// and neighbouring scores and deadlines mostly are. So the search begins where `order` would lie
-/// between the outer bounds (interpolation search), and passes over at most [`CHILDREN`] from there.
+/// between the outer bounds (interpolation search), and goes on child by child from there.
 #[inline(always)]
 fn child_by_order(children: &[Child], order: u64) -> usize {
     let [_, second, ..] = children else { return 0 };

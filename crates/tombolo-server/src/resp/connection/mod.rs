@@ -3,6 +3,12 @@
 //!
 //! The commands are parsed and executed in batches of up to 32 (`dispatch/batch.rs`). A command
 //! that has to wait ends its batch, and continues in `waiting.rs`.
+//!
+//! On a busy thread the connections send their replies one after the other, as in the event loop of
+//! Redis. Suppose that 50 connections of one client have input. If each replied at once, the
+//! client's thread would be woken 50 times, and would sleep in between. Waking a thread costs the
+//! sender as much as several commands. So a connection lets the other ready connections execute
+//! before it sends. The first one after an idle moment sends at once, so a lone client never waits.
 
 mod confirming;
 mod input;
@@ -23,7 +29,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tombolo::raw::{after_ready_tasks, aside};
+use tombolo::raw::{aside, has_stayed_busy};
 use tombolo_redis::protocol::{Command, Failure, Limits, Outcome, Parser, Reply, RequestBatch};
 
 use self::input::poll_receive;
@@ -273,7 +279,10 @@ impl Connection {
                 self.session.client.ends();
                 self.session.tracking = None;
             }
-            if matches!(end, BatchEnd::Drained) && !self.reply.bytes().is_empty() {
+            if matches!(end, BatchEnd::Drained)
+                && !self.reply.bytes().is_empty()
+                && has_stayed_busy()
+            {
                 self.hold()?;
                 after_ready_tasks().await;
             }
@@ -473,6 +482,21 @@ impl Connection {
 #[inline]
 fn are_replies_full(session: &Session, reply: &Reply) -> bool {
     reply.len() + session.outbox.held() > REPLY_LIMIT || session.writes.pending() > PENDING_LIMIT
+}
+
+/// Lets the tasks of this thread run that are ready now. Unlike tokio's `yield_now`, this does not
+/// also wait for those that further input wakes.
+async fn after_ready_tasks() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        // A task that wakes itself goes to the end of its thread's queue.
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Runs a step of a command that has `size` bytes.

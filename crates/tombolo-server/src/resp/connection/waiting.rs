@@ -26,7 +26,7 @@ use crate::resp::shared::Blocked;
 /// Bytes of input behind a command that may travel with it. The read buffer can have far more.
 const GATHERED: usize = 256 << 10;
 /// Bytes of that input for which a pipeline reserves memory at once. Not all of it may join.
-const RESERVED: usize = 16 << 10;
+const PREALLOCATED: usize = 16 << 10;
 
 impl Connection {
     /// Takes the current command from `step` to its end, and consumes its `size` bytes.
@@ -287,7 +287,7 @@ impl Connection {
         let first = ReceivedCommand { args: self.parser.args(bytes), bytes };
         let may_gather = self.singly == 0 && pace == Pace::Short;
         let behind = &behind[..if may_gather { behind.len().min(GATHERED) } else { 0 }];
-        let mut pipeline = Pipeline::new(&mut self.session, first, behind.len().min(RESERVED));
+        let mut pipeline = Pipeline::new(&mut self.session, first, behind.len().min(PREALLOCATED));
         if !behind.is_empty() {
             gather(&mut pipeline, &self.session, &mut self.parser, behind);
         }
