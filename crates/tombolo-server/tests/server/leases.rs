@@ -561,7 +561,7 @@ fn dbsize_counts_a_key_with_the_prefix_of_collections_in_a_table_that_has_none()
     client.ask(&format!("tombolo create a {HIDES}"), "+OK|");
     client.ask("select a", "+OK|");
     grant(&mut client, 60_000);
-    client.ask(r"eval return(redis.call('set','\255T\255x','v')) 0", "+OK|");
+    client.ask(r#"set "\xffT\xffx" v"#, "+OK|");
     client.ask("dbsize", ":1|");
 }
 
