@@ -64,9 +64,10 @@ impl<S: Store> Content<S> {
     }
 
     /// Reclaims the entry `dot` of `key`, which belongs to the lease `id`.
-    pub fn reclaim_lease_entry(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+    /// `is_stable` is true if the caller knows that every member has the entry.
+    pub fn reclaim_lease_entry(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         self.settle_before_change(key);
-        self.replica.note_lease_reclaim(id, key, dot);
+        self.replica.note_lease_reclaim(id, key, dot, is_stable);
         self.replica.reclaim(key, dot);
         self.follow(key);
     }
@@ -78,7 +79,7 @@ impl<S: Store> Content<S> {
     /// So C treats the lease like any that it has freed: a sync restores it, the grant last.
     #[cold]
     pub(super) fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
-        self.reclaim_lease_entry(id, key, dot);
+        self.reclaim_lease_entry(id, key, dot, false);
         // The lease may be live on the other nodes, so the dot must not die of age here.
         self.replica.reclaimed_mut().disturb();
         self.ask_for_reclaimed();
@@ -91,7 +92,7 @@ impl<S: Store> Content<S> {
             // Without an offer, because two such nodes would offer each other syncs for ever. This
             // node frees the lease by itself, unless a renewal arrives.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
-            _ => self.reclaim_lease_entry(id, key, dot),
+            _ => self.reclaim_lease_entry(id, key, dot, false),
         }
     }
 

@@ -182,7 +182,9 @@ impl<S: Store> Table<S> {
         let grace = self.lease_grace();
         self.content.replica_mut().begin_freeing_lease(id, grace);
         let entries = self.content.replica().lease_bookkeeping(id);
-        entries.iter().for_each(|(key, dot)| self.content.reclaim_lease_entry(id, key, *dot));
+        entries
+            .iter()
+            .for_each(|(key, dot)| self.content.reclaim_lease_entry(id, key, *dot, false));
         entries.len()
     }
 
@@ -208,7 +210,7 @@ impl<S: Store> Table<S> {
             let waits = unstable_wait && is_unstable
                 || !is_short && self.content.replica().waits_for_forgotten_member(id, *dot);
             if !waits {
-                self.content.reclaim_lease_entry(id, key, *dot);
+                self.content.reclaim_lease_entry(id, key, *dot, !is_unstable);
             }
         }
         self.content.replica_mut().continue_lease_pass(id, next);

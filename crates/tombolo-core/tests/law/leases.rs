@@ -462,6 +462,20 @@ fn loss_notes_outlast_the_grace_period_only_if_an_absent_member_may_know_the_lea
 }
 
 #[test]
+fn records_that_become_stable_just_before_they_are_freed_raise_no_alarm() {
+    let mut table = replica(0).table;
+    fill(&mut table, None);
+    table.set_members([ORIGINS[1]].into());
+    table.set_absent_members(Some(END), Vec::new());
+    // As after a heal, all writes are stable before the table learns that nobody is absent.
+    table.set_members([].into());
+    clean(&mut table, LATER);
+    assert_eq!(table.len(), 0);
+    assert_eq!(table.overruns(), Default::default());
+    assert_eq!(count_notes(&table), 0);
+}
+
+#[test]
 fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     let [mut live, mut full] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);

@@ -282,7 +282,10 @@ impl<S: Store> Replica<S> {
     }
 
     /// Notes that the entry `dot` of a lease is about to be reclaimed.
-    pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+    ///
+    /// `is_stable` is true if the caller knows that every member has the entry. The replica's own
+    /// knowledge of that is up to a second old.
+    pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         let index = &mut self.owners.leases;
         let reclaiming = &mut index.reclaiming;
         let Some(state) = index.leases.get_mut(&id) else { return };
@@ -306,7 +309,7 @@ impl<S: Store> Replica<S> {
             // The dot must not die of age while the other side may renew the lease.
             self.reclaimed.disturb();
         }
-        let absent_lacks = is_record && is_exposed && !reclaiming.stable.covers(dot);
+        let absent_lacks = is_record && is_exposed && !is_stable && !reclaiming.stable.covers(dot);
         reclaiming.given_up += u64::from(absent_lacks);
         let may_be_lost =
             absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
