@@ -319,3 +319,9 @@ fn a_peer_is_no_rival_for_lacking_lost_writes() {
 fn a_new_table_does_not_skip_a_peer_whose_copy_is_older_than_the_link() {
     passes(9_205_193);
 }
+
+/// A node holds a table apart from a peer, and has cleared records to free when an op arrives.
+#[test]
+fn an_ignored_op_frees_no_cleared_records() {
+    passes(11_014_724);
+}

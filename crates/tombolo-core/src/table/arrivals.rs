@@ -30,7 +30,7 @@ impl<S: Store> Table<S> {
     pub fn take_in(&mut self, from: Incarnation, op: &OpRef<'_>) -> Arrival {
         let ops = core::slice::from_ref(op);
         self.divert(from, ops).unwrap_or_else(|| {
-            self.make_room_for(1);
+            self.make_room_for_ops(from, 1);
             self.apply(from, op)
         })
     }

@@ -2,6 +2,7 @@
 
 use super::Table;
 use crate::clock::Dot;
+use crate::id::Incarnation;
 use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -16,12 +17,24 @@ impl<S: Store> Table<S> {
         !self.paused && self.free(self.limits.step)
     }
 
-    /// Frees more cleared records than `ops` ops of a peer can have added. Ops cannot be refused,
+    /// Frees more cleared records than `ops` ops of `peer` can have added. Ops cannot be refused,
     /// so a node that is too busy for its upkeep would otherwise fill up. [`Table::take_in`] calls
     /// this itself. Before a batch the driver does, in short steps until it returns false.
+    ///
+    /// The ops of a peer that is not attached are ignored, so they free nothing either.
     #[inline]
-    pub fn make_room_for(&mut self, ops: usize) -> bool {
-        !self.content.replica().clear_markers().is_empty() && !self.paused && self.free(2 * ops)
+    pub fn make_room_for_ops(&mut self, peer: Incarnation, ops: usize) -> bool {
+        self.can_free() && self.is_attached(peer) && self.make_room_for(ops)
+    }
+
+    /// Frees more cleared records than so many `writes` can have added.
+    pub(super) fn make_room_for(&mut self, writes: usize) -> bool {
+        self.can_free() && self.free(2 * writes)
+    }
+
+    #[inline]
+    fn can_free(&self) -> bool {
+        !self.content.replica().clear_markers().is_empty() && !self.paused
     }
 
     fn free(&mut self, most: usize) -> bool {

@@ -37,7 +37,7 @@ impl RawTable {
             if writes > 0 && !self.records().collections().is_empty() {
                 let make_room = |done: usize| {
                     self.peek(|table| {
-                        table.make_room_for(Self::RECORDS_PER_HOLD.min(writes - done))
+                        table.make_room_for_ops(from, Self::RECORDS_PER_HOLD.min(writes - done))
                     })
                 };
                 _ = (0..writes).step_by(Self::RECORDS_PER_HOLD).all(make_room);
