@@ -325,3 +325,9 @@ fn a_new_table_does_not_skip_a_peer_whose_copy_is_older_than_the_link() {
 fn an_ignored_op_frees_no_cleared_records() {
     passes(11_014_724);
 }
+
+/// A node gets a renewal for a lease that it has freed, and a peer that missed the renewal syncs.
+#[test]
+fn a_running_term_without_its_grant_is_not_reclaimed() {
+    passes(11_030_950);
+}

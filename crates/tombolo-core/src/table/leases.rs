@@ -171,6 +171,9 @@ impl<S: Store> Table<S> {
                 self.content.ask_for_reclaimed();
                 return Some(0);
             }
+            if self.content.replica_mut().wait_for_end_of_term(id) {
+                return Some(0);
+            }
             return Some(self.begin_freeing_lease(id));
         }
         let id = replica.next_lease_to_free(is_short)?;

@@ -89,7 +89,8 @@ pub(super) struct LeaseState {
     pub(super) phase: LeasePhase,
     /// The position in the queue of `phase`: the end of the term (`Live`, `TimedOut`), the time of
     /// entering the phase (`Incomplete`, `Freed`), the time of the next pass (`Freeing`), or
-    /// `LeaseReclaiming::generation` at the last pass (`Waiting`).
+    /// `LeaseReclaiming::generation` at the last pass (`Waiting`). An incomplete lease for which
+    /// the peers had no grant has the end of its term.
     pub(super) order: u64,
     pub(super) granted: Option<ClientLease>,
     /// The dot of the grant and the time at which it was written. They outlast the grant.

@@ -131,7 +131,8 @@ impl<S: Store> Replica<S> {
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),
             (None, LeasePhase::Freeing | LeasePhase::Waiting) if !has_arrival => unchanged,
             // A new lease is `Incomplete` too, but has no position yet.
-            (_, LeasePhase::Incomplete) if state.order > 0 => unchanged,
+            // A lease that waited for the end of its term is due earlier after a change.
+            (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
         let has_turned = index.move_to(id, phase, order);

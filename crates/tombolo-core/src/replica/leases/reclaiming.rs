@@ -19,7 +19,8 @@
 //!    or a limit was reached, the node notes the record's dot. If the lease returns without that
 //!    record, the lease is revoked. See `losses.rs`.
 //!
-//! Invariant: a replica reclaims no entry of a lease while it has the lease's grant.
+//! Invariant: a replica reclaims no entry of a lease while it has the lease's grant, and does not
+//! begin to free a lease whose term is running.
 
 use super::index::{LeasePhase, LeaseState};
 use super::losses::may_be_missing;
@@ -132,6 +133,21 @@ impl<S: Store> Replica<S> {
             index.move_to(id, LeasePhase::Incomplete, now.0);
         }
         asks
+    }
+
+    /// Puts an incomplete lease off until the end of its term. Returns false if the term is over.
+    ///
+    /// A running term has replaced an older one, which may be running too. For example, node A has
+    /// the grant and the term `t1`. Node B has lost the grant, and gets the term `t2` from node C.
+    /// If B reclaimed `t2`, a sync from B would remove `t1` on A, and bring no term in its place.
+    pub fn wait_for_end_of_term(&mut self, id: LeaseId) -> bool {
+        let is_running = self.is_term_running(id);
+        if is_running {
+            let index = &mut self.owners.leases;
+            let until = index.leases[&id].until;
+            index.move_to(id, LeasePhase::Incomplete, until.0);
+        }
+        is_running
     }
 
     /// Begins to free a lease that is not live. Its unstable records wait for `grace` milliseconds.
