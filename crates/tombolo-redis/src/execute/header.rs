@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::manners::Manners;
 use crate::protocol::Protocol;
@@ -15,6 +15,7 @@ pub struct Header<'a> {
     pub protocol: Protocol,
     /// Rights of the client, from [`User::rights_in`](crate::acl::User::rights_in). They are
     /// checked for the commands of scripts and of EXEC. Empty if there is no restriction.
+    #[serde(serialize_with = "copy_bytes")]
     pub rights: &'a [u8],
     /// Name of the client's user, for refusals. Empty if there is no restriction.
     pub user: String,
@@ -83,8 +84,10 @@ impl Default for Header<'_> {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Source<'a> {
     /// The SHA1 or the name of the function, as the command has it.
+    #[serde(serialize_with = "copy_bytes")]
     pub name: &'a [u8],
     /// The text of the script, or of the function's library. Or else a [`Source::REFERENCE`].
+    #[serde(serialize_with = "copy_bytes")]
     pub text: &'a [u8],
     /// True if the script or function has the flag `no-writes`.
     pub only_reads: bool,
@@ -97,4 +100,9 @@ impl Source<'_> {
     /// With a reference, the cost of a call does not depend on the length of the text. If the
     /// [`Host`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
     pub const REFERENCE: u8 = 0;
+}
+
+/// Serializes bytes with one copy. By default, `serde` passes each byte to the serializer.
+fn copy_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }

@@ -8,7 +8,8 @@ use super::errors::{ErrorReply, failure_text, is_reply, place, text, text_of};
 use super::header::{Header, LibraryHeader, WRONG_NAME};
 use super::limit::{self, Limits};
 use super::random::Random;
-use super::{bits, json, msgpack, pack, patterns, value};
+use super::value::{self, ReplyWriter, TypeFields, strings};
+use super::{bits, json, msgpack, pack, patterns};
 use crate::protocol::{
     Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, quoted, shortest,
 };
@@ -29,9 +30,6 @@ const KEPT_GARBAGE: usize = 128 << 10;
 
 /// Size up to which the buffers for a script's commands are kept, in bytes.
 const KEPT_BUFFER: usize = 64 << 10;
-
-/// Most bytes that Lua takes for one byte of a request or a reply.
-const GROWTH: usize = 64;
 
 /// Most Lua instructions between two checks of the limits.
 const STEP: usize = 200;
@@ -132,8 +130,6 @@ struct Run {
     protocol: Cell<Protocol>,
     /// Lua's memory at the beginning, in bytes.
     before: Cell<usize>,
-    /// The limit of Lua's memory, in bytes.
-    limit: Cell<usize>,
     /// Size of the largest input so far, in bytes.
     input: Cell<usize>,
     /// Number of instructions between two checks of the limits.
@@ -147,8 +143,7 @@ impl Run {
     fn make_room(&self, lua: &Lua, input: usize) -> mlua::Result<()> {
         self.input.set(input);
         let grant = limit::grant(input)?;
-        self.limit.set(self.before.get() + grant);
-        lua.set_memory_limit(self.limit.get())?;
+        lua.set_memory_limit(self.before.get() + grant)?;
         let step = (COPIED / grant).clamp(4, STEP);
         if self.step.get() == step { Ok(()) } else { self.watch_every(lua, step) }
     }
@@ -159,25 +154,6 @@ impl Run {
         // The hook is for all threads of the state, because a script can run in a coroutine.
         let triggers = HookTriggers::new().every_nth_instruction(step as u32);
         lua.set_global_hook(triggers, |_, _| limit::spend(limit::ROUND).map(|()| VmState::Continue))
-    }
-
-    /// Calls `convert`, which makes values of Lua from `bytes` bytes.
-    ///
-    /// While Lua's memory has a limit, `mlua` makes each value in a protected call, at five times
-    /// the cost. So the limit is lifted for values that surely fit.
-    fn converting<R>(
-        &self,
-        lua: &Lua,
-        bytes: usize,
-        convert: impl FnOnce() -> mlua::Result<R>,
-    ) -> mlua::Result<R> {
-        if lua.used_memory() + GROWTH * bytes > self.limit.get() {
-            return convert();
-        }
-        lua.set_memory_limit(0)?;
-        let converted = convert();
-        lua.set_memory_limit(self.limit.get())?;
-        converted
     }
 
     /// Executes a command for a script, and returns its reply. An error is raised if `raises`.
@@ -200,8 +176,7 @@ impl Run {
         if reply.len() > self.input.get().max(KEPT_BUFFER) {
             self.make_room(lua, reply.len())?;
         }
-        let value =
-            self.converting(lua, reply.len(), || value::from_reply(lua, &mut reply.bytes()));
+        let value = value::from_reply(lua, reply.bytes());
         if command.size() + reply.held() <= KEPT_BUFFER {
             self.buffers.set((command, reply));
         }
@@ -218,6 +193,9 @@ pub(super) struct Engine {
     /// Lua's own `load`.
     load: Function,
     compiled: Cache,
+    type_fields: TypeFields,
+    /// The read-only view of the global variables in which scripts run.
+    environment: Table,
     /// Lua's memory after the last full collection, in bytes.
     live_bytes: Cell<usize>,
     /// Function of the prelude that runs a script.
@@ -249,10 +227,13 @@ impl Engine {
         if purpose == Purpose::Conflicts {
             host.raw_set("restrict", lua.load(PURE).set_name("=redis").into_function()?)?;
         }
-        let (run, run_function, load_library) = lua.load(PRELUDE).set_name("=redis").call(host)?;
+        let (environment, run, run_function, load_library) =
+            lua.load(PRELUDE).set_name("=redis").call(host)?;
         let restore_json = Box::new(restore_json);
         let compiled = Cache::default();
         Ok(Engine {
+            type_fields: TypeFields::new(&lua)?,
+            environment,
             live_bytes: Cell::new(lua.used_memory()),
             lua,
             state,
@@ -311,7 +292,11 @@ impl Engine {
         }
         let compiled = compile(&self.lua, &self.load, body, text.file().as_bytes())?;
         let what = if text.is_library { "function" } else { "script (new function)" };
-        let compiled = compiled.inspect(|function| self.compiled.keep(text, body.len(), function));
+        if let Ok(function) = &compiled {
+            // A library gets another environment when it is loaded.
+            function.set_environment(self.environment.clone())?;
+            self.compiled.keep(text, body.len(), function);
+        }
         Ok(compiled.map_err(|why| Failure::Other(format!("ERR Error compiling {what}: {why}"))))
     }
 
@@ -327,7 +312,7 @@ impl Engine {
             Err(failure) => return Ok(Ended::Invalid(failure)),
         };
         self.random.seed(script.seed);
-        let (keys, arguments) = self.state.converting(lua, script.args.size(), || {
+        let (keys, arguments) = value::with_room_for(lua, script.args.size(), || {
             let keys = strings(lua, script.args.from(3).take(script.keys))?;
             Ok((keys, strings(lua, script.args.from(3 + script.keys))?))
         })?;
@@ -346,7 +331,9 @@ impl Engine {
             limit::note_failure(&text);
             return Ok(Ended::Failed(text, line));
         }
-        value::write(reply, &result, self.state.protocol.get(), 0).map(|()| Ended::Replied)
+        let protocol = self.state.protocol.get();
+        ReplyWriter { reply, protocol, fields: &self.type_fields }.write(&result, 0)?;
+        Ok(Ended::Replied)
     }
 
     /// Runs a library anew, and calls a conflict function of it within a budget of work and memory.
@@ -442,14 +429,6 @@ fn add_commands(lua: &Lua, host: &Table, state: &Rc<Run>) -> mlua::Result<()> {
         Ok((lua.used_memory() - run.before.get()) as f64 / 1024.0)
     };
     host.raw_set("kibibytes", lua.create_function(kibibytes)?)
-}
-
-fn strings<'w>(lua: &Lua, words: impl ExactSizeIterator<Item = &'w [u8]>) -> mlua::Result<Table> {
-    let table = lua.create_table_with_capacity(words.len(), 0)?;
-    for (word, place) in words.zip(1..) {
-        table.raw_set(place, lua.create_string(word)?)?;
-    }
-    Ok(table)
 }
 
 /// Appends the arguments of `redis.call` to a command. The inner error is the reply to wrong ones.

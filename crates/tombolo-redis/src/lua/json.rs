@@ -5,7 +5,7 @@ use std::{cell::Cell, rc::Rc};
 use mlua::{Lua, LuaString, Table, Value, Variadic};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::{errors::misuse, limit::check_output};
+use super::{errors::misuse, limit::check_output, value::with_room_for};
 
 /// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
 const FIRST_RAW: u32 = 0x10_FF00;
@@ -283,8 +283,8 @@ fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
     let mut parser = serde_json::Deserializer::from_str(&readable);
     let mark =
         settings.marks_arrays.then(|| lua.create_table_from([(IS_ARRAY, true)])).transpose()?;
-    let value =
-        Maker { lua, depth: settings.decode_depth, mark: mark.as_ref() }.deserialize(&mut parser);
+    let maker = Maker { lua, depth: settings.decode_depth, mark: mark.as_ref() };
+    let value = with_room_for(lua, text.len(), || Ok(maker.deserialize(&mut parser)))?;
     let value = value.and_then(|value| parser.end().map(|()| value));
     value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
 }

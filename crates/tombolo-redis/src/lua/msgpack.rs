@@ -3,7 +3,7 @@
 use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
 use rmp::{Marker, decode, encode};
 
-use super::{errors::misuse, limit::check_output};
+use super::{errors::misuse, limit::check_output, value::with_room_for};
 
 /// Maximum nesting depth of tables. Deeper tables are packed as nil.
 const DEPTH: usize = 16;
@@ -114,9 +114,13 @@ fn read_some(
         misuse(lua, format!("Start offset {offset} greater than input length {length}."))
     })?;
     let mut values = MultiValue::new();
-    while !rest.is_empty() && values.len() < limit {
-        values.push_back(read(lua, &mut rest, 0)?);
-    }
+    // MessagePack is denser than other inputs: a single byte can be a table.
+    with_room_for(lua, 2 * rest.len(), || {
+        while !rest.is_empty() && values.len() < limit {
+            values.push_back(read(lua, &mut rest, 0)?);
+        }
+        Ok(())
+    })?;
     Ok((text.len() - rest.len(), values))
 }
 

@@ -372,10 +372,10 @@ local function describe(failure)
   return { reply_text(failure) or 'ERR ' .. text, host.line() }
 end
 
+-- The server has set `environment` for the script.
 local function run(script, keys, arguments)
-  set_raw(globals, 'KEYS', keys)
-  set_raw(globals, 'ARGV', arguments)
-  return xpcall_raw(setfenv(script, environment), describe)
+  globals.KEYS, globals.ARGV = keys, arguments
+  return xpcall_raw(script, describe)
 end
 
 -- Libraries of functions. A library registers its functions while it is loaded, and can do nothing
@@ -462,8 +462,7 @@ local function run_function(library, name, keys, arguments, stays)
     end
     functions = result
   end
-  set_raw(globals, 'KEYS', nil)
-  set_raw(globals, 'ARGV', nil)
+  globals.KEYS, globals.ARGV = nil, nil
   -- A call that is ended midway may leave the library's variables half changed, and then run again.
   loaded[library] = nil
   local succeeded, result = xpcall_raw(function()
@@ -473,4 +472,4 @@ local function run_function(library, name, keys, arguments, stays)
   return succeeded, result
 end
 
-return run, run_function, load_library
+return environment, run, run_function, load_library

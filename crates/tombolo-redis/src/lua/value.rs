@@ -1,14 +1,59 @@
-//! Conversion between replies of commands and values of Lua.
+//! Converts between the replies of commands and the values of Lua.
+//!
+//! A typical script converts more than it computes. For example, a job of a queue library passes
+//! some thirty arguments and replies through this module. So each value is converted once, and the
+//! two costs that `mlua` adds are avoided:
+//!
+//! - While Lua's memory has a limit, `mlua` creates each value in a protected call, at five times
+//!   the cost. [`with_room_for`] lifts the limit for values that surely fit.
+//! - A lookup by a Rust string first creates a Lua string. [`TypeFields`] creates the names once.
 
-use mlua::{Error, Lua, Table, Value};
+use mlua::{Error, Lua, LuaString, Table, Value};
 
+use super::limit;
 use crate::protocol::{Protocol, Reply, parse_i64};
 
 /// Maximum nesting depth of a script's reply. A table can contain itself.
 const DEPTH: usize = 256;
 
+/// Maximum number of bytes that Lua allocates for one byte of a request, a reply or a JSON text.
+const MAX_GROWTH: usize = 64;
+
+/// Calls `convert`, which creates Lua values from an input of `bytes` bytes, and runs no Lua code.
+/// Lua's memory limit is lifted meanwhile, unless those values could exceed the limit.
+pub(super) fn with_room_for<R>(
+    lua: &Lua,
+    bytes: usize,
+    convert: impl FnOnce() -> mlua::Result<R>,
+) -> mlua::Result<R> {
+    let memory_limit = lua.set_memory_limit(0)?;
+    if lua.used_memory().saturating_add(bytes.saturating_mul(MAX_GROWTH)) > memory_limit {
+        lua.set_memory_limit(memory_limit)?;
+        return convert();
+    }
+    let converted = convert();
+    lua.set_memory_limit(memory_limit)?;
+    converted
+}
+
+/// Returns an array of strings, such as `KEYS`.
+pub(super) fn strings<'w>(lua: &Lua, items: impl Iterator<Item = &'w [u8]>) -> mlua::Result<Table> {
+    lua.create_sequence_from(items.map(LuaString::wrap))
+}
+
+/// Converts the reply of a command to a value for a script.
+pub(super) fn from_reply(lua: &Lua, mut reply: &[u8]) -> mlua::Result<Value> {
+    match reply {
+        // Most commands of scripts return an integer, which takes no memory.
+        [b':', digits @ .., b'\r', b'\n'] => {
+            Ok(Value::Integer(parse_i64(digits).unwrap_or_default()))
+        }
+        _ => with_room_for(lua, reply.len(), || take_value(lua, &mut reply)),
+    }
+}
+
 /// Takes the next reply off `rest`, as a value for a script.
-pub(super) fn from_reply(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
+fn take_value(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
     let Some(end) = rest.iter().position(|byte| *byte == b'\r') else { return Ok(Value::Nil) };
     // The first byte of a reply is its type. The rest of the line is a length, or the content
     // itself.
@@ -25,8 +70,8 @@ pub(super) fn from_reply(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
             let items = lua.create_table_with_capacity(count, 0)?;
             for place in 1..=count {
                 // Strings that were made to collide take quadratic time.
-                super::limit::check()?;
-                items.raw_set(place, from_reply(lua, rest)?)?;
+                limit::check()?;
+                items.raw_set(place, take_value(lua, rest)?)?;
             }
             Ok(Value::Table(items))
         }
@@ -42,15 +87,15 @@ pub(super) fn from_reply(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'%', Some(pairs)) => {
             let map = lua.create_table_with_capacity(0, pairs)?;
             for _ in 0..pairs {
-                let key = from_reply(lua, rest)?;
-                map.raw_set(key, from_reply(lua, rest)?)?;
+                let key = take_value(lua, rest)?;
+                map.raw_set(key, take_value(lua, rest)?)?;
             }
             field(lua, "map", map)
         }
         (b'~', Some(count)) => {
             let set = lua.create_table_with_capacity(0, count)?;
             for _ in 0..count {
-                set.raw_set(from_reply(lua, rest)?, true)?;
+                set.raw_set(take_value(lua, rest)?, true)?;
             }
             field(lua, "set", set)
         }
@@ -79,96 +124,153 @@ fn field(lua: &Lua, name: &str, value: impl mlua::IntoLua) -> mlua::Result<Value
     Ok(Value::Table(table))
 }
 
-/// Writes a value that a script returned as a reply. `protocol` is the one that the script chose.
-pub(super) fn write(
-    reply: &mut Reply,
-    value: &Value,
-    protocol: Protocol,
-    depth: usize,
-) -> mlua::Result<()> {
-    if depth > DEPTH {
-        return Err(Error::runtime("reached lua stack limit"));
-    }
-    let length = value.as_string().map_or(0, |text| text.as_bytes().len());
-    super::limit::take(length)?;
-    // A reply can repeat one small table many times. The executor replaces it by an error.
-    if reply.has_overflowed() {
-        return Ok(());
-    }
-    match value {
-        Value::String(text) => reply.bulk(&text.as_bytes()),
-        Value::Integer(number) => reply.integer(*number),
-        // Numbers lose their decimals, as in Redis.
-        Value::Number(number) if number.is_finite() => reply.integer(*number as i64),
-        // Redis replies with `i64::MIN` for infinity and NaN, as the result of a C cast.
-        Value::Number(_) => reply.integer(i64::MIN),
-        Value::Boolean(true) if protocol == Protocol::Resp2 => reply.integer(1),
-        Value::Boolean(false) if protocol == Protocol::Resp2 => reply.null(),
-        Value::Boolean(value) => reply.boolean(*value),
-        Value::Table(table) => return write_table(reply, table, protocol, depth),
-        _ => reply.null(),
-    }
-    Ok(())
+/// The names of the fields that give a script's table a reply type other than an array. For
+/// example, `{ err = 'ERR no' }` is an error. Of several such fields, the first one here counts.
+pub(super) struct TypeFields {
+    err: LuaString,
+    ok: LuaString,
+    double: LuaString,
+    big_number: LuaString,
+    verbatim_string: LuaString,
+    map: LuaString,
+    set: LuaString,
 }
 
-fn count_pairs(table: &Table) -> mlua::Result<usize> {
-    table.pairs::<Value, Value>().try_fold(0, |count, _| super::limit::check().map(|()| count + 1))
+impl TypeFields {
+    pub(super) fn new(lua: &Lua) -> mlua::Result<TypeFields> {
+        Ok(TypeFields {
+            err: lua.create_string("err")?,
+            ok: lua.create_string("ok")?,
+            double: lua.create_string("double")?,
+            big_number: lua.create_string("big_number")?,
+            verbatim_string: lua.create_string("verbatim_string")?,
+            map: lua.create_string("map")?,
+            set: lua.create_string("set")?,
+        })
+    }
 }
 
-fn write_table(
-    reply: &mut Reply,
-    table: &Table,
-    protocol: Protocol,
-    depth: usize,
-) -> mlua::Result<()> {
-    if let Value::String(text) = table.raw_get("err")? {
-        super::limit::take(text.as_bytes().len())?;
-        reply.error(&text.to_string_lossy());
-        return Ok(());
+/// Writes the value that a script has returned as a reply.
+pub(super) struct ReplyWriter<'a> {
+    pub(super) reply: &'a mut Reply,
+    /// The protocol version that the script has chosen.
+    pub(super) protocol: Protocol,
+    pub(super) fields: &'a TypeFields,
+}
+
+impl ReplyWriter<'_> {
+    /// Writes a value that is nested in `depth` tables.
+    pub(super) fn write(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        if depth > DEPTH {
+            return Err(Error::runtime("reached lua stack limit"));
+        }
+        let text = value.as_string().map(LuaString::as_bytes);
+        limit::take(text.as_ref().map_or(0, |text| text.len()))?;
+        let reply = &mut *self.reply;
+        // A reply can repeat one small table many times. The executor replaces it by an error.
+        if reply.has_overflowed() {
+            return Ok(());
+        }
+        match value {
+            Value::Integer(number) => reply.integer(*number),
+            // Numbers lose their decimals, as in Redis.
+            Value::Number(number) if number.is_finite() => reply.integer(*number as i64),
+            // Redis replies with `i64::MIN` for infinity and NaN, as the result of a C cast.
+            Value::Number(_) => reply.integer(i64::MIN),
+            Value::Boolean(true) if self.protocol == Protocol::Resp2 => reply.integer(1),
+            Value::Boolean(false) if self.protocol == Protocol::Resp2 => reply.null(),
+            Value::Boolean(value) => reply.boolean(*value),
+            Value::Table(table) => return self.write_table(table, depth + 1),
+            // Functions and the like have no reply of their own.
+            _ => reply.bulk_or_null(text.as_deref()),
+        }
+        Ok(())
     }
-    if let Value::String(text) = table.raw_get("ok")? {
-        super::limit::take(text.as_bytes().len())?;
-        reply.simple(&text.to_string_lossy());
-        return Ok(());
+
+    /// Writes a table, whose content is nested in `depth` tables.
+    fn write_table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        let ReplyWriter { ref mut reply, fields, .. } = *self;
+        if let Value::String(text) = table.raw_get(&fields.err)? {
+            limit::take(text.as_bytes().len())?;
+            reply.error(&text.to_string_lossy());
+        } else if let Value::String(text) = table.raw_get(&fields.ok)? {
+            limit::take(text.as_bytes().len())?;
+            reply.simple(&text.to_string_lossy());
+        } else if let Some(number) = table.raw_get::<Value>(&fields.double)?.as_f64() {
+            reply.double(number);
+        } else if let Value::String(digits) = table.raw_get(&fields.big_number)? {
+            limit::take(digits.as_bytes().len())?;
+            reply.big_number(&digits.to_string_lossy());
+        } else if let Value::Table(verbatim) = table.raw_get(&fields.verbatim_string)?
+            && let Value::String(format) = verbatim.raw_get("format")?
+            && let Value::String(text) = verbatim.raw_get("string")?
+        {
+            limit::take(text.as_bytes().len())?;
+            let letter = |at: usize| format.as_bytes().get(at).copied().unwrap_or(b' ');
+            reply.verbatim_as(std::array::from_fn(letter), &text.as_bytes());
+        } else if let Value::Table(map) = table.raw_get(&fields.map)? {
+            reply.map(count(map.pairs::<bool, bool>())?);
+            map.for_each(|key: Value, value: Value| {
+                self.write(&key, depth)?;
+                self.write(&value, depth)
+            })?;
+        } else if let Value::Table(set) = table.raw_get(&fields.set)? {
+            reply.set(count(set.pairs::<bool, bool>())?);
+            set.for_each(|member: Value, _: bool| self.write(&member, depth))?;
+        } else {
+            // As in Redis, the array ends at the first nil. Lua's `#` may give another length.
+            reply.array(count(table.sequence_values::<bool>())?);
+            table.sequence_values().try_for_each(|item| self.write(&item?, depth))?;
+        }
+        Ok(())
     }
-    if let Some(number) = table.raw_get::<Value>("double")?.as_f64() {
-        reply.double(number);
-        return Ok(());
+}
+
+/// Counts the items of a table. The callers read them as `bool`, which converts nothing.
+fn count<T>(mut items: impl Iterator<Item = mlua::Result<T>>) -> mlua::Result<usize> {
+    items.try_fold(0, |count, item| item.and_then(|_| limit::check()).map(|()| count + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{json, limit::Limits, msgpack};
+    use super::*;
+    use mlua::Function;
+
+    /// Converts `input` with ever more memory. Checks that Lua never exceeds its limit.
+    fn check_limit_holds(input: &[u8], convert: impl Fn(&Lua, &[u8]) -> mlua::Result<Value>) {
+        let mut outcomes = Vec::new();
+        for growth in (2..=2 * MAX_GROWTH + 8).step_by(6) {
+            let lua = Lua::new();
+            lua.gc_stop();
+            // The constant is for the library that `convert` creates.
+            let memory_limit = lua.used_memory() + growth * input.len() + 8_192;
+            lua.set_memory_limit(memory_limit).unwrap();
+            let converted = Limits::new(None, None, &|| false).apply(|| convert(&lua, input));
+            outcomes.push(converted.is_ok());
+            // The error itself may take a little memory.
+            assert!(lua.used_memory() <= memory_limit + 1_024, "with a growth of {growth}");
+            assert_eq!(lua.set_memory_limit(0).unwrap(), memory_limit);
+        }
+        assert!(!outcomes[0] && outcomes[outcomes.len() - 1], "{outcomes:?}");
     }
-    if let Value::String(digits) = table.raw_get("big_number")? {
-        super::limit::take(digits.as_bytes().len())?;
-        reply.big_number(&digits.to_string_lossy());
-        return Ok(());
-    }
-    if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
-        && let Value::String(format) = verbatim.raw_get("format")?
-        && let Value::String(text) = verbatim.raw_get("string")?
-    {
-        super::limit::take(text.as_bytes().len())?;
-        let letter = |at: usize| format.as_bytes().get(at).copied().unwrap_or(b' ');
-        reply.verbatim_as(std::array::from_fn(letter), &text.as_bytes());
-        return Ok(());
-    }
-    if let Value::Table(map) = table.raw_get("map")? {
-        reply.map(count_pairs(&map)?);
-        return map.for_each(|key: Value, value: Value| {
-            write(reply, &key, protocol, depth + 1)?;
-            write(reply, &value, protocol, depth + 1)
+
+    #[test]
+    fn the_densest_inputs_stay_within_the_memory_limit() {
+        // One item more than a power of two leaves half of a table's room unused.
+        let items = 4_097;
+        let reply = format!("*{items}\r\n{}", "+\r\n".repeat(items));
+        check_limit_holds(reply.as_bytes(), from_reply);
+
+        let text = format!("[{}0]", "[[[[[[[[0]]]]]]]],".repeat(items));
+        check_limit_holds(text.as_bytes(), |lua, text| {
+            json::library(lua, false)?.0.get::<Function>("decode")?.call(LuaString::wrap(text))
+        });
+
+        // A map whose keys and values are empty arrays.
+        let map = [&[0xde, 0x10, 0x01][..], &vec![0x90; 2 * items]].concat();
+        check_limit_holds(&map, |lua, map| {
+            msgpack::library(lua)?.get::<Function>("unpack")?.call(LuaString::wrap(map))
         });
     }
-    if let Value::Table(set) = table.raw_get("set")? {
-        reply.set(count_pairs(&set)?);
-        return set.for_each(|member: Value, _: Value| write(reply, &member, protocol, depth + 1));
-    }
-    let mut count = 0;
-    // As in Redis, the array ends at the first nil. Lua's length operator may give another result.
-    while !table.raw_get::<Value>(count + 1)?.is_nil() {
-        super::limit::check()?;
-        count += 1;
-    }
-    reply.array(count);
-    (1..=count).try_for_each(|place| {
-        let item: Value = table.raw_get(place)?;
-        write(reply, &item, protocol, depth + 1)
-    })
 }
