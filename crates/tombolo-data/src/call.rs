@@ -1,8 +1,9 @@
 //! Calls: the content of every request to a leader (rule 12).
 //!
 //! A call names a procedure, which fills a transaction on the leader. Programs register their own.
-//! Three are built in: one executes [operations](crate::AtomicOp), one makes the writes of a
-//! transaction that ran on the asker's node, and one restores [saved](crate::saved) keys.
+//! Four are built in. One executes [operations](crate::AtomicOp), and one does so for
+//! [several callers](crate::SharedCall). One makes the writes of a transaction that ran on the
+//! requester's node, and one restores [saved](crate::saved) keys.
 
 use crate::changes::Kind;
 use crate::changes::encoded::{Effect, EncodedChange};
@@ -11,6 +12,7 @@ use crate::operation::{AtomicOp, AtomicResult};
 use crate::reads::Reads;
 use crate::rules::Pressure;
 use crate::saved;
+use crate::shared_call::{self, SharedCall};
 use crate::transaction::{Draft, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -21,6 +23,9 @@ pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, 
 
 /// Name of the procedure that executes operations.
 const OPERATIONS: &str = "tombolo.operations";
+
+/// Name of the procedure that executes the operations of several callers.
+const SHARED: &str = "tombolo.shared";
 
 /// Name of the procedure that makes the writes of a proposal.
 const PROPOSAL: &str = "tombolo.proposal";
@@ -69,22 +74,31 @@ impl<'a> Call<'a> {
         Call { procedure: OPERATIONS, argument, ..Call::default() }
     }
 
+    /// The call that executes the parts of `shared`. `argument` takes over their encoding, and
+    /// [`SharedCall::result_of`] decodes the answer.
+    pub fn of_shared(shared: &mut SharedCall, argument: &'a mut Vec<u8>) -> Call<'a> {
+        *argument = shared.take_argument();
+        Call { procedure: SHARED, argument, ..Call::default() }
+    }
+
     /// The call that does what [`saved::restore`] does. [`Call::results`] decodes the answer, which
     /// has no results.
     pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
         Call { procedure: RESTORE, argument: pieces, ..Call::default() }
     }
 
-    /// Encodes the call that drops the same asker's request `number`, if that still waits at the
-    /// leader. It does not wait for its own turn there, and runs no procedure.
-    pub fn withdrawal(number: u64) -> Arc<[u8]> {
-        Call { procedure: WITHDRAWAL, argument: &number.to_be_bytes(), ..Call::default() }.encode()
+    /// Encodes the call that drops the same requester's request `number`, if that still waits at
+    /// the leader. With a `part`, it drops only that part of a [`SharedCall`]. The withdrawal does
+    /// not wait for its own turn at the leader, and runs no procedure.
+    pub fn withdrawal(number: u64, part: Option<usize>) -> Arc<[u8]> {
+        let argument = &encode(&(number, part));
+        Call { procedure: WITHDRAWAL, argument, ..Call::default() }.encode()
     }
 
-    /// Returns the number of the request to drop, if this is a [`Call::withdrawal`].
-    pub fn withdrawn(&self) -> Option<u64> {
-        let number = self.argument.try_into().ok().filter(|_| self.procedure == WITHDRAWAL);
-        number.map(u64::from_be_bytes)
+    /// Returns the number of the request to drop and its part, if this is a [`Call::withdrawal`].
+    pub fn withdrawn(&self) -> Option<(u64, Option<usize>)> {
+        let argument = (self.procedure == WITHDRAWAL).then_some(self.argument)?;
+        postcard::from_bytes(argument).ok()
     }
 
     /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
@@ -126,6 +140,16 @@ impl<'a> Call<'a> {
         Some(Call { argument, ..call })
     }
 
+    /// Does [`SharedCall::cancel_part`] for an encoded call, and returns the new call. The request
+    /// for that may come from a peer. So any other call, and an impossible `index`, change nothing.
+    pub fn without_part(encoded: &[u8], index: usize) -> Arc<[u8]> {
+        let mut bytes = encoded.to_vec();
+        if let Some(call) = Call::decode(encoded).filter(|call| call.procedure == SHARED) {
+            shared_call::cancel_part(&mut bytes[encoded.len() - call.argument.len()..], index);
+        }
+        bytes.into()
+    }
+
     /// Returns true for a call from [`Call::of_proposal`].
     pub fn is_proposal(&self) -> bool {
         self.procedure == PROPOSAL
@@ -140,6 +164,7 @@ impl<'a> Call<'a> {
     pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
         match self.procedure {
             OPERATIONS => Some(&execute_operations),
+            SHARED => Some(&shared_call::execute),
             RESTORE => Some(&restore),
             PROPOSAL => Some(&make_writes),
             _ => None,

@@ -37,6 +37,9 @@ pub enum Expect {
     Present,
     /// The key must have exactly this string.
     Value(#[serde(with = "bytes")] Box<[u8]>),
+    /// The key must have no value, as with [`Expect::Absent`]. If the key has one, the result does
+    /// not contain that value, and so stays small.
+    NewKey,
 }
 
 /// The change that an operation makes to a key, and the result that it returns.
@@ -143,7 +146,8 @@ pub enum AtomicResult {
     /// The operation was executed. Contains the result that its [`Edit`] names, or the previous
     /// string if that was asked for.
     Done(#[serde(with = "bytes::optional")] Option<Box<[u8]>>),
-    /// The condition did not hold, and nothing was changed. Contains the key's string.
+    /// The condition did not hold, and nothing was changed. Contains the key's string, except after
+    /// [`Expect::NewKey`].
     Unmet(#[serde(with = "bytes::optional")] Option<Box<[u8]>>),
 }
 
@@ -175,11 +179,12 @@ impl Transaction<'_> {
                     if let Value::String(text) = value { Some(text.bytes()) } else { None };
                 let is_met = match expect {
                     Expect::Anything => true,
-                    Expect::Absent => value.is_missing(),
+                    Expect::Absent | Expect::NewKey => value.is_missing(),
                     Expect::Present => !value.is_missing(),
                     Expect::Value(wanted) => string == Some(wanted),
                 };
-                previous = string.filter(|_| *tell_previous || !is_met).map(Box::from);
+                let is_wanted = *tell_previous || !is_met && *expect != Expect::NewKey;
+                previous = string.filter(|_| is_wanted).map(Box::from);
                 is_met
             });
             if !is_met {

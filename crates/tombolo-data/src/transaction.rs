@@ -236,7 +236,7 @@ impl<'a> Transaction<'a> {
         if let Some(staged) = &mut self.staged {
             staged.is_spared = None;
             staged.announced = None;
-            staged.changes.mark_logged();
+            staged.changes.mark_final();
         }
     }
 
@@ -380,6 +380,14 @@ impl<'a> Transaction<'a> {
     pub fn written(&self) -> usize {
         let staged = || self.changes().map_or(0, |changes| changes.records().len());
         self.direct.as_ref().map_or_else(staged, Direct::written)
+    }
+
+    /// Keeps later writes from replacing the changes so far, so that watchers see each of them.
+    /// Returns the number of those changes. They must not be rolled back afterwards.
+    pub(crate) fn mark_changes_final(&mut self) -> usize {
+        let Some(staged) = &mut self.staged else { return self.written() };
+        staged.changes.mark_final();
+        staged.changes.len()
     }
 
     /// Returns the time of the transaction as a cluster time, in whole milliseconds.

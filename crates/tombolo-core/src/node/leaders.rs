@@ -171,6 +171,17 @@ impl Leaders {
         }
     }
 
+    pub(super) fn rewrite_request(
+        &mut self,
+        table: TableId,
+        id: RequestId,
+        rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>,
+    ) {
+        if let Some(led) = self.tables.get_mut(&table) {
+            led.requests.rewrite(id, rewrite);
+        }
+    }
+
     /// Handles a message of rule 12 from the peer `from`.
     pub(super) fn on_message(
         &mut self,

@@ -256,10 +256,26 @@ impl Requests {
     /// Drops a request without an answer.
     pub(super) fn give_up(&mut self, id: RequestId) {
         if self.close(id.number).is_none()
-            && let Ok(at) = self.queue.binary_search_by_key(&id.number, |it| it.request.id.number)
+            && let Ok(at) = self.position_in_queue(id)
         {
             self.queue.remove(at);
         }
+    }
+
+    /// Replaces the call of a request, if the request still waits for its answer.
+    pub(super) fn rewrite(&mut self, id: RequestId, rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>) {
+        if let Some(Pending { request, .. }) = self.open.get_mut(&id.number) {
+            self.open_bytes -= request.call.len();
+            request.call = rewrite(&request.call);
+            self.open_bytes += request.call.len();
+        } else if let Ok(at) = self.position_in_queue(id) {
+            let request = &mut self.queue[at].request;
+            request.call = rewrite(&request.call);
+        }
+    }
+
+    fn position_in_queue(&self, id: RequestId) -> Result<usize, usize> {
+        self.queue.binary_search_by_key(&id.number, |it| it.request.id.number)
     }
 
     /// Sends a call at once, however full the window is. It is not repeated, and gets no answer.

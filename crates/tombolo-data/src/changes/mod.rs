@@ -160,8 +160,8 @@ pub(crate) struct ChangeList {
     patches: Vec<Patch>,
     /// The beginning of the innermost attempt.
     savepoint: ListSavepoint,
-    /// Number of changes that are in a Raft entry already, and so must stay as they are.
-    logged: usize,
+    /// Number of changes that must stay as they are: see [`ChangeList::mark_final`].
+    final_changes: usize,
     /// Memory of the changes that have a value, in bytes. Deletes are not counted, so that a full
     /// node can always be emptied.
     bytes: usize,
@@ -370,7 +370,7 @@ impl ChangeList {
     pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
         let index = (*self.records.get(record)?)? as usize;
         let StagedChange { kind, value, .. } = &mut self.changes[index];
-        if *kind != Kind::Put(None) || index < self.logged {
+        if *kind != Kind::Put(None) || index < self.final_changes {
             return None;
         }
         let length = value.len();
@@ -404,7 +404,7 @@ impl ChangeList {
 
     /// Drops each change after the savepoint that a later one supersedes.
     pub(crate) fn compact(&mut self) {
-        let first = self.savepoint.changes.max(self.logged);
+        let first = self.savepoint.changes.max(self.final_changes);
         if self.changes[first..].iter().any(|change| change.previous_from(first).is_some()) {
             let is_kept = self.needed_changes(first);
             let changes = self.unlink_after(first).into_iter().zip(is_kept);
@@ -469,9 +469,10 @@ impl ChangeList {
         }
     }
 
-    /// Notes that the changes so far are in a Raft entry. They are never rolled back or altered.
-    pub(crate) fn mark_logged(&mut self) {
-        self.logged = self.changes.len();
+    /// Notes that the changes so far are never rolled back or altered, because they are in a Raft
+    /// entry already, or belong to an earlier part of a [`SharedCall`](crate::SharedCall).
+    pub(crate) fn mark_final(&mut self) {
+        self.final_changes = self.changes.len();
     }
 
     /// Sets a savepoint, and returns the previous one for [`ChangeList::end_attempt`].
@@ -502,7 +503,10 @@ impl ChangeList {
     /// Drops the changes since the savepoint. Returns false if there were none.
     pub(crate) fn roll_back(&mut self) -> bool {
         let savepoint = self.savepoint;
-        debug_assert!(self.logged <= savepoint.changes, "a logged change is never rolled back");
+        debug_assert!(
+            self.final_changes <= savepoint.changes,
+            "a final change is never rolled back"
+        );
         if self.changes.len() == savepoint.changes && self.patches.len() == savepoint.patches {
             return false;
         }
@@ -532,7 +536,7 @@ impl ChangeList {
         self.collections.clear();
         self.patches.clear();
         self.savepoint = ListSavepoint::default();
-        self.logged = 0;
+        self.final_changes = 0;
         self.bytes = 0;
         self.next_serial = 0;
         self.visited.set(0);

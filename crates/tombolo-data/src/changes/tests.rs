@@ -41,7 +41,7 @@ fn reading_all_changes_of_a_record_stays_cheap_in_a_long_list() {
 fn a_logged_change_is_neither_patched_nor_dropped() {
     let mut list = ChangeList::default();
     put(&mut list, b"k", b"logged");
-    list.mark_logged();
+    list.mark_final();
     assert!(list.patch(b"k", 0..1).is_none());
     put(&mut list, b"k", b"next");
     list.compact();

@@ -7,6 +7,7 @@ use crate::engine::parts::membership::{Expected, Past};
 use crate::engine::parts::tables::registry::{Host, Registry};
 use crate::engine::{Engine, Setup, tasks};
 use crate::handle::Handle;
+use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
 use crate::mesh::profile::Profile;
 use crate::mesh::pulse::Pulse;
@@ -167,7 +168,8 @@ impl NodeBuilder {
     ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
-        let common = Common::new(Arc::clone(&self.functions), self.max_memory);
+        let mesh = Mesh::new(!self.on_current_runtime);
+        let common = Common::new(mesh, Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
         let limits =
             Limits { max_drift, conflict_log_bytes: self.conflict_log_bytes, ..Limits::default() };

@@ -77,7 +77,7 @@ impl Lock {
         let mut guard = LockGuard { holder: Some(holder.clone()), term: None, fencing_token: None };
         let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::In(lease) };
         let Place { raw, ack, timeout, .. } = &self.place;
-        let take = [AtomicOp { expect: Expect::Absent, ..self.place.op(put) }];
+        let take = [AtomicOp { expect: Expect::NewKey, ..self.place.op(put) }];
         let (acked, results) =
             raw.operate(&take, Order::Leader, *ack, *timeout).await?.acknowledged()?;
         if !matches!(results[..], [AtomicResult::Done(_)]) {

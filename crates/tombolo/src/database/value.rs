@@ -42,6 +42,6 @@ impl<T: DeserializeOwned> Value<T> {
         B: Serialize + ?Sized,
     {
         let put = plain::encode::<T, _>(value).map(put);
-        self.place.edit_if("insert_new", (Order::Leader, Expect::Absent), put, is_done)
+        self.place.edit_if("insert_new", (Order::Leader, Expect::NewKey), put, is_done)
     }
 }

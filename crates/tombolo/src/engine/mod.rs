@@ -16,6 +16,7 @@ mod renewals;
 mod requests;
 pub(crate) mod schedule;
 mod serving;
+mod shared_requests;
 pub(crate) mod tasks;
 mod trace;
 

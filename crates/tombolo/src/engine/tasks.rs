@@ -53,6 +53,7 @@ pub(crate) fn start(
     let port = accept::Port::new(&engine.life, listener);
     spawn(engine, |engine| accept::run(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
+    spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
     spawn(engine, |engine| dial::run(engine, orders.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
     spawn(engine, liveness::catch_up_after_pauses);

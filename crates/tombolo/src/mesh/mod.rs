@@ -3,6 +3,7 @@
 mod activity;
 mod batching;
 mod data_probes;
+pub(crate) mod delegation;
 pub(crate) mod dumps;
 pub(crate) mod excuse;
 mod functions;
@@ -22,6 +23,7 @@ pub(crate) mod throttle;
 
 use arc_swap::ArcSwap;
 use batching::Batching;
+use delegation::Delegation;
 use excuse::Excuse;
 use lane::Flushed;
 use link::Link;
@@ -39,6 +41,9 @@ use tombolo_wire::OpsEncoder;
 
 /// Longest time for which a writer with `Ack::Local` is held up.
 const PACE: Duration = Duration::from_millis(5);
+
+/// Number of queued writes below which a flush is left to the writer that has claimed it.
+const MIN_CLAIMED_FLUSH: usize = 64;
 
 /// Sets the socket options of a link. Small packets are sent at once. The system gives up a
 /// connection after `silence` without an acknowledgement, also an idle one. An option that the
@@ -71,6 +76,7 @@ pub(crate) struct Mesh {
     wake: Notify,
     /// The writers and requests that wait for the peers.
     batching: Batching,
+    delegation: Delegation,
     /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
     room: Notify,
     /// Wakes writers that were too fast for every peer.
@@ -88,7 +94,33 @@ pub(crate) struct Mesh {
     ended: AtomicBool,
 }
 
+/// A writer's promise to flush all links, on which other writers rely. Dropping the claim flushes.
+pub(crate) struct FlushClaim<'a>(&'a Mesh);
+
+impl FlushClaim<'_> {
+    /// Lets the other tasks of the caller's runtime write for as long as they do, and then flushes.
+    pub(crate) async fn flush_with_others(self) {
+        self.0.delegation.wait_for_writers().await;
+    }
+}
+
+impl Drop for FlushClaim<'_> {
+    fn drop(&mut self) {
+        self.0.delegation.end_claim();
+        self.0.flush();
+    }
+}
+
 impl Mesh {
+    pub(crate) fn new(has_own_thread: bool) -> Mesh {
+        Mesh { delegation: Delegation::new(has_own_thread), ..Mesh::default() }
+    }
+
+    #[inline]
+    pub(crate) fn delegation(&self) -> &Delegation {
+        &self.delegation
+    }
+
     /// Returns the count of the waiting writers and requests, which decides when to flush.
     #[inline]
     pub(crate) fn batching(&self) -> &Batching {
@@ -108,6 +140,7 @@ impl Mesh {
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
         self.pauses.end();
+        self.delegation.end();
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -185,14 +218,36 @@ impl Mesh {
     /// written in this tick shares a system call. If enough waits for a system call of its own, it
     /// flushes at once, so that the peers work at the same time as the writers.
     pub(crate) fn schedule_flush(&self) {
+        self.schedule_flush_unless(false);
+    }
+
+    /// Does [`Mesh::schedule_flush`] for the ops of a write, which may share a writer's flush.
+    pub(crate) fn schedule_flush_of_ops(&self) {
+        self.schedule_flush_unless(self.delegation.is_flush_claimed());
+    }
+
+    /// Lets a writer that will wait for acknowledgements flush its own ops, and those of concurrent
+    /// writers. `None` if another writer or the node does that. Call this before the write.
+    #[inline]
+    pub(crate) fn claim_flush(&self) -> Option<FlushClaim<'_>> {
+        let has_peers = || !self.links.load().is_empty();
+        self.delegation.claim_flush(has_peers).then(|| FlushClaim(self))
+    }
+
+    fn schedule_flush_unless(&self, is_claimed: bool) {
         let links = self.links.load();
         // A single node would otherwise wake the flusher after each write.
         if links.is_empty() {
             return;
         }
-        let half = self.batching.half();
+        // The writer with the claim flushes when its runtime is idle, so small halves gain nothing.
+        let least = if is_claimed { MIN_CLAIMED_FLUSH } else { 0 };
+        let half = self.batching.half().map(|half| half.max(least));
         if links.iter().any(|link| link.is_due(half)) {
             self.flush();
+            return;
+        }
+        if is_claimed {
             return;
         }
         // Most callers find a flush scheduled, and a load is cheaper than a swap. No op is missed:
@@ -210,14 +265,18 @@ impl Mesh {
         let links = self.links();
         let crowded = || links.iter().all(|link| link.data.is_crowded_by(table));
         if !links.is_empty() && crowded() {
-            // Register for the notification before the flush, so that room freed by the flush is
-            // not missed.
-            let drained = self.drained.notified();
-            self.flush();
-            if crowded() {
-                // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
-                let _ = timer::timeout(PACE, drained).await;
-            }
+            // Boxed, so that the timer does not enlarge the future of every write.
+            let wait = Box::pin(async {
+                // Register for the notification before the flush, so that room freed by the flush
+                // is not missed.
+                let drained = self.drained.notified();
+                self.flush();
+                if crowded() {
+                    // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
+                    let _ = timer::timeout(PACE, drained).await;
+                }
+            });
+            wait.await;
         }
     }
 
@@ -276,6 +335,11 @@ impl Mesh {
             () = control => {}
             () = topics => {}
         }
+    }
+
+    /// Does the jobs that the program's threads have left undone, for as long as the node runs.
+    pub(crate) async fn run_watchdog<F: Future>(&self, sleep: impl Fn(Duration) -> F) {
+        self.delegation.watch(sleep, || self.flush()).await;
     }
 
     /// Carries out scheduled flushes for as long as the node runs.

@@ -1,5 +1,6 @@
 //! Callers on this node that wait for the replies to their requests.
 
+use crate::table::parts::caller::Caller;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -12,14 +13,6 @@ type Waiting<N> = HashMap<RequestId, oneshot::Sender<(Reply, N)>>;
 /// end. `None` once the node has ended.
 pub(crate) struct Callers<N>(Mutex<Option<Waiting<N>>>);
 
-/// A caller that has joined. It must go on to [`Callers::wait`] without a wait in between.
-pub(crate) struct Caller<N> {
-    id: RequestId,
-    answer: oneshot::Receiver<(Reply, N)>,
-    /// Number of the callers that waited when this one joined, itself included.
-    pub(crate) crowd: usize,
-}
-
 /// Takes a caller off the list if it goes away without an answer, and withdraws its request.
 struct Leaving<'c, N, W: FnOnce()> {
     callers: &'c Callers<N>,
@@ -30,7 +23,7 @@ struct Leaving<'c, N, W: FnOnce()> {
 impl<N, W: FnOnce()> Drop for Leaving<'_, N, W> {
     fn drop(&mut self) {
         if let Some(withdraw) = self.withdraw.take()
-            && self.callers.remove(self.id).is_some()
+            && self.callers.leave(self.id)
         {
             withdraw();
         }
@@ -64,6 +57,16 @@ impl<N> Callers<N> {
         let answer = caller.answer.await;
         leaving.withdraw = None;
         answer.ok()
+    }
+
+    /// Takes a caller off the list. Returns false if its answer has come already.
+    pub(crate) fn leave(&self, id: RequestId) -> bool {
+        self.remove(id).is_some()
+    }
+
+    /// Returns true if no caller waits.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().as_ref().is_none_or(HashMap::is_empty)
     }
 
     /// Returns true if the caller of a request still waits.

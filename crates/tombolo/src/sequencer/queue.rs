@@ -6,6 +6,7 @@ use crate::table::RawTable;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 use tombolo_core::RequestId;
+use tombolo_data::Call;
 
 /// A job that has not begun.
 pub(super) struct Waiting<T> {
@@ -66,9 +67,13 @@ impl<T, C: Default + PartialEq> Queue<T, C> {
         self.jobs.pop_front()
     }
 
-    /// Drops the job of a request, with its repetitions.
-    pub(super) fn withdraw(&mut self, id: RequestId) {
-        self.jobs.retain(|it| it.job.id != id);
+    /// Drops the job of a request, with its repetitions. With a `part`, drops only that part of the
+    /// job's [`SharedCall`](tombolo_data::SharedCall).
+    pub(super) fn withdraw(&mut self, id: RequestId, part: Option<usize>) {
+        let Some(part) = part else { return self.jobs.retain(|it| it.job.id != id) };
+        for Waiting { job, .. } in self.jobs.iter_mut().filter(|it| it.job.id == id) {
+            job.call = Call::without_part(&job.call, part);
+        }
     }
 
     /// Takes all jobs that `is_meant`.

@@ -158,7 +158,7 @@ impl Strict {
         let is_queued = call.zip(table).is_some();
         Some(self.sequencer.callers().wait(caller, move || {
             if is_queued {
-                self.send(&leader, self.next_id(), Call::withdrawal(id.number));
+                self.send(&leader, self.next_id(), Call::withdrawal(id.number, None));
             }
         }))
     }

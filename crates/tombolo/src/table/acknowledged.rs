@@ -1,6 +1,7 @@
 //! Waiting for the acknowledgements of a write.
 
 use super::RawTable;
+use crate::mesh::FlushClaim;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use std::future::Future;
 use std::pin::Pin;
@@ -43,8 +44,31 @@ impl RawTable {
             self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
         }
-        if Acknowledged::new(self, receipt, ack, timeout).await {
-            return Ok(Acked { by: self.acked_by(receipt), receipt: Some(receipt) });
+        let is_acknowledged = Acknowledged::new(self, receipt, ack, timeout).await;
+        self.result_of_wait(receipt, ack, is_acknowledged)
+    }
+
+    /// Waits for all peers to have a put that has waited in a batch. Most such puts are
+    /// acknowledged by now. The others were woken because their wait is long, and set a timer.
+    pub(crate) async fn acknowledged_after_batch(
+        &self,
+        receipt: Receipt,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        let wait = Acknowledged::new(self, receipt, Ack::All, timeout);
+        let is_acknowledged = Acknowledged { polled: true, ..wait }.await;
+        self.result_of_wait(receipt, Ack::All, is_acknowledged)
+    }
+
+    fn result_of_wait(
+        &self,
+        receipt: Receipt,
+        ack: Ack,
+        is_acknowledged: bool,
+    ) -> Result<Acked, AckTimeout> {
+        self.mesh().delegation().wake_others();
+        if is_acknowledged {
+            return Ok(Acked { by: self.just_acked_by(receipt), receipt: Some(receipt) });
         }
         let (by, missing): (Vec<_>, Vec<_>) =
             self.copies(receipt).into_iter().partition(|(_, has)| *has);
@@ -58,17 +82,27 @@ impl RawTable {
         })
     }
 
+    /// Claims the next flush for a writer that is about to write, and then to wait for `ack`. Pass
+    /// the claim to [`RawTable::all_acknowledged`]. `mesh/delegation.rs` explains the purpose.
+    #[inline]
+    pub(crate) fn claim_flush(&self, ack: Ack) -> Option<FlushClaim<'_>> {
+        // A writer that waits for nobody would pay for the system calls that the node can make.
+        if ack == Ack::Local { None } else { self.mesh().claim_flush() }
+    }
+
     /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
     pub(crate) async fn all_acknowledged(
         &self,
         last: Option<Receipt>,
+        claim: Option<FlushClaim<'_>>,
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, AckTimeout> {
-        match last {
-            Some(receipt) => self.acknowledged(receipt, ack, timeout).await,
-            None => Ok(Acked::default()),
+        let Some(receipt) = last else { return Ok(Acked::default()) };
+        if let Some(claim) = claim.filter(|_| !self.state.acks.is_alone(receipt.seq)) {
+            claim.flush_with_others().await;
         }
+        self.acknowledged(receipt, ack, timeout).await
     }
 
     /// Returns the names of the peers that are known to have a write.
@@ -78,7 +112,7 @@ impl RawTable {
 }
 
 /// Timeout below which the timer is set at once.
-const SHORT: Duration = Duration::from_millis(200);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Future that resolves to true once enough nodes have the write. It resolves to false after the
 /// timeout, or if the node has ended before.
@@ -140,7 +174,7 @@ impl Future for Acknowledged<'_> {
             return Poll::Ready(outcome);
         }
         if !std::mem::replace(&mut self.polled, true) {
-            if self.timeout < SHORT {
+            if self.timeout < SHORT_TIMEOUT {
                 self.set_timer();
             }
             if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {

@@ -48,6 +48,7 @@ pub(crate) mod oversight;
 pub(crate) mod parts;
 pub(crate) mod pause;
 mod peers;
+mod put_batch;
 mod read;
 pub(crate) mod span;
 pub(crate) mod taking;
@@ -56,6 +57,7 @@ mod text;
 pub(crate) mod transaction_batch;
 pub(crate) mod write;
 
+pub(crate) use acknowledged::SHORT_TIMEOUT;
 pub(crate) use parts::access::Route;
 pub use read::Value;
 pub(crate) use write::Execution;
@@ -86,7 +88,9 @@ use parts::judging::Judging;
 use parts::lines::Lines;
 use parts::lock::BellLock;
 use parts::machine::Machine;
+use parts::open_batch::OpenBatch;
 use parts::time::Time;
+use parts::unsent::UnsentRequests;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
@@ -115,9 +119,9 @@ pub(crate) struct Common {
 }
 
 impl Common {
-    pub(crate) fn new(functions: Arc<Functions>, max_memory: Option<u64>) -> Common {
+    pub(crate) fn new(mesh: Mesh, functions: Arc<Functions>, max_memory: Option<u64>) -> Common {
         Common {
-            mesh: Arc::default(),
+            mesh: Arc::new(mesh),
             functions,
             memory: Arc::new(Memory::new(max_memory)),
             caches: Arc::default(),
@@ -160,6 +164,8 @@ struct TableState {
     hub: Hub,
     acks: Acks,
     access: Access,
+    open_batch: OpenBatch,
+    unsent_requests: UnsentRequests,
     /// The shapes of the keys and the values that this process has first opened the table with.
     shapes: [OnceLock<Shape>; 2],
 }
@@ -190,6 +196,8 @@ impl RawTable {
             hub: Hub::default(),
             acks: Acks::new(common.lists.awaited.entrance(id)),
             access,
+            open_batch: OpenBatch::default(),
+            unsent_requests: UnsentRequests::default(),
             shapes: Default::default(),
             common,
         });
@@ -395,6 +403,10 @@ impl RawTable {
         &self.state.shapes
     }
 
+    pub(crate) fn unsent_requests(&self) -> &UnsentRequests {
+        &self.state.unsent_requests
+    }
+
     /// Returns the incarnation of this process.
     #[inline]
     pub(crate) fn me(&self) -> Incarnation {
@@ -564,7 +576,9 @@ impl RawTable {
         let mut machine = self.state.machine.lock();
         self.set_clock(machine.table_mut());
         let result = step(machine.table_mut());
-        machine.follow_peers();
+        if machine.follow_peers() {
+            self.state.acks.forget_confirmed();
+        }
         // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
         // values (rule 9).
         if self.is_writable() {
@@ -576,7 +590,7 @@ impl RawTable {
         let has_moved =
             !self.mesh().has_ended() && self.state.acks.note_acked(machine.table().acked_by_all());
         drop(machine);
-        self.state.acks.release(has_moved);
+        self.state.acks.release(has_moved, self.mesh().delegation());
         result
     }
 

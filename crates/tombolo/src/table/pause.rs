@@ -72,6 +72,9 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
+        // The puts in a batch came before the pause. No put joins them while the turnstile is busy.
+        let _no_batches = Busy::new(self.turnstile());
+        self.lock_and_close_batch();
         self.turnstile().close(|| self.engine().driver().lock().pause(self.id()));
         PauseGuard { table: self.clone() }
     }
@@ -143,6 +146,14 @@ impl RawTable {
                 done => return done,
             }
         }
+        // Boxed, so that this rare wait does not enlarge the future of every write.
+        Box::pin(self.wait_for_turn(write)).await
+    }
+
+    async fn wait_for_turn<R>(
+        &self,
+        mut write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
         self.writable().await?;
         let turn = self.stand_in_line(self.turnstile()).await?;
         loop {

@@ -1,6 +1,7 @@
 //! A table and its peers: their ops, and their copies of its writes.
 
 use super::RawTable;
+use super::parts::machine::Machine;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use std::sync::Arc;
@@ -78,6 +79,7 @@ impl RawTable {
     pub(crate) fn attach(&self, link: &Arc<Link>) {
         let mut machine = self.state.machine.lock();
         link.send(&Message::Attach { table: self.id(), seq: machine.attach(link) });
+        self.acks().forget_confirmed();
     }
 
     /// Resumes the ops on a link whose queue has dropped some of them. Tells the peer where the ops
@@ -105,15 +107,33 @@ impl RawTable {
         self.state.machine.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
+    /// Does [`RawTable::acked_by`] for a write whose wait has just ended. Of the writers that one
+    /// acknowledgement has released, only the first takes the table's lock.
+    #[inline]
+    pub(super) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
+        if receipt.origin != self.me() {
+            return self.acked_by(receipt);
+        }
+        let acks = self.acks();
+        if let Some(names) = acks.confirmed_by(receipt.seq) {
+            return names;
+        }
+        let last = self.receipt(acks.acked());
+        if last.seq > receipt.seq {
+            let machine = self.state.machine.lock();
+            if let Some(names) = all_peers_if_they_have(&machine, last) {
+                acks.confirm(last.seq, Arc::clone(&names));
+                return names;
+            }
+        }
+        self.acked_by(receipt)
+    }
+
     /// Returns the names of the linked peers that are known to have a write.
     pub(crate) fn acked_by(&self, receipt: Receipt) -> Arc<[String]> {
-        let machine = self.state.machine.lock();
-        let table = machine.table();
-        if table.contacts().all(|(peer, _)| table.peer_has(peer, receipt.dot())) {
-            return machine.peers().names();
+        if let Some(names) = all_peers_if_they_have(&self.state.machine.lock(), receipt) {
+            return names;
         }
-        // `copies` takes the same lock.
-        drop(machine);
         let copies = self.copies(receipt).into_iter();
         copies.filter(|(_, has)| *has).map(|(name, _)| name).collect()
     }
@@ -141,4 +161,11 @@ impl RawTable {
         let has = |link: &Arc<Link>| table.peer_has(link.incarnation, receipt.dot());
         machine.peers().links().iter().map(|link| (link.peer.name.clone(), has(link))).collect()
     }
+}
+
+/// Returns the names of all linked peers, if each is known to have a write.
+fn all_peers_if_they_have(machine: &Machine, receipt: Receipt) -> Option<Arc<[String]>> {
+    let table = machine.table();
+    let all_have = table.contacts().all(|(peer, _)| table.peer_has(peer, receipt.dot()));
+    all_have.then(|| machine.peers().names())
 }

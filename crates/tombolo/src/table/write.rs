@@ -64,6 +64,7 @@
 use super::key_watch::KeyWatch;
 use super::oversight::Progress;
 use super::parts::access::Route;
+use super::parts::lock::BellGuard;
 use super::parts::machine::Machine;
 use super::transaction_batch::TransactionBatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
@@ -434,6 +435,17 @@ enum CallBody<'a> {
     Procedure(Call<'a>),
 }
 
+impl<'a> CallBody<'a> {
+    /// Returns the call for the leader. `buffer` takes its argument, if that has to be encoded.
+    fn call(&self, buffer: &'a mut Vec<u8>) -> Result<data::Call<'a>, Refused> {
+        match *self {
+            CallBody::Operations(ops) => Ok(data::Call::of_operations(ops, buffer)),
+            CallBody::Restore(pieces) => Ok(data::Call::of_restore(pieces)),
+            CallBody::Procedure(call) => call.with_condition(),
+        }
+    }
+}
+
 /// Decodes the leader's reply to operations or to a restore.
 fn decode_results(reply: Arc<[u8]>) -> Result<Vec<AtomicResult>, WriteError> {
     Ok(data::Call::results(&reply).ok_or(WriteError::Lost)??)
@@ -468,14 +480,16 @@ impl RawTable {
         F: FnMut(&mut Transaction<'_>) -> Result<R, E>,
         E: From<WriteError>,
     {
+        self.apply_open_batch();
         if request.may_run_locally {
             // Only a write that cannot be sent to the leader may call a closure of the application.
             let locking =
                 if request.remote.is_some() { Locking::EditInPlace } else { Locking::Hold };
+            let claim = (self.route(request.order) != Route::Leader).then(|| self.claim_flush(ack));
             let outcome =
                 self.transactions().run_locally(request.order, locking, &mut request.run)?;
             if let LocalOutcome::Committed(receipt, output) = outcome {
-                let acked = self.all_acknowledged(receipt, ack, timeout).await;
+                let acked = self.all_acknowledged(receipt, claim.flatten(), ack, timeout).await;
                 return Ok(Committed { output, acked });
             }
         }
@@ -558,6 +572,10 @@ impl TransactionBatch<'_> {
     ) -> Result<LocalOutcome<R>, E> {
         let table = self.table();
         table.check(0)?;
+        // The first write under this hold of the lock has applied all earlier puts.
+        if !self.is_locked() {
+            table.apply_open_batch();
+        }
         let rules = self.rules();
         // Ask without the lock first, because a large transaction may hold the lock for seconds.
         let route = table.state.access.route(rules, order);
@@ -658,6 +676,7 @@ impl RawTable {
         if self.guard().is_some() {
             return self.put_strings_guarded(strings, expires);
         }
+        self.apply_open_batch();
         self.with_writer(|writer| {
             self.state.access.route(writer.keyspace.rules(), Order::Table).require_local()?;
             Ok(writer.put(strings, expires)??.map(|seq| self.receipt(seq)))
@@ -738,7 +757,8 @@ enum LeaderReply {
 }
 
 impl RawTable {
-    /// Sends a write to the leader for execution, if it can be sent.
+    /// Sends a write to the leader for execution, if it can be sent. Operations share a request
+    /// with concurrent calls if they can: see `engine/shared_requests.rs`.
     async fn forward<R>(
         &self,
         remote: Option<&RemoteCall<'_, R>>,
@@ -751,13 +771,23 @@ impl RawTable {
         if self.guard().is_some() {
             return Ok(ForwardOutcome::Propose(ProposalReason::Guarded));
         }
-        let mut buffer = Vec::new();
-        let call = match remote.body {
-            CallBody::Operations(ops) => data::Call::of_operations(ops, &mut buffer),
-            CallBody::Restore(pieces) => data::Call::of_restore(pieces),
-            CallBody::Procedure(call) => call.with_condition()?,
+        let shared_reply = match remote.body {
+            CallBody::Operations(ops) if !self.is_strict() => {
+                self.check(0)?;
+                self.engine().request_shared(self, ops, ack, timeout).await
+            }
+            _ => None,
         };
-        match self.send_to_leader(call, ack, timeout).await? {
+        let reply = match shared_reply {
+            Some(reply) => self.finish_request(reply, ack, timeout).await?,
+            None => {
+                let mut buffer = Vec::new();
+                let call = remote.body.call(&mut buffer)?;
+                // Boxed, because most concurrent calls do not need this large future.
+                Box::pin(self.send_to_leader(call, ack, timeout)).await?
+            }
+        };
+        match reply {
             LeaderReply::Committed(Committed { output, acked }) => {
                 Ok(ForwardOutcome::Committed(Committed { output: (remote.decode)(output)?, acked }))
             }
@@ -784,11 +814,22 @@ impl RawTable {
             return Err(WriteError::MemoryFull);
         }
         let encoded = data::Call { pressure: self.pressure(), ..call }.encode();
-        let (reply, leader) = if self.is_strict() {
+        let reply = if self.is_strict() {
             (Box::pin(self.node().strict.request(self, Some(encoded), timeout)).await?, None)
         } else {
             self.engine().request(self, encoded, ack, timeout).await
         };
+        self.finish_request(reply, ack, timeout).await
+    }
+
+    /// Turns the reply to a request into a result, and waits for the acknowledgements that the
+    /// reply lacks. `leader` is the name of the node that may have executed an uncertain request.
+    async fn finish_request(
+        &self,
+        (reply, leader): (Reply, Option<String>),
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<LeaderReply, WriteError> {
         // A dropped table has no leader, so a retry would not help.
         if self.is_withdrawn() {
             return Err(WriteError::TableDropped);
@@ -829,15 +870,14 @@ impl RawTable {
                 receipt: Some(receipt),
             });
         }
-        match ack {
+        let remaining = match ack {
             // The leader has waited for all acknowledgements, but not for the write to be stable.
-            Ack::Stable => self.acknowledged(receipt, ack, timeout).await,
+            Ack::Stable => timeout,
             // The leader has too few peers, and has already waited for four fifths of the timeout.
-            Ack::Count(needed) if 1 + by.len() < needed => {
-                self.acknowledged(receipt, ack, timeout / 5).await
-            }
-            _ => Ok(Acked { by, receipt: Some(receipt) }),
-        }
+            Ack::Count(needed) if 1 + by.len() < needed => timeout / 5,
+            _ => return Ok(Acked { by, receipt: Some(receipt) }),
+        };
+        Box::pin(self.acknowledged(receipt, ack, remaining)).await
     }
 }
 
@@ -1093,7 +1133,16 @@ impl RawTable {
     /// begin here, because they write only to this node's copy and need no route.
     #[inline]
     pub(crate) fn with_writer<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
-        let mut machine = self.state.machine.lock();
+        self.with_locked_writer(self.state.machine.lock(), step)
+    }
+
+    /// Does the same as [`RawTable::with_writer`] with a lock that the caller has just taken.
+    #[inline]
+    pub(super) fn with_locked_writer<'r, R>(
+        &'r self,
+        mut machine: BellGuard<'_, Machine>,
+        step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
+    ) -> R {
         let result = self.write_to(&mut machine, step);
         let displaced = machine.keyspace().take_displaced();
         drop(machine);
@@ -1156,7 +1205,7 @@ impl RawTable {
         // closed.
         let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation));
         self.state.acks.wrote(seq, !is_awaited && !self.mesh().has_ended());
-        self.mesh().schedule_flush();
+        self.mesh().schedule_flush_of_ops();
     }
 
     /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.

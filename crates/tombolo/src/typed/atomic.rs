@@ -152,7 +152,7 @@ where
     {
         let op = |(key, value): (Vec<u8>, Vec<u8>), options: Options| {
             let put = Edit::Put { value: value.into(), expiry: options.expiry };
-            [AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) }]
+            [AtomicOp { expect: Expect::NewKey, ..AtomicOp::new(key, put) }]
         };
         let is_done = |result| matches!(result, Some(AtomicResult::Done(_)));
         self.call("insert_new").write(
@@ -386,6 +386,7 @@ where
 
     /// Returns the value to start from. If that is outdated, the leader returns the current one.
     async fn presumed(&self, key: &[u8], it: Options) -> Result<Option<Box<[u8]>>, WriteError> {
+        self.raw.apply_open_batch();
         if self.raw.is_strict() && self.decoded(key, self.held(&(), key).as_deref()).is_err() {
             // Only the leader can tell if the key still holds that value.
             self.raw.barrier(it.timeout).await?;

@@ -137,8 +137,10 @@ where
                     let ops = options.in_turn(table, || operations(&batch, given)).await?;
                     return Ok(options.operate(table, &ops, Order::Table).await?.0);
                 }
-                let receipt = options.in_turn(table, || batch.make()).await?;
-                Ok(table.all_acknowledged(receipt, options.ack, options.timeout).await?)
+                let ack = options.ack;
+                let write = || Ok((table.claim_flush(ack), batch.make()?));
+                let (claim, receipt) = options.in_turn(table, write).await?;
+                Ok(table.all_acknowledged(receipt, claim, ack, options.timeout).await?)
             },
             |batch, options, within| {
                 within.apply(batch.table(), &operations(&batch, options)?, options)?;

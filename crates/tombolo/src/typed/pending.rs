@@ -65,7 +65,7 @@ impl Options {
         }
         let begun = Instant::now();
         // `write` awaits nothing, so the timeout can only end the wait before it.
-        let made = timeout(self.timeout, raw.in_turn(write)).await;
+        let made = Box::pin(timeout(self.timeout, raw.in_turn(write))).await;
         self.timeout = self.timeout.saturating_sub(begun.elapsed());
         made.map_err(|_| raw.waited_for())?
     }
@@ -189,7 +189,8 @@ where
 /// - If the table is paused or in its initial sync, writes wait in arrival order. A write that is
 ///   dropped or times out during this wait changes nothing.
 /// - Then the write is applied atomically on this node, and sent to the other nodes. If it is
-///   dropped after that, it stays applied and continues to replicate.
+///   dropped after that, it stays applied and continues to replicate. Concurrent inserts are
+///   applied together, so a read may miss an insert until its future has finished or is dropped.
 /// - In an `ordered` table, the leader applies the write instead. If the write is dropped
 ///   meanwhile, it takes effect completely or not at all.
 ///
@@ -362,7 +363,8 @@ impl<T, E> Write<'_, T, E> {
     ///
     /// The same as when you await the write.
     pub fn wait(self) -> Result<T, E> {
-        tombolo_platform::task::block_on(self)
+        // In a task of Tokio, nothing would renew the task's budget while its thread is blocked.
+        tombolo_platform::task::block_on(tokio::task::coop::unconstrained(self))
     }
 
     pub(crate) fn expiring(mut self, expiry: Expiry) -> Self {

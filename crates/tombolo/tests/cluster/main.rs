@@ -11,6 +11,7 @@ mod cancelling;
 mod certificates;
 mod cleaning;
 mod common;
+mod concurrent_calls;
 mod cuts;
 mod damage;
 mod database;

@@ -29,6 +29,17 @@ impl<T: Tables> Node<T> {
         self.leaders.give_up(table, id);
     }
 
+    /// Replaces the call of an unanswered request, for all further attempts. An earlier attempt may
+    /// still be executed, so the caller must accept the reply to either call.
+    pub fn rewrite_request(
+        &mut self,
+        table: TableId,
+        id: RequestId,
+        rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>,
+    ) {
+        self.leaders.rewrite_request(table, id, rewrite);
+    }
+
     /// Sends the leader of `table` a call that writes nothing, ahead of the requests that wait
     /// here. It is sent once, or not at all if there is no leader, and gets no answer.
     pub fn send_aside(&mut self, table: TableId, call: Arc<[u8]>) -> Vec<Effect> {

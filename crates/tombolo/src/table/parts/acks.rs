@@ -2,7 +2,10 @@
 
 use super::unanswered::Unanswered;
 use super::waiters::Waiters;
+use crate::mesh::delegation::Delegation;
 use crate::table::lists::Entrance;
+use arc_swap::ArcSwap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::task::Waker;
@@ -18,6 +21,11 @@ pub(crate) struct Acks {
     /// Writers that wait for anything else, such as a number of copies. They check again after
     /// every acknowledgement.
     for_some: Waiters,
+    /// A sequence number, and the sorted names of all peers at a moment when each had that write.
+    /// The writers of one acknowledgement all return these names, and need no lock for them.
+    ///
+    /// Invariant: `confirmed` changes under the table's lock, and is reset when the peers change.
+    confirmed: ArcSwap<(u64, Arc<[String]>)>,
     unanswered: Unanswered,
     /// Handle for the list of tables with waiting writers.
     awaited: Entrance,
@@ -30,6 +38,7 @@ impl Acks {
             acked: 0.into(),
             for_all: Waiters::default(),
             for_some: Waiters::default(),
+            confirmed: ArcSwap::default(),
             unanswered: Unanswered::default(),
             awaited,
         }
@@ -68,13 +77,37 @@ impl Acks {
         self.acked.swap(acked, AcqRel) != acked
     }
 
+    /// Notes that all linked peers, which have these `names`, have the writes up to `seq`.
+    pub(in crate::table) fn confirm(&self, seq: u64, names: Arc<[String]>) {
+        self.confirmed.store(Arc::new((seq, names)));
+    }
+
+    /// Undoes [`Acks::confirm`], because a peer was attached or detached.
+    pub(in crate::table) fn forget_confirmed(&self) {
+        self.confirmed.store(Arc::default());
+    }
+
+    /// Returns the names of the last [`Acks::confirm`], if that has covered the write `seq`.
+    #[inline]
+    pub(in crate::table) fn confirmed_by(&self, seq: u64) -> Option<Arc<[String]>> {
+        let (confirmed, names) = &**self.confirmed.load();
+        (seq <= *confirmed).then(|| Arc::clone(names))
+    }
+
     /// Wakes the writers whose wait a step may have ended. The caller holds no lock.
-    pub(in crate::table) fn release(&self, has_moved: bool) {
+    pub(in crate::table) fn release(&self, has_moved: bool, delegation: &Delegation) {
         if has_moved {
-            self.for_all.release(self.acked());
+            self.for_all.release(self.acked(), delegation);
         }
         // Any step may have recorded one more copy of a write.
         self.for_some.release_all();
+    }
+
+    /// Wakes the writers that have registered after their acknowledgement had come.
+    pub(in crate::table) fn release_if_due(&self, delegation: &Delegation) {
+        if self.for_all.first().is_some_and(|seq| seq <= self.acked()) {
+            self.for_all.release(self.acked(), delegation);
+        }
     }
 
     /// Wakes all waiting writers after the end of the node.
@@ -103,6 +136,14 @@ impl Acks {
     ) -> usize {
         let waiters = if is_for_all { &self.for_all } else { &self.for_some };
         let crowd = waiters.register(seq, waker, is_timed);
+        self.awaited.enter();
+        crowd
+    }
+
+    /// Registers writers without a timer that wait for every peer, each with its sequence number.
+    /// Returns the number of writers that wait like them.
+    pub(in crate::table) fn register_all(&self, writers: Vec<(u64, Waker)>) -> usize {
+        let crowd = self.for_all.register_all(writers, false);
         self.awaited.enter();
         crowd
     }

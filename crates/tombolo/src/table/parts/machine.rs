@@ -212,7 +212,8 @@ impl Machine {
     }
 
     /// Makes the ops go to the peers that the core has chosen. A detached one must get no more.
-    pub(in crate::table) fn follow_peers(&mut self) {
+    /// Returns true if a peer was detached.
+    pub(in crate::table) fn follow_peers(&mut self) -> bool {
         let has_detached = self.peers.links.len() > self.table.contacts().count();
         if has_detached {
             self.peers
@@ -223,6 +224,7 @@ impl Machine {
         if !chosen.eq(self.peers.receivers.iter().map(|link| link.incarnation)) {
             self.choose_receivers();
         }
+        has_detached
     }
 
     fn choose_receivers(&mut self) {

@@ -1,5 +1,6 @@
 //! Writers that wait for acknowledgements of one table.
 
+use crate::mesh::delegation::Delegation;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -33,19 +34,35 @@ impl Waiters {
     /// its writer gives up, the waker may stay: it is woken once, without effect. Returns the
     /// number of wakers that wait now.
     pub(crate) fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
+        self.register_all([(seq, waker.clone())], timed)
+    }
+
+    /// Does [`Waiters::register`] for several writers, each with its sequence number.
+    pub(crate) fn register_all(
+        &self,
+        writers: impl IntoIterator<Item = (u64, Waker)>,
+        timed: bool,
+    ) -> usize {
         let waiting = &mut self.line.lock().waiting;
-        // Threads may register their writes out of order. The line must be sorted, because a
-        // release stops at the first write that is not acknowledged yet.
-        let mut at = waiting.len();
-        while at > 0 && waiting[at - 1].seq > seq {
-            at -= 1;
+        for (seq, waker) in writers {
+            // Threads may register their writes out of order. The line must be sorted, because a
+            // release stops at the first write that is not acknowledged yet.
+            let mut at = waiting.len();
+            while at > 0 && waiting[at - 1].seq > seq {
+                at -= 1;
+            }
+            waiting.insert(at, Waiting { seq, waker, timed });
         }
-        waiting.insert(at, Waiting { seq, waker: waker.clone(), timed });
         waiting.len()
     }
 
-    /// Wakes the waiters of all writes up to `seq`.
-    pub(crate) fn release(&self, seq: u64) {
+    /// Returns the lowest sequence number that a writer waits for.
+    pub(crate) fn first(&self) -> Option<u64> {
+        self.line.lock().waiting.front().map(|first| first.seq)
+    }
+
+    /// Wakes the waiters of all writes up to `seq`, through `delegation`.
+    pub(crate) fn release(&self, seq: u64, delegation: &Delegation) {
         let mut woken = 0;
         // Wake without the lock, because a waker may run its task at once. The wakers are moved to
         // the stack in groups, which needs no allocation.
@@ -69,7 +86,7 @@ impl Waiters {
                 // their next write.
                 self.woken.store(woken, Relaxed);
             }
-            due.iter_mut().filter_map(Option::take).for_each(Waker::wake);
+            delegation.wake(due[..count].iter_mut().map(|due| due.take().expect("it was filled")));
             if count < due.len() {
                 return;
             }
@@ -137,9 +154,9 @@ mod tests {
         for seq in [5, 3, 200, 4].into_iter().chain(6..160) {
             waiters.register(seq, &waker, false);
         }
-        waiters.release(2);
+        waiters.release(2, &Delegation::default());
         assert_eq!(count.0.load(SeqCst), 0);
-        waiters.release(159);
+        waiters.release(159, &Delegation::default());
         assert_eq!(count.0.load(SeqCst), 157);
         assert!(waiters.is_crowd());
         waiters.release_all();
@@ -158,7 +175,7 @@ mod tests {
 
         let inline = Arc::new(Inline(Waiters::default()));
         inline.0.register(1, &Waker::from(Arc::clone(&inline)), false);
-        inline.0.release(1);
+        inline.0.release(1, &Delegation::default());
     }
 
     #[test]
@@ -173,7 +190,7 @@ mod tests {
         assert_eq!(count.0.load(SeqCst), 0);
         assert!(waiters.nudge());
         assert_eq!(count.0.load(SeqCst), 1, "the first has waited long");
-        waiters.release(3);
+        waiters.release(3, &Delegation::default());
         assert_eq!(count.0.load(SeqCst), 3, "the others are still there");
         assert!(!waiters.nudge());
     }

@@ -1,0 +1,227 @@
+//! Lets the concurrent calls of a follower share requests to the leader.
+//!
+//! A connection forwards the commands of a pipeline as one request. A Rust program has no pipeline:
+//! it has many tasks, each with one call. With a request for each call, a follower spent most of
+//! its time on numbering, sending and answering requests, and its threads fought for the lock of
+//! the node machine.
+//!
+//! For example, 64 tasks on follower B call `insert_new`. The first call finds no request under
+//! way, and is sent at once by itself. The second call opens a [`SharedRequest`]. The next calls
+//! add their operations to that request, or to the next one when it is full. Once the ready tasks
+//! of the program have run (`mesh/delegation.rs`), a [`Sender`] on the node's runtime sends the
+//! requests. So no call waits for an earlier reply, and requests grow with the load. [`SharedCall`]
+//! describes the leader's side.
+//!
+//! Invariants:
+//!
+//! - A sender is started for each shared request, and sends all unsent requests of the table. A
+//!   call with a request of its own sends them first too, or joins their queue if it has to wait.
+//!   So calls reach the leader in their order.
+//! - Once a call has been dropped, this node does not send its operations again, as for a request
+//!   of its own. The other calls of the request go on.
+//!
+//! Exception: if the leader skips a part, or refuses the entire request, nothing of the call was
+//! written. The call is then sent alone, and may be overtaken by later calls. Only the leader can
+//! know that its own memory is full. If this node can foresee a lack of memory, it shares nothing.
+
+use super::Engine;
+use crate::engine::parts::tables::registry::Host;
+use crate::model::receipt::Ack;
+use crate::table::RawTable;
+use crate::table::parts::caller::Caller;
+use crate::table::parts::unsent::{SharedRequest, SingleRequest, UnsentRequest};
+use std::future::poll_fn;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo_core::{Done, Incarnation, Node, Reply};
+use tombolo_data::{AtomicOp, Call, Pressure, SharedCall};
+
+/// The part of one call in a shared request. Dropping the part before the reply cancels it.
+struct Part<'a> {
+    engine: &'a Arc<Engine>,
+    table: &'a RawTable,
+    request: Arc<SharedRequest>,
+    index: usize,
+}
+
+/// The duty to send a table's unsent requests. If the node stops, the sender is dropped, and
+/// answers their calls with an error.
+struct Sender {
+    engine: Arc<Engine>,
+    table: RawTable,
+    has_sent: bool,
+}
+
+/// The duty to hand the reply to the calls of a request. Dropping it answers them with an error.
+struct Receiver {
+    table: RawTable,
+    request: Arc<SharedRequest>,
+}
+
+impl Engine {
+    /// Does the same as [`Engine::request`] for operations, in a request that other calls share.
+    /// Returns `None` if nothing was written, and the operations need a request of their own.
+    pub(crate) async fn request_shared(
+        self: &Arc<Self>,
+        table: &RawTable,
+        operations: &[AtomicOp],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Option<(Reply, Option<String>)> {
+        // A leader's own requests cost little.
+        if table.access().leads() {
+            return None;
+        }
+        // An unresolved conflict or a lack of memory makes the leader refuse an entire request.
+        let rules = table.rules();
+        if rules.has_function || rules.max_bytes < usize::MAX || table.pressure() >= Pressure::Full
+        {
+            return None;
+        }
+        let unsent = table.unsent_requests();
+        let is_alone = || unsent.is_empty() && self.sequencer.callers().is_empty();
+        if is_alone() || !SharedCall::accepts(operations) {
+            return None;
+        }
+        let claim = self.mesh().claim_flush();
+        let (request, index) = unsent.add(operations, ack, timeout);
+        let part = Part { engine: self, table, request, index };
+        if index == 0 {
+            let sender = Sender::new(self, table);
+            self.mesh().delegation().before_flush(Box::new(move || sender.start()));
+        } else if index + 1 == SharedCall::MAX_PARTS {
+            // The leader can work on this request while the other tasks fill the next one.
+            Sender::new(self, table).start();
+        }
+        if let Some(claim) = claim {
+            claim.flush_with_others().await;
+        }
+        part.reply().await
+    }
+
+    /// Hands the table's unsent requests to the node machine, oldest first.
+    pub(super) fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<Host>, table: &RawTable) {
+        while let Some(request) = table.unsent_requests().pop() {
+            match request {
+                UnsentRequest::Shared(request) => self.send_shared_request(node, table, request),
+                UnsentRequest::Single(request) => {
+                    // The lock is held, so that a call which goes away finds its request sent.
+                    let mut request = request.lock();
+                    if let SingleRequest::Unsent { call, ack, timeout } = take(&mut *request)
+                        && let Some(caller) = self.send_request(node, table, call, ack, timeout)
+                    {
+                        *request = SingleRequest::Sent(caller);
+                    }
+                }
+            }
+        }
+    }
+
+    fn send_shared_request(
+        self: &Arc<Self>,
+        node: &mut Node<Host>,
+        table: &RawTable,
+        request: Arc<SharedRequest>,
+    ) {
+        let receiver = Receiver { table: table.without_node(), request };
+        let request = &receiver.request;
+        let Some(call) = request.seal(table.pressure()) else { return };
+        if let Some(caller) = self.send_request(node, table, call, request.ack, request.timeout) {
+            request.set_id(caller.id);
+            self.spawn(receiver.run(Arc::clone(self), caller));
+        }
+    }
+}
+
+impl Part<'_> {
+    /// Waits for the reply to the request, and returns the share of this part.
+    async fn reply(&self) -> Option<(Reply, Option<String>)> {
+        let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
+        self.table.mesh().delegation().wake_others();
+        let done = match reply {
+            (Reply::Done(done), _) => done,
+            // The cause may be another part, such as one that needs memory on a full node.
+            (Reply::Refused(_), _) => return None,
+            other => return Some(other.clone()),
+        };
+        let found = done.told.as_deref().and_then(|told| SharedCall::result_of(told, self.index));
+        let Some(result) = found else {
+            return Some((Reply::Done(Done { lost: true, ..Done::default() }), None));
+        };
+        let result = result?;
+        let told = Some(result.encoded.into());
+        let own = match result.has_written {
+            true => Done { told, by: done.by.clone(), missing: done.missing.clone(), ..*done },
+            false => Done { told, dot: None, by: done.by.clone(), missing: Vec::new(), ..*done },
+        };
+        Some((Reply::Done(own), None))
+    }
+}
+
+impl Drop for Part<'_> {
+    fn drop(&mut self) {
+        if !self.request.cancel_part(self.index) {
+            return;
+        }
+        let table = self.table.id();
+        // The sender has held this lock from sealing the request until it has set the id.
+        let mut node = self.engine.driver.lock_for(None);
+        let Some(id) = self.request.id() else { return };
+        node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
+        self.engine.spawn(Arc::clone(self.engine).withdraw(table, id, Some(self.index)));
+    }
+}
+
+impl Sender {
+    fn new(engine: &Arc<Engine>, table: &RawTable) -> Sender {
+        Sender { engine: Arc::clone(engine), table: table.without_node(), has_sent: false }
+    }
+
+    fn start(self) {
+        Arc::clone(&self.engine).spawn(self.run());
+    }
+
+    async fn run(mut self) {
+        if !self.engine.mesh().delegation().is_enabled() {
+            // The node shares the program's runtime, whose ready tasks may still add their calls.
+            tokio::task::yield_now().await;
+        }
+        let Sender { engine, table, has_sent } = &mut self;
+        let _turn = engine.driver.turn(table).await;
+        engine.send_unsent_requests(&mut engine.driver.lock_for(Some(table)), table);
+        *has_sent = true;
+    }
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        while !self.has_sent
+            && let Some(request) = self.table.unsent_requests().pop()
+        {
+            // The call of a single request finds out by itself that the node has ended.
+            if let UnsentRequest::Shared(request) = request {
+                drop(Receiver { table: self.table.clone(), request });
+            }
+        }
+    }
+}
+
+impl Receiver {
+    async fn run(self, engine: Arc<Engine>, caller: Caller<Option<Incarnation>>) {
+        tokio::select! {
+            biased;
+            reply = engine.wait_for_reply(&self.table, caller) => {
+                self.request.set_reply(reply, self.table.mesh().delegation());
+            }
+            () = self.request.abandoned() => {}
+        }
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        let reply = if self.request.id().is_some() { Reply::Uncertain } else { Reply::Again };
+        self.request.set_reply((reply, None), self.table.mesh().delegation());
+    }
+}

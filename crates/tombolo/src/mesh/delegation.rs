@@ -1,0 +1,309 @@
+//! Lets the threads of the program flush their writes and wake each other, so that a node on its
+//! own thread is woken once for a batch of writes, and not for each write.
+//!
+//! Waking a thread takes a system call and a context switch, which together cost as much as several
+//! writes. Suppose that 64 tasks of the program wait for one acknowledgement:
+//!
+//! - If the node's thread woke them one by one, the first would start at once, write again, and go
+//!   to sleep before the second is woken.
+//! - If that write woke the node's thread to flush it, the flush would carry one op, and the peers
+//!   would be woken for one op too.
+//!
+//! So the node delegates both jobs. It [wakes](Delegation::wake) only the first of many waiters,
+//! which [wakes the others](Delegation::wake_others) from within the program's runtime, without a
+//! system call. And the first writer that is going to wait [claims](Delegation::claim_flush) the
+//! next flush. It lets the other ready tasks write, and then flushes for all of them.
+//!
+//! A claim also marks the end of a batch. Tasks that gather their calls leave a
+//! [job](Delegation::before_flush), which executes or sends those calls just before the flush.
+//!
+//! A program may block a thread, or stop polling a future, and that must not hold up its other
+//! tasks. So a watchdog on the node's thread takes over.
+//!
+//! Invariant: whenever a job is delegated, [`Delegation::watch`] does that job itself after
+//! [`WATCHDOG_INTERVAL`], unless the program has done it by then.
+//!
+//! A node on the program's runtime delegates nothing, because its wake-ups are cheap.
+
+use parking_lot::Mutex;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
+use std::task::Waker;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Time after which the node does a job that the program has not done.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Number of waiters from which only the first is woken by the node.
+const MIN_DELEGATED_WAITERS: usize = 4;
+
+/// Maximum number of times that the writer with the claim yields to other tasks.
+const MAX_YIELDS: usize = 8;
+
+/// States of the watchdog: it sleeps until it is notified, its timer runs, or a job was delegated
+/// since its timer was started.
+const IDLE: u8 = 0;
+const TIMING: u8 = 1;
+const NEEDED: u8 = 2;
+
+/// Work that has to be done before the next flush. It must not block for long.
+pub(crate) type FlushJob = Box<dyn FnOnce() + Send>;
+
+/// The jobs that a node has left to the threads of the program.
+#[derive(Default)]
+pub(crate) struct Delegation {
+    /// True if the node has a thread of its own, and has not ended. It is cleared under the lock of
+    /// `unwoken`, so that no waiter is left there without a watchdog.
+    is_enabled: AtomicBool,
+    /// True while a writer has promised to flush all links.
+    /// It is cleared under the lock of `flush_jobs`.
+    is_flush_claimed: AtomicBool,
+    /// Invariant: `flush_jobs` is empty unless `is_flush_claimed` is true.
+    flush_jobs: Mutex<Vec<FlushJob>>,
+    /// A number that changes with each writer that relies on the claim of another.
+    writers: AtomicUsize,
+    /// The waiters whose wait is over, and that the first of them has yet to wake.
+    unwoken: Mutex<Vec<Waker>>,
+    /// True if `unwoken` is not empty. It changes under the lock of `unwoken`.
+    has_unwoken: AtomicBool,
+    watchdog: AtomicU8,
+    watchdog_needed: Notify,
+    /// Notified after each pass of the watchdog, and when the node ends.
+    watchdog_ran: Notify,
+}
+
+impl Delegation {
+    pub(super) fn new(has_own_thread: bool) -> Delegation {
+        Delegation { is_enabled: has_own_thread.into(), ..Delegation::default() }
+    }
+
+    /// Returns true if the node has a thread of its own, and has not ended.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Relaxed)
+    }
+
+    /// Takes all jobs back, because the watchdog ends with the node.
+    pub(super) fn end(&self) {
+        let unwoken = self.unwoken.lock();
+        self.is_enabled.store(false, Relaxed);
+        drop(unwoken);
+        self.end_claim();
+        self.wake_others();
+        self.watchdog_ran.notify_waiters();
+    }
+
+    /// Wakes waiters, or only the first if they are many. The task of each waiter must call
+    /// [`Delegation::wake_others`] when its wait ends.
+    pub(crate) fn wake(&self, mut waiters: impl ExactSizeIterator<Item = Waker>) {
+        let unwoken = (waiters.len() >= MIN_DELEGATED_WAITERS).then(|| self.unwoken.lock());
+        let Some(mut unwoken) = unwoken.filter(|_| self.is_enabled()) else {
+            return waiters.for_each(Waker::wake);
+        };
+        let first = waiters.next();
+        unwoken.extend(waiters);
+        self.has_unwoken.store(true, Release);
+        drop(unwoken);
+        self.need_watchdog();
+        first.into_iter().for_each(Waker::wake);
+    }
+
+    /// Wakes the waiters that [`Delegation::wake`] has left out, in their order.
+    #[inline]
+    pub(crate) fn wake_others(&self) {
+        if !self.has_unwoken.load(Acquire) {
+            return;
+        }
+        let mut unwoken = self.unwoken.lock();
+        self.has_unwoken.store(false, Relaxed);
+        let waiters = std::mem::take(&mut *unwoken);
+        // A waker may run any code.
+        drop(unwoken);
+        waiters.into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns true if the caller has become the writer that flushes next. It must then call
+    /// [`Delegation::end_claim`], and flush.
+    #[inline]
+    pub(super) fn claim_flush(&self, has_peers: impl FnOnce() -> bool) -> bool {
+        if !self.is_enabled() || !has_peers() {
+            return false;
+        }
+        // Most writers find the flush claimed, and a load is cheaper than a swap.
+        if self.is_flush_claimed() || self.is_flush_claimed.swap(true, SeqCst) {
+            self.note_writer();
+            return false;
+        }
+        self.need_watchdog();
+        true
+    }
+
+    /// Tells the writer with the claim that other tasks are still writing.
+    #[inline]
+    pub(crate) fn note_writer(&self) {
+        // Two threads may count as one, which changes the number too.
+        self.writers.store(self.writers.load(Relaxed).wrapping_add(1), Relaxed);
+    }
+
+    /// Yields until a turn of the caller's runtime has passed without a further writer, or until
+    /// the watchdog has flushed.
+    ///
+    /// Tokio wakes a task that yields only when the scheduler of its thread runs again. That never
+    /// happens if a task blocks the thread on a write, for example with `Write::wait`.
+    pub(super) async fn wait_for_writers(&self) {
+        let watchdog_ran = self.watchdog_ran.notified();
+        // The pass that the claim has asked for may be over already.
+        self.need_watchdog();
+        if self.is_enabled() {
+            tokio::select! {
+                biased;
+                () = self.yield_to_writers() => {}
+                () = watchdog_ran => {}
+            }
+        }
+    }
+
+    async fn yield_to_writers(&self) {
+        for _ in 0..MAX_YIELDS {
+            let writers = self.writers.load(Relaxed);
+            tokio::task::yield_now().await;
+            if self.writers.load(Relaxed) == writers {
+                return;
+            }
+        }
+    }
+
+    /// Has `job` done before the flush that is claimed. Without a claim, does the job at once.
+    pub(crate) fn before_flush(&self, job: FlushJob) {
+        let mut jobs = self.flush_jobs.lock();
+        if self.is_flush_claimed() && self.is_enabled() {
+            return jobs.push(job);
+        }
+        drop(jobs);
+        job();
+    }
+
+    /// Returns true if a flush follows that takes all that the caller has queued so far.
+    #[inline]
+    pub(crate) fn is_flush_claimed(&self) -> bool {
+        self.is_flush_claimed.load(SeqCst)
+    }
+
+    /// Does the jobs that wait for the flush, and makes later writers arrange a flush of their own.
+    /// The caller must flush afterwards.
+    pub(super) fn end_claim(&self) {
+        // The first jobs run under the claim, so that their writes do not wake the node's thread.
+        for is_last in [false, true] {
+            let mut waiting = self.flush_jobs.lock();
+            if is_last {
+                self.is_flush_claimed.store(false, SeqCst);
+            }
+            let jobs = std::mem::take(&mut *waiting);
+            drop(waiting);
+            jobs.into_iter().for_each(|job| job());
+        }
+    }
+
+    fn need_watchdog(&self) {
+        if self.watchdog.swap(NEEDED, SeqCst) == IDLE {
+            self.watchdog_needed.notify_one();
+        }
+    }
+
+    /// Runs the watchdog for as long as the node runs. It sleeps while nothing is delegated.
+    /// `sleep` is a timer of the node's runtime, so that no other thread has to wake the watchdog.
+    pub(super) async fn watch<F: Future>(&self, sleep: impl Fn(Duration) -> F, flush: impl Fn()) {
+        loop {
+            self.watchdog_needed.notified().await;
+            // The watchdog stays awake under load, so that no writer has to wake it.
+            while self.watchdog.compare_exchange(TIMING, IDLE, SeqCst, SeqCst).is_err() {
+                self.watchdog.store(TIMING, SeqCst);
+                sleep(WATCHDOG_INTERVAL).await;
+                if self.is_flush_claimed() {
+                    self.end_claim();
+                    flush();
+                }
+                self.wake_others();
+                self.watchdog_ran.notify_waiters();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use std::task::Wake;
+    use tokio::time::{sleep, timeout};
+
+    #[derive(Default)]
+    struct Counter(AtomicUsize);
+
+    impl Wake for Counter {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, SeqCst);
+        }
+    }
+
+    impl Counter {
+        fn get(&self) -> usize {
+            self.0.load(SeqCst)
+        }
+
+        fn wakers(self: &Arc<Self>, count: usize) -> impl ExactSizeIterator<Item = Waker> {
+            vec![Waker::from(Arc::clone(self)); count].into_iter()
+        }
+
+        fn job(self: &Arc<Self>) -> FlushJob {
+            let counter = Arc::clone(self);
+            Box::new(move || counter.wake())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_watchdog_does_the_jobs_that_the_program_has_left_and_then_sleeps() {
+        let delegation = Delegation::new(true);
+        let [woken, jobs, flushes]: [Arc<Counter>; 3] = Default::default();
+        let mut watchdog = std::pin::pin!(delegation.watch(sleep, || flushes.wake_by_ref()));
+        for pass in 1..=2 {
+            assert!(delegation.claim_flush(|| true));
+            assert!(!delegation.claim_flush(|| true));
+            delegation.before_flush(jobs.job());
+            delegation.wake(woken.wakers(10));
+            assert_eq!([woken.get(), jobs.get()], [10 * pass - 9, pass - 1]);
+            _ = timeout(10 * WATCHDOG_INTERVAL, &mut watchdog).await;
+            assert_eq!([woken.get(), jobs.get(), flushes.get()], [10 * pass, pass, pass]);
+            assert_eq!(delegation.watchdog.load(SeqCst), IDLE);
+        }
+    }
+
+    #[test]
+    fn the_end_of_the_node_does_all_jobs_and_nothing_is_delegated_afterwards() {
+        let delegation = Delegation::new(true);
+        let [woken, jobs]: [Arc<Counter>; 2] = Default::default();
+        assert!(delegation.claim_flush(|| true));
+        delegation.before_flush(jobs.job());
+        delegation.wake(woken.wakers(10));
+        delegation.end();
+        assert_eq!([woken.get(), jobs.get()], [10, 1]);
+        assert!(!delegation.claim_flush(|| true));
+        delegation.before_flush(jobs.job());
+        delegation.wake(woken.wakers(10));
+        assert_eq!([woken.get(), jobs.get()], [20, 2]);
+    }
+
+    #[test]
+    fn a_job_that_another_job_adds_is_done_before_the_same_flush() {
+        let delegation = Arc::new(Delegation::new(true));
+        let jobs = Arc::<Counter>::default();
+        assert!(delegation.claim_flush(|| true));
+        let nested = |job: FlushJob| -> FlushJob {
+            let delegation = Arc::clone(&delegation);
+            Box::new(move || delegation.before_flush(job))
+        };
+        delegation.before_flush(nested(nested(jobs.job())));
+        delegation.end_claim();
+        assert_eq!(jobs.get(), 1);
+    }
+}

@@ -1,0 +1,732 @@
+//! Concurrent calls get the same results as if each were made by itself.
+//!
+//! A node puts concurrent inserts into one batch, and a follower sends concurrent calls to its
+//! leader in one request. Both happen only while another call is under way, so each test first
+//! starts such a call: see [`claim_flush`] and [`send_first_request`].
+//!
+//! Most tests run on a simulated machine. There the node cannot run between two polls of the test,
+//! so the calls are certain to meet in one batch or request. Races need real threads.
+
+use crate::common::{PATIENCE, cluster, declare, start, transact, until, whole};
+use std::pin::Pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::task::coop;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tombolo::raw::{AtomicOp, AtomicResult, Call, Edit, Expect, Filter, RawTable};
+use tombolo::testing::Cluster;
+use tombolo::{
+    Ack, Acked, Consistency, Database, Node, Refused, Table, TableConfig, WatchEvent, WriteError,
+};
+use tombolo_platform::task::block_on;
+use tombolo_world::{apply, simulated};
+
+type Texts = Table<String, String>;
+
+/// A call that was polled once, so that it has its place in the order of the calls.
+struct StartedCall<'a, T> {
+    future: Pin<Box<dyn Future<Output = T> + 'a>>,
+    first_poll: Poll<T>,
+}
+
+fn start_call<'a, T>(future: impl Future<Output = T> + 'a) -> StartedCall<'a, T> {
+    let mut future = Box::pin(future);
+    let first_poll = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    StartedCall { future, first_poll }
+}
+
+impl<T> StartedCall<'_, T> {
+    async fn result(self) -> T {
+        match self.first_poll {
+            Poll::Ready(result) => result,
+            Poll::Pending => timeout(3 * PATIENCE, self.future).await.expect("the call hangs"),
+        }
+    }
+}
+
+async fn results<T>(calls: Vec<StartedCall<'_, T>>) -> Vec<T> {
+    let mut results = Vec::new();
+    for call in calls {
+        results.push(call.result().await);
+    }
+    results
+}
+
+/// Two nodes with the tables `t` and `other`. Node `n1` is the leader, and `n2` follows.
+struct Pair {
+    nodes: Vec<Node>,
+    leader: Texts,
+    follower: Texts,
+    /// A second table of the follower, for the call that is already under way.
+    other: Texts,
+}
+
+impl Pair {
+    async fn eventual() -> Pair {
+        Pair::with(TableConfig::last_writer_wins()).await
+    }
+
+    async fn ordered() -> Pair {
+        Pair::with(ordered()).await
+    }
+
+    async fn with(config: TableConfig) -> Pair {
+        let first = start("n1", &[]).await;
+        let second = start("n2", &[&first]).await;
+        let nodes = vec![first, second];
+        whole(&nodes).await;
+        declare(&nodes, "t", &config).await;
+        declare(&nodes, "other", &TableConfig::last_writer_wins()).await;
+        let leader = open(&nodes[0], "t").await;
+        let follower = open(&nodes[1], "t").await;
+        let other = open(&nodes[1], "other").await;
+        for table in [&follower, &other] {
+            assert_eq!(table.take("wait for a leader").await, Ok(None));
+        }
+        assert_eq!(nodes[1].leader(), "n1");
+        Pair { nodes, leader, follower, other }
+    }
+
+    /// Starts an insert on the follower, and checks that the insert waits in a batch.
+    fn start_batched(&self, key: &str, value: &str) -> StartedCall<'static, Written> {
+        let insert = start_call(self.follower.insert(key, value));
+        assert_ne!(get(&self.follower, key).as_deref(), Some(value), "the insert was not batched");
+        insert
+    }
+
+    #[track_caller]
+    fn assert_both_have(&self, key: &str, value: Option<&str>) {
+        assert_eq!(get(&self.follower, key).as_deref(), value, "{key} on the follower");
+        assert_eq!(get(&self.leader, key).as_deref(), value, "{key} on the leader");
+    }
+}
+
+type Written = Result<Acked, WriteError>;
+
+fn ordered() -> TableConfig {
+    TableConfig { consistency: Consistency::Ordered, ..TableConfig::last_writer_wins() }
+}
+
+async fn open(node: &Node, name: &str) -> Texts {
+    let config = node.raw_table(name).expect("the test has declared the table").declaration();
+    node.open(tombolo::Definition::from_config(name, config)).await.unwrap()
+}
+
+fn get(table: &Texts, key: &str) -> Option<String> {
+    table.get(key).unwrap()
+}
+
+/// Starts a write that claims the node's next flush, so that the next inserts wait in a batch.
+fn claim_flush(table: &Texts) -> StartedCall<'static, Written> {
+    // A writer keeps its claim only while an earlier write is unacknowledged.
+    table.raw().insert(b"unacknowledged", b"", None).unwrap();
+    start_call(table.insert("claim", ""))
+}
+
+/// Starts a request to the leader, so that the next calls of the follower share a request.
+fn send_first_request(table: &Texts) -> StartedCall<'static, Result<bool, WriteError>> {
+    start_call(table.insert_new("first request", ""))
+}
+
+// Batches of inserts.
+
+#[apply(simulated)]
+async fn each_batched_insert_gets_its_own_receipt_and_is_on_the_peer_when_it_returns() {
+    let pair = Pair::eventual().await;
+    let _claim = claim_flush(&pair.other);
+    let mut inserts = vec![pair.start_batched("0", "value")];
+    inserts.extend((1..200).map(|key| start_call(pair.follower.insert(&key.to_string(), "value"))));
+    let mut receipts = Vec::new();
+    for (key, insert) in inserts.into_iter().enumerate() {
+        let acked = insert.result().await.unwrap();
+        assert_eq!(*acked.by, ["n1"]);
+        pair.assert_both_have(&key.to_string(), Some("value"));
+        assert!(!receipts.contains(&acked.receipt.unwrap()));
+        receipts.extend(acked.receipt);
+    }
+}
+
+#[apply(simulated)]
+async fn a_later_write_does_not_overtake_a_batched_insert() {
+    let pair = Pair::eventual().await;
+    let table = &pair.follower;
+    for way in ["remove", "local", "batch", "take", "transaction"] {
+        let _claim = claim_flush(&pair.other);
+        let insert = pair.start_batched(way, "1");
+        match way {
+            "remove" => drop(table.remove(way).await.unwrap()),
+            "local" => drop(table.remove(way).ack(Ack::Local).await.unwrap()),
+            "batch" => drop(table.batch().remove(way).unwrap().write().await.unwrap()),
+            "take" => assert_eq!(table.take(way).await.unwrap().as_deref(), Some("1")),
+            _ => drop(table.transaction(|at| at.write(table.remove(way))).await.unwrap()),
+        }
+        insert.result().await.unwrap();
+        assert_eq!(get(table, way), None, "{way}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_later_raw_write_does_not_overtake_a_batched_insert() {
+    let pair = Pair::eventual().await;
+    let raw = pair.follower.raw();
+    for way in ["remove", "batch", "transaction"] {
+        let _claim = claim_flush(&pair.other);
+        let insert = pair.start_batched(way, "1");
+        let key = way.as_bytes();
+        match way {
+            "remove" => raw.remove(key).map(drop).unwrap(),
+            "batch" => raw.batch().remove(key).write().map(drop).unwrap(),
+            _ => transact(raw, |at| at.delete(key)).map(drop).unwrap(),
+        }
+        insert.result().await.unwrap();
+        assert_eq!(get(&pair.follower, way), None, "{way}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_later_conditional_write_sees_a_batched_insert() {
+    let pair = Pair::eventual().await;
+    let table = &pair.follower;
+    for way in ["insert_new", "replace_if", "get_or_insert_with", "update"] {
+        let _claim = claim_flush(&pair.other);
+        let _insert = pair.start_batched(way, "1");
+        match way {
+            "insert_new" => assert_eq!(table.insert_new(way, "2").await, Ok(false)),
+            "replace_if" => assert_eq!(table.replace_if(way, "2", |_| true).await, Ok(true)),
+            "update" => drop(table.update(way, |old| Some(old.unwrap())).await.unwrap()),
+            _ => drop(table.get_or_insert_with(way, || panic!("the key exists")).await.unwrap()),
+        }
+    }
+}
+
+#[apply(simulated)]
+async fn a_batched_insert_that_is_dropped_is_applied_and_replicated() {
+    let pair = Pair::eventual().await;
+    let _claim = claim_flush(&pair.other);
+    drop(pair.start_batched("k", "1"));
+    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
+    until("the peer has the insert", || get(&pair.leader, "k").is_some()).await;
+}
+
+#[apply(simulated)]
+async fn a_pause_begins_after_the_batched_inserts() {
+    let pair = Pair::eventual().await;
+    let _claim = claim_flush(&pair.other);
+    let insert = pair.start_batched("k", "1");
+    let pause = pair.follower.pause();
+    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
+    let later = start_call(pair.follower.insert("k", "2"));
+    sleep(Duration::from_millis(10)).await;
+    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
+    drop(pause);
+    later.result().await.unwrap();
+    insert.result().await.unwrap();
+    pair.assert_both_have("k", Some("2"));
+}
+
+#[apply(simulated)]
+async fn a_full_table_refuses_only_the_batched_inserts_that_need_memory_and_keeps_their_order() {
+    let limited = TableConfig { max_memory: Some(1_000), ..TableConfig::last_writer_wins() };
+    let pair = Pair::with(limited).await;
+    let table = &pair.follower;
+    table.insert("old", &"a".repeat(500)).await.unwrap();
+    let _claim = claim_flush(&pair.other);
+    let refused = pair.start_batched("new", &"b".repeat(500));
+    let replacing = pair.start_batched("old", &"c".repeat(500));
+    table.remove("old").await.unwrap();
+    assert_eq!(refused.result().await, Err(WriteError::MemoryFull));
+    replacing.result().await.unwrap();
+    pair.assert_both_have("old", None);
+    pair.assert_both_have("new", None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batched_inserts_keep_their_order_while_another_thread_holds_the_table() {
+    let pair = Pair::eventual().await;
+    let raw = pair.follower.raw().clone();
+    let (holds, held) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
+    let holder = std::thread::spawn(move || {
+        transact(&raw, |_| {
+            holds.send(()).unwrap();
+            // An insert that misses the batch blocks the test, which then cannot end the wait.
+            _ = released.recv_timeout(Duration::from_millis(200));
+            Ok(())
+        })
+    });
+    held.recv().unwrap();
+    let claim = claim_flush(&pair.other);
+    let first = start_call(pair.follower.insert("k", "1"));
+    drop(claim);
+    drop(release);
+    holder.join().unwrap().unwrap();
+    pair.follower.insert("k", "2").await.unwrap();
+    first.result().await.unwrap();
+    pair.assert_both_have("k", Some("2"));
+}
+
+#[apply(simulated)]
+async fn a_batched_insert_times_out_with_its_receipt_if_the_peer_does_not_acknowledge() {
+    let pair = Pair::eventual().await;
+    let _pause = pair.leader.pause();
+    let _claim = claim_flush(&pair.other);
+    let insert = timeout(PATIENCE, pair.follower.insert("k", "1").timeout(PATIENCE / 10)).await;
+    let Ok(Err(WriteError::Timeout(late))) = insert else { panic!("{insert:?}") };
+    assert_eq!(late.missing, ["n1"]);
+    assert!(late.receipt.is_some());
+    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
+}
+
+#[apply(simulated)]
+async fn a_leaving_node_hands_over_its_batched_inserts() {
+    let pair = Pair::eventual().await;
+    let _claim = claim_flush(&pair.other);
+    let insert = pair.start_batched("k", "1");
+    pair.nodes[1].leave().await;
+    insert.result().await.unwrap();
+    assert_eq!(get(&pair.leader, "k").as_deref(), Some("1"));
+}
+
+#[apply(simulated)]
+async fn the_acknowledgements_of_an_old_write_name_a_node_that_has_joined_since() {
+    let mut pair = Pair::eventual().await;
+    let _claim = claim_flush(&pair.other);
+    let inserts = vec![pair.start_batched("a", "1"), pair.start_batched("b", "1")];
+    let receipt = results(inserts).await.remove(0).unwrap().receipt.unwrap();
+    pair.nodes.push(start("n3", &[&pair.nodes[0]]).await);
+    whole(&pair.nodes).await;
+    let acked = pair.follower.acknowledged(receipt).ack(Ack::Count(3)).await.unwrap();
+    assert_eq!(*acked.by, ["n1", "n3"]);
+}
+
+// Flushes and wake-ups that the node leaves to the application.
+
+#[apply(simulated)]
+async fn calls_finish_although_the_writer_with_the_claim_is_never_polled_again() {
+    let pair = Pair::eventual().await;
+    let _first_claim = claim_flush(&pair.other);
+    pair.start_batched("a", "1").result().await.unwrap();
+    let _request = send_first_request(&pair.other);
+    let _second_claim = claim_flush(&pair.other);
+    assert_eq!(start_call(pair.follower.insert_new("b", "1")).result().await, Ok(true));
+}
+
+#[apply(simulated)]
+async fn a_waiter_is_woken_although_the_waiters_before_it_are_never_polled_again() {
+    let pair = Pair::ordered().await;
+    let _request = send_first_request(&pair.other);
+    let insert = |key: u32| start_call(pair.follower.insert(&key.to_string(), ""));
+    let _forgotten: Vec<_> = (0..8).map(insert).collect();
+    // The timer comes first, so that its wake-up cannot make up for a lost one.
+    tokio::select! {
+        biased;
+        () = sleep(PATIENCE) => panic!("the waiter was not woken"),
+        written = pair.follower.insert("last", "") => written.unwrap(),
+    };
+}
+
+/// Runs `calls` in a task of a Tokio runtime, and fails if they block that runtime for ever.
+async fn run_in_another_runtime(calls: impl FnOnce() + Send + 'static) {
+    let (finish, finished) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { calls() });
+        finish.send(()).unwrap();
+    });
+    timeout(3 * PATIENCE, finished).await.expect("a call hangs").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_finishes_although_its_thread_blocks_the_runtime_of_the_application() {
+    let pair = Pair::eventual().await;
+    let table = pair.follower.clone();
+    run_in_another_runtime(move || {
+        for key in 0..10 {
+            table.raw().insert(b"unacknowledged", b"", None).unwrap();
+            block_on(table.insert("k", "1")).unwrap();
+            let _request = send_first_request(&table);
+            assert_eq!(block_on(table.insert_new(&key.to_string(), "1")), Ok(true));
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_task_can_block_on_more_writes_than_its_cooperative_budget_allows() {
+    let (nodes, _) = cluster(1).await;
+    let table = open(&nodes[0], "t").await;
+    run_in_another_runtime(move || (0..200).for_each(|_| _ = table.insert("k", "").wait())).await;
+}
+
+#[apply(simulated)]
+async fn waiting_calls_fail_when_their_node_stops_and_the_node_is_freed() {
+    let mut cluster = Cluster::start(2).await;
+    for index in 0..2 {
+        cluster[index].raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
+    }
+    let table = open(&cluster[1], "t").await;
+    table.take("wait for a leader").await.unwrap();
+    let owned_by_node = Arc::new(());
+    let is_alive = Arc::downgrade(&owned_by_node);
+    cluster[1].set_procedure("unused", move |_, _| vec![0; Arc::strong_count(&owned_by_node)]);
+    let first = send_first_request(&table);
+    let shared = (0..40).map(|key| start_call(table.insert_new(&key.to_string(), ""))).collect();
+    let batched = start_call(table.insert("k", ""));
+    cluster.crash(1).await;
+    assert!(matches!(first.result().await, Err(WriteError::Uncertain { .. })));
+    assert!(results(shared).await.iter().all(|it| it.as_ref().is_err_and(WriteError::is_undone)));
+    assert_eq!(batched.result().await, Err(WriteError::Stopped));
+    drop(table);
+    until("the node is freed", || is_alive.strong_count() == 0).await;
+}
+
+// Shared requests.
+
+#[apply(simulated)]
+async fn only_the_calls_of_a_shared_request_that_have_written_get_a_receipt() {
+    let pair = Pair::ordered().await;
+    let table = &pair.follower;
+    let _request = send_first_request(&pair.other);
+    let calls = [table.insert("a", ""), table.remove("missing"), table.insert("b", "")];
+    let acked = results(calls.map(start_call).into()).await;
+    let [Ok(first), Ok(removal), Ok(last)] = &acked[..] else { panic!("{acked:?}") };
+    assert_eq!(*removal, Acked::default());
+    assert_eq!(*first.by, ["n1"]);
+    assert!(first.receipt.is_some());
+    assert_eq!(first, last, "the calls have shared a request");
+}
+
+#[apply(simulated)]
+async fn only_the_first_of_many_concurrent_calls_of_insert_new_succeeds() {
+    let pair = Pair::eventual().await;
+    let _request = send_first_request(&pair.other);
+    let value = |number: usize| format!("{number:1000}");
+    let calls = (0..100).map(|number| start_call(pair.follower.insert_new("k", &value(number))));
+    let expected: Vec<_> = (0..100).map(|number| Ok(number == 0)).collect();
+    assert_eq!(results(calls.collect()).await, expected);
+    pair.assert_both_have("k", Some(&value(0)));
+}
+
+/// Runs `write`, and returns the values of the next 50 events of a watch on each node.
+async fn watch_values(pair: &Pair, write: impl AsyncFnOnce()) -> [Vec<String>; 2] {
+    let mut watches = [&pair.leader, &pair.follower].map(|it| it.raw().watch(Filter::All));
+    for watch in &mut watches {
+        assert_eq!(watch.next().await, Some(WatchEvent::Current));
+    }
+    let _request = send_first_request(&pair.other);
+    write().await;
+    let mut all = [Vec::new(), Vec::new()];
+    for (watch, values) in watches.iter_mut().zip(&mut all) {
+        for _ in 0..50 {
+            match timeout(PATIENCE, watch.next()).await.expect("an event is missing") {
+                Some(WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) => {
+                    values.push(String::from_utf8_lossy(&value).into_owned());
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    all
+}
+
+#[apply(simulated)]
+async fn a_watch_reports_each_insert_of_a_shared_request() {
+    let pair = Pair::ordered().await;
+    let values: Vec<String> = (1..=50).map(|number| number.to_string()).collect();
+    let insert = |value: &String| start_call(pair.follower.insert("k", value));
+    let write = async || drop(results(values.iter().map(insert).collect()).await);
+    assert_eq!(watch_values(&pair, write).await, [values.clone(), values]);
+}
+
+#[apply(simulated)]
+async fn a_watch_has_an_event_for_each_increment_of_a_shared_request() {
+    let pair = Pair::with(TableConfig::database(Consistency::Ordered)).await;
+    let database = open_database(&pair.nodes[1]).await;
+    let write = async || {
+        let calls = (0..50).map(|_| start_call(database.counter("k").add(1))).collect();
+        assert_eq!(results(calls).await, (1..=50).map(Ok).collect::<Vec<_>>());
+    };
+    // The event of an increment has the counter's value at the time when the event is read.
+    assert_eq!(watch_values(&pair, write).await, [["50"; 50]; 2]);
+}
+
+async fn open_database(node: &Node) -> Database {
+    let config = TableConfig::database(Consistency::Ordered);
+    node.open(tombolo::Definition::from_config("t", config)).await.unwrap()
+}
+
+#[apply(simulated)]
+async fn a_call_that_fails_in_a_shared_request_is_not_executed_after_later_calls() {
+    let pair = Pair::with(TableConfig::database(Consistency::Ordered)).await;
+    let counter = open_database(&pair.nodes[1]).await.counter("k");
+    pair.follower.insert("k", "no number").await.unwrap();
+    let alone = counter.add(1).await.unwrap_err();
+    let _request = send_first_request(&pair.other);
+    let failing = start_call(counter.add(1));
+    counter.insert(5).await.unwrap();
+    assert_eq!(failing.result().await, Err(alone));
+    assert_eq!(counter.get(), Ok(5));
+}
+
+#[apply(simulated)]
+async fn insert_new_of_a_key_with_a_large_value_is_not_executed_after_a_later_remove() {
+    let pair = Pair::ordered().await;
+    pair.follower.insert("k", &"large".repeat(1_000)).await.unwrap();
+    let _request = send_first_request(&pair.other);
+    let insert = start_call(pair.follower.insert_new("k", "new"));
+    pair.follower.remove("k").await.unwrap();
+    assert_eq!(insert.result().await, Ok(false));
+    pair.assert_both_have("k", None);
+}
+
+#[apply(simulated)]
+async fn large_results_reach_their_callers_and_displace_no_small_results() {
+    let pair = Pair::ordered().await;
+    let raw = pair.follower.raw();
+    // One of these sizes fills the reply to the last byte that a large result may take.
+    for size in (3_900..4_100).step_by(4).chain([100, 1_000, 10_000]) {
+        let value = "v".repeat(size);
+        pair.follower.insert("large", &value).await.unwrap();
+        let _request = send_first_request(&pair.other);
+        let unmet = AtomicOp { expect: Expect::Absent, ..AtomicOp::new("large", Edit::Delete) };
+        let reading = start_call(raw.write_atomic(unmet, Ack::All, PATIENCE));
+        let mut small: Vec<_> =
+            (0..31).map(|_| start_call(pair.follower.insert("k", ""))).collect();
+        small.push(start_call(pair.follower.remove("k")));
+        let found = reading.result().await.unwrap().1;
+        assert_eq!(found, AtomicResult::Unmet(Some(value.as_bytes().into())));
+        assert!(results(small).await.iter().all(Result::is_ok));
+        pair.assert_both_have("k", None);
+    }
+}
+
+#[apply(simulated)]
+async fn a_full_table_executes_the_concurrent_calls_of_a_follower_in_their_order() {
+    let pair = Pair::with(TableConfig { max_memory: Some(1_000), ..ordered() }).await;
+    let table = &pair.follower;
+    table.insert("old", &"a".repeat(500)).await.unwrap();
+    let _request = send_first_request(&pair.other);
+    let refused = start_call(table.insert("new", &"b".repeat(500)));
+    let replacing = start_call(table.insert("old", &"c".repeat(500)));
+    // A call with another timeout takes another request.
+    table.remove("old").timeout(PATIENCE).await.unwrap();
+    assert_eq!(refused.result().await, Err(Refused::Memory.into()));
+    replacing.result().await.unwrap();
+    pair.assert_both_have("old", None);
+}
+
+#[apply(simulated)]
+async fn a_full_leader_refuses_only_the_calls_of_a_shared_request_that_need_memory() {
+    let pair = Pair::ordered().await;
+    pair.follower.insert("old", "1").await.unwrap();
+    pair.nodes[0].set_max_memory(Some(1));
+    let _request = send_first_request(&pair.other);
+    let refused = start_call(pair.follower.insert("new", &"b".repeat(1_000)));
+    let removal = start_call(pair.follower.remove("old"));
+    assert_eq!(refused.result().await, Err(Refused::Memory.into()));
+    assert!(removal.result().await.unwrap().receipt.is_some());
+}
+
+#[apply(simulated)]
+async fn a_shared_call_does_not_overtake_a_large_call_that_waits_for_its_turn() {
+    let pair = Pair::ordered().await;
+    for is_dropped in [false, true] {
+        let _request = send_first_request(&pair.other);
+        // Without a budget, the large call has to wait as if another thread had the turn.
+        while coop::has_budget_remaining() {
+            coop::consume_budget().await;
+        }
+        let large = start_call(pair.follower.insert("k", &"large".repeat(1_000)));
+        let small = start_call(pair.follower.insert("k", "small"));
+        sleep(Duration::from_millis(10)).await;
+        if is_dropped {
+            drop(large);
+        } else {
+            large.result().await.unwrap();
+        }
+        small.result().await.unwrap();
+        assert!(get(&pair.leader, "k").is_some_and(|value| value == "small"));
+    }
+}
+
+#[apply(simulated)]
+async fn a_large_call_does_not_overtake_an_unsent_shared_call() {
+    let pair = Pair::ordered().await;
+    let value = "large".repeat(1_000);
+    let _request = send_first_request(&pair.other);
+    let small = start_call(pair.follower.insert("k", "small"));
+    pair.follower.insert("k", &value).await.unwrap();
+    small.result().await.unwrap();
+    pair.assert_both_have("k", Some(&value));
+}
+
+/// Keeps the leader's sequencer busy with a long call, until the returned token is cancelled.
+async fn hold_up_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToken) {
+    let gate = CancellationToken::new();
+    let has_begun = CancellationToken::new();
+    let tokens = [has_begun.clone(), gate.clone()];
+    pair.nodes[0].set_procedure("gated", move |_, _| {
+        tokens[0].cancel();
+        block_on(tokens[1].cancelled());
+        Vec::new()
+    });
+    let long = Call { procedure: "gated", long: true, ..Call::default() };
+    let raw = pair.follower.raw();
+    let call = start_call(async move { raw.call(long, Ack::All, PATIENCE).await.is_ok() });
+    has_begun.cancelled().await;
+    (call, gate)
+}
+
+#[apply(simulated)]
+async fn dropping_one_call_of_a_shared_request_cancels_only_that_call() {
+    let pair = Pair::ordered().await;
+    let (long, gate) = hold_up_leader(&pair).await;
+    let keys = ["first", "dropped early", "dropped late", "last"];
+    let [first, early, late, last] = keys.map(|key| start_call(pair.follower.insert(key, "")));
+    drop(early);
+    sleep(Duration::from_millis(50)).await;
+    drop(late);
+    sleep(Duration::from_millis(50)).await;
+    gate.cancel();
+    assert!(long.result().await);
+    assert_eq!(first.result().await.unwrap(), last.result().await.unwrap());
+    assert_eq!(keys.map(|key| get(&pair.leader, key).is_some()), [true, false, false, true]);
+}
+
+#[apply(simulated)]
+async fn a_dropped_call_is_left_out_of_a_shared_request_that_waits_for_a_leader() {
+    let pair = Pair::ordered().await;
+    let pause = pair.leader.pause();
+    let _request = send_first_request(&pair.follower);
+    let [kept, dropped] = ["kept", "dropped"].map(|key| start_call(pair.follower.insert(key, "")));
+    sleep(Duration::from_millis(300)).await;
+    assert_eq!(get(&pair.leader, "kept"), None);
+    drop(dropped);
+    drop(pause);
+    kept.result().await.unwrap();
+    pair.assert_both_have("dropped", None);
+}
+
+#[apply(simulated)]
+async fn the_calls_of_a_shared_request_fail_when_their_table_is_dropped() {
+    let pair = Pair::ordered().await;
+    let _pause = pair.leader.pause();
+    let _request = send_first_request(&pair.follower);
+    let calls = (0..40).map(|key| start_call(pair.follower.insert(&key.to_string(), ""))).collect();
+    pair.nodes[1].admin().drop_table("t").await.unwrap();
+    assert_eq!(results(calls).await, vec![Err(WriteError::TableDropped); 40]);
+}
+
+#[apply(simulated)]
+async fn each_increment_takes_effect_at_most_once_if_the_leader_crashes() {
+    // The leader crashes before it has the requests, after it has executed them, and in between.
+    for delay in 0..6 {
+        let mut cluster = Cluster::start(3).await;
+        open_database(&cluster[0]).await;
+        open_database(&cluster[1]).await;
+        let counter = open_database(&cluster[2]).await.with_ack(Ack::All, PATIENCE).counter("k");
+        counter.insert(0).await.unwrap();
+        assert_eq!(cluster[2].leader(), "n0");
+        let calls = (0..100).map(|_| start_call(counter.add(1))).collect();
+        sleep(Duration::from_millis(delay)).await;
+        cluster.crash(0).await;
+        let all = results(calls).await;
+        let mut sums: Vec<i64> = all.iter().flatten().copied().collect();
+        let uncertain = all.iter().filter(|it| it.as_ref().is_err_and(|it| !it.is_undone()));
+        let possible = sums.len()..=sums.len() + uncertain.count();
+        assert!(possible.contains(&(counter.add(0).await.unwrap() as usize)), "{all:?}");
+        sums.sort_unstable();
+        assert!(sums.windows(2).all(|two| two[0] < two[1]), "{all:?}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_shared_request_that_is_repeated_on_a_new_link_is_executed_once() {
+    let pair = Pair::with(TableConfig::database(Consistency::Ordered)).await;
+    let _third = start("n3", &[&pair.nodes[0]]).await;
+    let counter = open_database(&pair.nodes[1]).await.counter("k");
+    for delay in 0..6 {
+        until("all nodes are linked", || pair.nodes[1].status().links.len() == 2).await;
+        sleep(Duration::from_secs(2)).await;
+        counter.insert(0).await.unwrap();
+        let calls = (0..100).map(|_| start_call(counter.add(1).ack(Ack::Local))).collect();
+        sleep(Duration::from_millis(delay)).await;
+        pair.nodes[1].admin().cut("n1").unwrap();
+        pair.nodes[1].admin().heal();
+        let mut sums: Vec<i64> = results(calls).await.into_iter().map(Result::unwrap).collect();
+        sums.sort_unstable();
+        assert_eq!(sums, (1..=100).collect::<Vec<_>>());
+        assert_eq!(counter.get(), Ok(100));
+    }
+}
+
+async fn send_bytes(table: &RawTable, procedure: &str, argument: &[u8]) -> Result<(), WriteError> {
+    table.call(Call { procedure, argument, ..Call::default() }, Ack::All, PATIENCE).await.map(drop)
+}
+
+#[apply(simulated)]
+async fn a_malformed_shared_request_writes_nothing() {
+    let pair = Pair::ordered().await;
+    let raw = pair.follower.raw();
+    let ops = postcard::to_extend(&vec![AtomicOp::new("k", Edit::Add(1))], Vec::new()).unwrap();
+    let part = [&(ops.len() as u16).to_le_bytes()[..], &ops].concat();
+    let none_cancelled = [0; 4];
+    let malformed = [
+        vec![0; 3],
+        [&part[..], &[1], &none_cancelled].concat(),
+        [&part[..], &[255, 255], &none_cancelled].concat(),
+        [&part[..], &[3, 0, 255, 255, 127], &none_cancelled].concat(),
+        [&part.repeat(33)[..], &none_cancelled].concat(),
+    ];
+    for argument in &malformed {
+        let refused = send_bytes(raw, "tombolo.shared", argument).await;
+        assert_eq!(refused, Err(Refused::NoProcedure.into()));
+        pair.assert_both_have("k", None);
+    }
+    let valid = [&part.repeat(32)[..], &none_cancelled].concat();
+    send_bytes(raw, "tombolo.shared", &valid).await.unwrap();
+    pair.assert_both_have("k", Some("32"));
+}
+
+#[cfg(feature = "strict")]
+#[apply(simulated)]
+async fn a_strict_table_refuses_a_shared_request() {
+    let node = crate::common::builder("n1").data_dir("/n1").start().await.unwrap();
+    let table = node.raw_table_with("t", TableConfig::database(Consistency::Strict)).await.unwrap();
+    let one_empty_part = [1, 0, 0, 0, 0, 0, 0];
+    let refused = send_bytes(&table, "tombolo.shared", &one_empty_part).await;
+    assert_eq!(refused, Err(Refused::NoProcedure.into()));
+}
+
+// Races between threads.
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_overlapping_writes_of_each_task_keep_their_order_on_many_threads() {
+    for config in [TableConfig::last_writer_wins(), ordered()] {
+        let pair = Pair::with(config).await;
+        let mut tasks = tokio::task::JoinSet::new();
+        for task in 0..32 {
+            let table = pair.follower.with_ack(Ack::All, 3 * PATIENCE);
+            tasks.spawn(async move {
+                for round in 0..40 {
+                    let key = format!("{task} {round}");
+                    // Some values are too large for a batch, and for a shared request.
+                    let first = "1".repeat(if round % 8 == task % 8 { 3_000 } else { 1 });
+                    let (one, two, is_new) = tokio::join!(
+                        biased;
+                        table.insert(&key, &first),
+                        table.insert(&key, "2"),
+                        table.insert_new(&key, "3")
+                    );
+                    one.and(two).unwrap();
+                    assert_eq!(is_new, Ok(false));
+                    assert!(get(&table, &key).is_some_and(|value| value == "2"));
+                }
+            });
+        }
+        timeout(6 * PATIENCE, tasks.join_all()).await.expect("a task hangs");
+        assert_eq!(pair.leader.len(), 32 * 40);
+    }
+}
