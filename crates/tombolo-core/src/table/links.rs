@@ -22,8 +22,9 @@ impl<S: Store> Table<S> {
     /// Notes that the ops go on to a peer that may have missed some. Returns the number for the
     /// `Attach` message.
     pub fn resume(&mut self) -> u64 {
-        // That number shows no gap among the ops that were passed on from other sites.
-        if self.has_far_peers() {
+        // That number shows no gap among the ops that a leader has passed on, such as those of
+        // other sites. Their origins may have lost their links to this node since.
+        if self.is_ordered {
             self.content.replica_mut().note_unrelayed();
         }
         self.peers.set_gap(self.seen());
