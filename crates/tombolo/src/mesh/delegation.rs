@@ -23,6 +23,9 @@
 //! Invariant: whenever a job is delegated, [`Delegation::watch`] does that job itself after
 //! [`WATCHDOG_INTERVAL`], unless the program has done it by then.
 //!
+//! Exception: a claim is not watched until its writer yields, or another writer relies on it. So a
+//! lone writer never starts the watchdog, whose timer would make each write 5 % slower.
+//!
 //! A node on the program's runtime delegates nothing, because its wake-ups are cheap.
 
 use parking_lot::Mutex;
@@ -47,6 +50,16 @@ const IDLE: u8 = 0;
 const TIMING: u8 = 1;
 const NEEDED: u8 = 2;
 
+/// The value of `Delegation::claim` while no writer has claimed the flush.
+const UNCLAIMED: usize = 0;
+
+/// Returns a number that no other running thread has, and that is not [`UNCLAIMED`].
+#[inline]
+fn thread_number() -> usize {
+    thread_local!(static MARKER: u8 = const { 0 });
+    MARKER.with(|marker| std::ptr::from_ref(marker).addr())
+}
+
 /// Work that has to be done before the next flush. It must not block for long.
 pub(crate) type FlushJob = Box<dyn FnOnce() + Send>;
 
@@ -56,10 +69,10 @@ pub(crate) struct Delegation {
     /// True if the node has a thread of its own, and has not ended. It is cleared under the lock of
     /// `unwoken`, so that no waiter is left there without a watchdog.
     is_enabled: AtomicBool,
-    /// True while a writer has promised to flush all links.
-    /// It is cleared under the lock of `flush_jobs`.
-    is_flush_claimed: AtomicBool,
-    /// Invariant: `flush_jobs` is empty unless `is_flush_claimed` is true.
+    /// The [number of the thread](thread_number) on which a writer has promised to flush all links,
+    /// or [`UNCLAIMED`]. A claim is ended under the lock of `flush_jobs`.
+    claim: AtomicUsize,
+    /// Invariant: `flush_jobs` is empty unless the flush is claimed.
     flush_jobs: Mutex<Vec<FlushJob>>,
     /// A number that changes with each writer that relies on the claim of another.
     writers: AtomicUsize,
@@ -129,13 +142,24 @@ impl Delegation {
         if !self.is_enabled() || !has_peers() {
             return false;
         }
-        // Most writers find the flush claimed, and a load is cheaper than a swap.
-        if self.is_flush_claimed() || self.is_flush_claimed.swap(true, SeqCst) {
+        // Most writers find the flush claimed, and a load is cheaper than an exchange.
+        let claim = || self.claim.compare_exchange(UNCLAIMED, thread_number(), SeqCst, SeqCst);
+        if self.is_flush_claimed() || claim().is_err() {
             self.note_writer();
+            self.need_watchdog();
             return false;
         }
-        self.need_watchdog();
         true
+    }
+
+    /// Returns true if a claimed flush follows that takes the ops which the caller has queued.
+    #[inline]
+    pub(super) fn rely_on_claim(&self) -> bool {
+        let claim = self.claim.load(SeqCst);
+        if claim != UNCLAIMED && claim != thread_number() {
+            self.need_watchdog();
+        }
+        claim != UNCLAIMED
     }
 
     /// Tells the writer with the claim that other tasks are still writing.
@@ -152,7 +176,6 @@ impl Delegation {
     /// happens if a task blocks the thread on a write, for example with `Write::wait`.
     pub(super) async fn wait_for_writers(&self) {
         let watchdog_ran = self.watchdog_ran.notified();
-        // The pass that the claim has asked for may be over already.
         self.need_watchdog();
         if self.is_enabled() {
             tokio::select! {
@@ -177,16 +200,18 @@ impl Delegation {
     pub(crate) fn before_flush(&self, job: FlushJob) {
         let mut jobs = self.flush_jobs.lock();
         if self.is_flush_claimed() && self.is_enabled() {
-            return jobs.push(job);
+            jobs.push(job);
+            drop(jobs);
+            return self.need_watchdog();
         }
         drop(jobs);
         job();
     }
 
-    /// Returns true if a flush follows that takes all that the caller has queued so far.
+    /// Returns true while a writer has promised to flush all links.
     #[inline]
     pub(crate) fn is_flush_claimed(&self) -> bool {
-        self.is_flush_claimed.load(SeqCst)
+        self.claim.load(SeqCst) != UNCLAIMED
     }
 
     /// Does the jobs that wait for the flush, and makes later writers arrange a flush of their own.
@@ -196,7 +221,7 @@ impl Delegation {
         for is_last in [false, true] {
             let mut waiting = self.flush_jobs.lock();
             if is_last {
-                self.is_flush_claimed.store(false, SeqCst);
+                self.claim.store(UNCLAIMED, SeqCst);
             }
             let jobs = std::mem::take(&mut *waiting);
             drop(waiting);
@@ -205,7 +230,8 @@ impl Delegation {
     }
 
     fn need_watchdog(&self) {
-        if self.watchdog.swap(NEEDED, SeqCst) == IDLE {
+        // Under load the watchdog is needed already, and a load is cheaper than a swap.
+        if self.watchdog.load(SeqCst) != NEEDED && self.watchdog.swap(NEEDED, SeqCst) == IDLE {
             self.watchdog_needed.notify_one();
         }
     }
@@ -259,6 +285,17 @@ mod tests {
             let counter = Arc::clone(self);
             Box::new(move || counter.wake())
         }
+    }
+
+    #[test]
+    fn a_claim_is_watched_once_another_thread_relies_on_it() {
+        let delegation = Arc::new(Delegation::new(true));
+        assert!(delegation.claim_flush(|| true));
+        assert!(delegation.rely_on_claim());
+        assert_eq!(delegation.watchdog.load(SeqCst), IDLE);
+        let other = Arc::clone(&delegation);
+        assert!(std::thread::spawn(move || other.rely_on_claim()).join().unwrap());
+        assert_eq!(delegation.watchdog.load(SeqCst), NEEDED);
     }
 
     #[tokio::test(start_paused = true)]

@@ -223,7 +223,7 @@ impl Mesh {
 
     /// Does [`Mesh::schedule_flush`] for the ops of a write, which may share a writer's flush.
     pub(crate) fn schedule_flush_of_ops(&self) {
-        self.schedule_flush_unless(self.delegation.is_flush_claimed());
+        self.schedule_flush_unless(self.delegation.rely_on_claim());
     }
 
     /// Lets a writer that will wait for acknowledgements flush its own ops, and those of concurrent
