@@ -332,8 +332,8 @@ fn a_running_term_without_its_grant_is_not_reclaimed() {
     passes(11_030_950);
 }
 
-/// A leader applies the ops of another site while its follower is cut off. It loses its link to that
-/// site, and then the follower returns.
+/// A leader applies the ops of another site while its follower is cut off. It loses its link to
+/// that site, and then the follower returns.
 #[test]
 fn a_returning_follower_waits_for_the_ops_of_a_site_that_is_gone() {
     passes(12_002_232);
