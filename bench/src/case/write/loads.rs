@@ -54,7 +54,6 @@ fn sequential(peers: &Peers) -> Write {
         load: Load { way: Way::Insert, writers: 1, on: &[0] },
         // A table of bytes leaves out the encoding of Rust values.
         raw: Some(Load { way: Way::Put, writers: 1, on: &[0] }),
-        apart: true,
         mnesia: &[("sync_dirty:1", "Mnesia sync_dirty")],
         cets: &[],
         peers: peers.clone(),
@@ -79,7 +78,6 @@ fn concurrent(peers: &Peers) -> Write {
         title: SIXTY_FOUR,
         load: Load { way: Way::Insert, writers: 64, on: &[0] },
         raw: Some(Load { way: Way::Put, writers: 64, on: &[0] }),
-        apart: true,
         mnesia: &[(SYNC_DIRTY, YARDSTICK)],
         cets: &[("insert:64", "CETS insert")],
         peers: peers.clone(),
@@ -102,7 +100,6 @@ fn everywhere(peers: &Peers) -> Write {
         title: THREE_TIMES,
         load: Load { way: Way::Insert, writers: 64, on: &[0, 1, 2] },
         raw: None,
-        apart: true,
         // Each row measures the yardstick anew, because figures are scaled only within their row.
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("sync_dirty:3x64", THREE_TIMES_MNESIA)],
         cets: &[("insert:3x64", "CETS insert")],
@@ -124,7 +121,6 @@ fn local(peers: &Peers) -> Write {
         title: SIXTY_FOUR,
         load: Load { way: Way::Local, writers: 64, on: &[0] },
         raw: None,
-        apart: true,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("dirty:64", DIRTY)],
         cets: &[],
         peers: peers.clone(),
@@ -152,7 +148,6 @@ fn many(peers: &Peers) -> Write {
         title: MANY,
         load: Load { way: Way::Many, writers: 64, on: &[0] },
         raw: None,
-        apart: true,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("sync_dirty100:64", MANY_MNESIA)],
         cets: &[("insert_many:64", "CETS insert_many")],
         peers: peers.clone(),
@@ -174,7 +169,6 @@ fn new(peers: &Peers) -> Write {
         // Node 0 leads, so each of these requests crosses the network.
         load: Load { way: Way::New, writers: 64, on: &[2] },
         raw: None,
-        apart: true,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("transaction:64", TRANSACTION)],
         cets: &[("insert_new:64", "CETS insert_new")],
         peers: peers.clone(),

@@ -16,10 +16,11 @@ use peers::Peers;
 
 pub use loads::all;
 
-/// The subject of the targets: program and node share one thread.
+/// The subject of the targets, in the default set-up: the application runs on two threads, and the
+/// node on a thread of its own.
 const OURS: &str = "Tombolo";
-/// A variant: the program runs on two threads, and the node on one of its own.
-const APART: &str = "Tombolo, node on its own thread";
+/// A variant in which the application and the node share one thread.
+const SHARED: &str = "Tombolo, on the application's runtime";
 /// A variant of the first subject, with a table of bytes.
 const RAW: &str = "Tombolo, table of bytes";
 
@@ -32,8 +33,6 @@ pub struct Write {
     load: Load,
     /// The load on a table of bytes, if that is measured.
     raw: Option<Load>,
-    /// True if a node on its own thread is measured.
-    apart: bool,
     /// Mnesia's loads, with the names of their subjects in the report.
     mnesia: &'static [(&'static str, &'static str)],
     /// Loads of CETS, with the names of their subjects in the report.
@@ -58,17 +57,16 @@ impl Case for Write {
 
     fn round(&self, bench: &Bench) -> Result<Vec<Sample>> {
         // One cluster serves both loads, because starting and filling it takes longest.
-        let mut cluster = Cluster::start(bench, Embedding::Shared)?;
+        let mut cluster = Cluster::start(bench, Embedding::Own)?;
         let mut samples = self.measure(bench, &mut cluster, &self.load, OURS)?;
         if let Some(load) = &self.raw {
             samples.extend(self.measure(bench, &mut cluster, load, RAW)?);
         }
         // Two clusters at once would compete for the processors.
         drop(cluster);
-        if self.apart {
-            let mut cluster = Cluster::start(bench, Embedding::Own)?;
-            samples.extend(self.measure(bench, &mut cluster, &self.load, APART)?);
-        }
+        let mut cluster = Cluster::start(bench, Embedding::Shared)?;
+        samples.extend(self.measure(bench, &mut cluster, &self.load, SHARED)?);
+        drop(cluster);
         let row = self.row;
         let title = self.title;
         let peers = &self.peers;
