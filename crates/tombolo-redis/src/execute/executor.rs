@@ -645,7 +645,7 @@ fn parse_script<'a>(
     let name = args.at(1);
     let is_library = kind == ScriptKind::Function;
     let (source, only_reads) =
-        match (kind, header.sources.iter().find(|it| it.name.eq_ignore_ascii_case(name))) {
+        match (kind, header.sources.iter().find(|it| it.is_named(name, is_library))) {
             (ScriptKind::Text, _) => (name, lua::only_reads(name)),
             (_, Some(source)) => (source.text, source.only_reads),
             (ScriptKind::Sha1, None) => return Err(Failure::NoScript),

@@ -89,6 +89,8 @@ pub struct Source<'a> {
     /// The text of the script, or of the function's library. Or else a [`Source::REFERENCE`].
     #[serde(serialize_with = "copy_bytes")]
     pub text: &'a [u8],
+    /// True for a function. A function may have the SHA1 of a script as its name.
+    pub is_library: bool,
     /// True if the script or function has the flag `no-writes`.
     pub only_reads: bool,
 }
@@ -100,6 +102,11 @@ impl Source<'_> {
     /// With a reference, the cost of a call does not depend on the length of the text. If the
     /// [`Host`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
     pub const REFERENCE: u8 = 0;
+
+    /// Returns true if this is the source of the function, or else of the script, with this name.
+    pub fn is_named(&self, name: &[u8], is_library: bool) -> bool {
+        self.is_library == is_library && self.name.eq_ignore_ascii_case(name)
+    }
 }
 
 /// Serializes bytes with one copy. By default, `serde` passes each byte to the serializer.

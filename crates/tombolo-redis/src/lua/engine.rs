@@ -444,6 +444,8 @@ fn gather(words: &MultiValue, command: &mut Command) -> mlua::Result<Result<(), 
                 command.push(&text);
             }
             Value::Integer(number) => command.push(itoa::Buffer::new().format(*number).as_bytes()),
+            // The pattern also matches a negative zero, as from `math.ceil(-0.5)`.
+            Value::Number(0.0) => command.push(b"0"),
             Value::Number(number) => command.push(shortest(*number).as_bytes()),
             _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
         }

@@ -45,6 +45,8 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     match value {
         Value::Boolean(value) => drop(encode::write_bool(out, *value)),
         Value::Integer(number) => drop(encode::write_sint(out, *number)),
+        // `mlua` does not report a negative zero as an integer.
+        Value::Number(0.0) => drop(encode::write_sint(out, 0)),
         // As in Redis, a number takes four bytes if that loses nothing.
         Value::Number(number) if f64::from(*number as f32) == *number => {
             drop(encode::write_f32(out, *number as f32));

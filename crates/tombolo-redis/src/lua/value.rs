@@ -174,8 +174,8 @@ impl ReplyWriter<'_> {
         match value {
             Value::Integer(number) => reply.integer(*number),
             // Numbers lose their decimals, as in Redis.
-            Value::Number(number) if number.is_finite() => reply.integer(*number as i64),
-            // Redis replies with `i64::MIN` for infinity and NaN, as the result of a C cast.
+            Value::Number(number) if *number < i64::MAX as f64 => reply.integer(*number as i64),
+            // Redis replies with `i64::MIN` for NaN and for larger numbers, as a C cast does.
             Value::Number(_) => reply.integer(i64::MIN),
             Value::Boolean(true) if self.protocol == Protocol::Resp2 => reply.integer(1),
             Value::Boolean(false) if self.protocol == Protocol::Resp2 => reply.null(),
@@ -196,7 +196,7 @@ impl ReplyWriter<'_> {
         } else if let Value::String(text) = table.raw_get(&fields.ok)? {
             limit::take(text.as_bytes().len())?;
             reply.simple(&text.to_string_lossy());
-        } else if let Some(number) = table.raw_get::<Value>(&fields.double)?.as_f64() {
+        } else if let Some(number) = as_number(&table.raw_get(&fields.double)?) {
             reply.double(number);
         } else if let Value::String(digits) = table.raw_get(&fields.big_number)? {
             limit::take(digits.as_bytes().len())?;
@@ -224,6 +224,11 @@ impl ReplyWriter<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns a number of Lua, which `mlua` reports as an integer if it has no fraction.
+fn as_number(value: &Value) -> Option<f64> {
+    value.as_f64().or_else(|| value.as_i64().map(|integer| integer as f64))
 }
 
 /// Counts the items of a table. The callers read them as `bool`, which converts nothing.

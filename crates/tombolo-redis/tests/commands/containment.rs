@@ -287,7 +287,8 @@ fn cve_2026_23631_a_function_keeps_its_library_while_it_runs() {
     // The engine owns the compiled code, so that nothing can replace or free it meanwhile.
     let text = b"#!lua name=l\nredis.register_function('f', function() \
                  return redis.pcall('function', 'flush').err and 1 end)";
-    let sources = vec![tombolo_redis::Source { name: b"f", text, only_reads: false }];
+    let sources =
+        vec![tombolo_redis::Source { name: b"f", text, is_library: true, only_reads: false }];
     assert_eq!(
         Database::new().execute(&Header { sources, ..Header::default() }, "fcall f 0"),
         ":1 "

@@ -30,8 +30,13 @@ fn named_scripts_come_with_their_sources() {
     let library = b"#!lua name=l\nredis.register_function('f', function(keys) \
                     return redis.call('incr', keys[1]) end)";
     let sources = vec![
-        Source { name: b"abc", text: b"return redis.call('incr', 'n')", only_reads: false },
-        Source { name: b"f", text: library, only_reads: false },
+        Source {
+            name: b"abc",
+            text: b"return redis.call('incr', 'n')",
+            is_library: false,
+            only_reads: false,
+        },
+        Source { name: b"f", text: library, is_library: true, only_reads: false },
     ];
     let header = Header { sources, ..Header::default() };
     let lines = ["evalsha abc 0", "fcall f 1 n", "evalsha_ro abc 0", "fcall_ro f 1 n"];
@@ -39,6 +44,36 @@ fn named_scripts_come_with_their_sources() {
     assert_eq!(replies[..2], [":1 ", ":2 "]);
     assert!(replies[2].contains("Write commands are not allowed from read-only scripts"));
     assert!(replies[3].contains("with write flag using *_ro command"));
+}
+
+#[test]
+fn a_function_and_a_script_may_have_the_same_name() {
+    let library = b"#!lua name=l\nredis.register_function('abc', function() return 2 end)";
+    let script = Source { name: b"abc", text: b"return 1", is_library: false, only_reads: false };
+    let function = Source { text: library, is_library: true, ..script };
+    let replies = |sources| {
+        let header = Header { sources, ..Header::default() };
+        Database::new().call(&header, &["evalsha abc 0", "fcall abc 0"]).unwrap().0
+    };
+    assert_eq!(replies(vec![script, function]), [":1 ", ":2 "]);
+    assert_eq!(replies(vec![script]), [":1 ", "-ERR Function not found "]);
+    assert_eq!(replies(vec![function]), [&format!("-{} ", Failure::NoScript), ":2 "]);
+}
+
+#[test]
+fn whole_numbers_and_a_negative_zero_are_converted_as_in_redis() {
+    let mut database = Database::new();
+    database.run("zadd z 5 a");
+    let cases = [
+        ("return {double = 5}", "$1 5 "),
+        ("redis.setresp(3) return redis.call('zscore', 'z', 'a')", "$1 5 "),
+        ("return redis.call('incrby', 'n', math.ceil(-0.5))", ":0 "),
+        ("return #cmsgpack.pack(math.ceil(-0.5))", ":1 "),
+        ("return {2^63, -2^64}", "*2 :-9223372036854775808 :-9223372036854775808 "),
+    ];
+    for (script, reply) in cases {
+        assert_eq!(database.run(&eval(script)), reply, "{script}");
+    }
 }
 
 #[test]
@@ -54,7 +89,7 @@ fn a_large_library_is_fetched_and_loaded_once() {
     };
     let mut database = Database::new();
     let mut call = |text: &[u8], line: &str| {
-        let sources = vec![Source { name: b"count", text, only_reads: false }];
+        let sources = vec![Source { name: b"count", text, is_library: true, only_reads: false }];
         let mut call = Call::new(&Header { sources, ..Header::default() });
         call.push(command(line).args());
         let host = Host { text_of, ..Host::new(&TABLE) };
@@ -162,6 +197,6 @@ fn scripts_have_what_came_after_redis_7_0() {
     }
     let text = b"#!lua name=l\nserver.register_function('f', function() \
                  return server.LOG_NOTICE end)";
-    let sources = vec![Source { name: b"f", text, only_reads: false }];
+    let sources = vec![Source { name: b"f", text, is_library: true, only_reads: false }];
     assert_eq!(database.execute(&Header { sources, ..Header::default() }, "fcall f 0"), ":2 ");
 }

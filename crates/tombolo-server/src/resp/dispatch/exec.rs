@@ -266,7 +266,7 @@ fn prepare(
         }
         if is_script
             && let Some(text) = Stored::named_by(&session.shared, spec, args)
-            && names.insert(args.at(1).to_ascii_lowercase())
+            && names.insert((args.at(1).to_ascii_lowercase(), text.source().is_library))
         {
             stored.push(text);
         }

@@ -257,9 +257,10 @@ impl Pipeline {
             None => {}
         }
         self.has_revocation |= is_lease_command(spec) && args.has_option(2, "revoke");
-        if let spec::Run::Script(_) = spec.run {
+        if let spec::Run::Script(kind) = spec.run {
             let stored = self.stored.get_or_insert_default();
-            if stored.iter().all(|known| known.source().name != args.at(1)) {
+            let is_library = kind == spec::ScriptKind::Function;
+            if !stored.iter().any(|known| known.source().is_named(args.at(1), is_library)) {
                 stored.extend(text);
                 let bytes: usize = stored.iter().map(|it| it.source().text.len()).sum();
                 self.is_closed |= stored.len() > 1 && bytes > MOST_SOURCES;

@@ -73,7 +73,8 @@ impl Stored {
             Text::Script(text) => text,
             Text::Library(library) => &library.source,
         };
-        Source { name: &self.name, text, only_reads: self.only_reads }
+        let is_library = matches!(self.text, Text::Library(_));
+        Source { name: &self.name, text, is_library, only_reads: self.only_reads }
     }
 }
 
