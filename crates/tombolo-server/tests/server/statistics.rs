@@ -280,6 +280,24 @@ fn a_monitor_sees_commands_that_travel_to_the_leader_together() {
 }
 
 #[test]
+fn a_monitor_sees_the_commands_of_a_forwarded_script_after_that_script() {
+    // One of the two does not lead.
+    for server in &pair() {
+        let mut monitor = server.connect();
+        let mut client = server.connect();
+        let eval = r#"eval "redis.call('set', 'inner', 1)" 0"#;
+        // The first call stores the script, so that the second can be part of a pipeline.
+        client.ask(eval, "$-1|");
+        monitor.ask("monitor", "+OK|");
+        client.send(format!("set a 1\r\nset b 1\r\n{eval}\r\nset c 1\r\n"));
+        for end in [r#""a" "1""#, r#""b" "1""#, r#" "0""#, r#""inner" "1""#, r#""c" "1""#] {
+            let line = monitor.line();
+            assert!(line.ends_with(end), "{line}");
+        }
+    }
+}
+
+#[test]
 fn a_monitor_sees_the_commands_of_others_without_passwords() {
     let server = Server::start(Settings::default());
     let mut monitor = server.connect();

@@ -208,6 +208,10 @@ impl Pipeline {
         {
             return false;
         }
+        // Monitors get the commands of a call's scripts right after its first command.
+        if matches!(spec.run, spec::Run::Script(_)) && session.shared.monitors.are_there() {
+            return false;
+        }
         let stored = Stored::named_by(&session.shared, spec, args);
         let writes = writes(spec, args, stored.as_ref());
         // A client's cache is told of its reads on this node.
