@@ -338,3 +338,10 @@ fn a_running_term_without_its_grant_is_not_reclaimed() {
 fn a_returning_follower_waits_for_the_ops_of_a_site_that_is_gone() {
     passes(12_002_232);
 }
+
+/// A direct transaction enlarges a small hash with a hidden field, and has to run again. The table
+/// has room for the write, but not for a large collection.
+#[test]
+fn a_rollback_leaves_no_memory_that_refuses_the_second_run() {
+    passes(13_006_228);
+}

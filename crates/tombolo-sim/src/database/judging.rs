@@ -433,7 +433,12 @@ impl World {
         if (is_murky || model.effects.iter().any(grows)) && self.is_short(work, before, model) {
             return Ok(());
         }
-        let text = format!("{:?} was refused with {} bytes in use", work.commands, before.bytes);
+        let Before { bytes, pressure, .. } = before;
+        let text = format!(
+            "{:?} was refused with {bytes} bytes in use and the pressure {pressure:?}; the model \
+             expects {:?}",
+            work.commands, model.effects
+        );
         Err(self.broken(process, Invariant::OnlyGrowthIsRefused, text))
     }
 

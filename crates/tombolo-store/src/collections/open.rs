@@ -179,8 +179,17 @@ impl OpenCollection {
 
     /// Does the work of [`OpenCollection::restore`] after edits of a small collection were undone.
     /// The collection may have become large since, but has only the rows of a small one again.
-    pub(crate) fn recount(&mut self) {
-        self.large_mut().into_iter().for_each(Large::recount);
+    ///
+    /// A collection with few members becomes small again. Otherwise a transaction that was rolled
+    /// back would make it ten times as large, and its second run could be refused for that memory.
+    pub(crate) fn restore_small(&mut self) {
+        let Some((record, Some(large))) = self.parts() else { return };
+        let Some(small) = Small::of_few_members(record.key(), large) else {
+            return self.large_mut().into_iter().for_each(Large::recount);
+        };
+        small.continue_use(record);
+        self.collection = Some(Collection::unsettled(small, None));
+        self.is_settled = false;
     }
 
     /// Removes the versions `gone` of the record `part`, and adds `new`.

@@ -260,6 +260,23 @@ impl<'a> Small<'a> {
         Ok(record)
     }
 
+    /// Returns the record of `large` if that has [`FEW`] members, even if some of them are hidden.
+    /// Unlike [`Small::of_large`], this adds the rows one by one, which is too slow for each write.
+    pub(super) fn of_few_members(key: &[u8], large: &Large) -> Option<Record> {
+        let of_members = large.shelves().iter().filter(|shelf| shelf.kind != Kind::Lifetime);
+        if of_members.map(|shelf| shelf.rows().len()).sum::<usize>() > FEW {
+            return None;
+        }
+        let mut record = None;
+        let members = large.shelves().iter().flat_map(|shelf| shelf.rows().all(|member| member));
+        // A derived row only repeats siblings, which are on another shelf.
+        for row in members.flat_map(|member| member.rows()).filter(|row| !row.is_derived()) {
+            let part = row.part(key);
+            edit(&mut record, part.key(), &mut Gone::These(&[]), Some(part.entry())).ok()?;
+        }
+        record
+    }
+
     /// Returns true if readers see a member until the deadline, after a change of a collection that
     /// has members. Fails if each reader would have to sort many members out.
     #[inline(never)]

@@ -92,7 +92,7 @@ impl Journal {
                 }
             }
         }
-        small_keys.into_iter().for_each(|number| open.keys[number].collection.recount());
+        small_keys.into_iter().for_each(|number| open.keys[number].collection.restore_small());
     }
 
     /// Forgets the edits after their commit.

@@ -222,6 +222,22 @@ fn an_edit_after_a_rollback_does_not_use_the_place_of_an_earlier_seek() {
 }
 
 #[test]
+fn a_rollback_makes_a_hash_with_siblings_small_again() {
+    let mut database = Database::filled(3);
+    let (record, own) = database.state().versions.into_iter().find(|it| it.0 != b"text").unwrap();
+    let foreign = EntryRef { dot: Dot { origin: Incarnation(2), seq: 1 }, ..own.as_ref() };
+    database.table.store_mut().replace(&record, &[], Some(foreign));
+    let (before, bytes) = (database.state(), database.reader.bytes());
+    let failed = database.try_write(|at| {
+        at.hash_mut(b"hash")?.insert(b"large", &[0; 4_096], None)?;
+        Err(TransactionError::WrongType)
+    });
+    assert!(failed.is_err());
+    assert_eq!(database.state(), before);
+    assert!(database.reader.bytes() < 2 * bytes, "{} after {bytes}", database.reader.bytes());
+}
+
+#[test]
 fn an_edit_after_a_seek_keeps_the_versions_of_other_nodes() {
     let mut database = Database::filled(20);
     let (record, own) = database.state().versions.into_iter().find(|it| it.0 != b"text").unwrap();
