@@ -345,3 +345,9 @@ fn a_returning_follower_waits_for_the_ops_of_a_site_that_is_gone() {
 fn a_rollback_leaves_no_memory_that_refuses_the_second_run() {
     passes(13_006_228);
 }
+
+/// A table becomes zonal, and a peer's route to the leader in another site is withdrawn late.
+#[test]
+fn a_node_syncs_once_with_a_former_leader_in_another_site() {
+    passes(14_019_356);
+}

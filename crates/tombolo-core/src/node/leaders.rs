@@ -466,7 +466,10 @@ impl Led {
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
         let skipped = &skippable_peers(cx, self.table, &self.leadership, peers);
-        let around = Surroundings { me: &cx.settings.id, standing, peers, doubted, skipped };
+        // Just after the table has become zonal, a peer may still offer a route to another site.
+        let far = replicated.peers().filter(|peer| is_far(*peer));
+        let excluded = &far.chain(skipped.iter().copied()).collect();
+        let around = Surroundings { me: &cx.settings.id, standing, peers, doubted, excluded };
         if self.leadership.choose(&around) {
             self.requests.reroute(now, self.leadership.following());
         }

@@ -30,8 +30,9 @@ pub(super) struct Surroundings<'a> {
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(super) doubted: &'a BTreeSet<Incarnation>,
-    /// The unresponsive peers that the election skips. No route leads through them.
-    pub(super) skipped: &'a BTreeSet<Incarnation>,
+    /// The peers through which no route leads: the unresponsive ones that the election skips, and
+    /// in a zonal table those of other sites.
+    pub(super) excluded: &'a BTreeSet<Incarnation>,
 }
 
 /// The leadership of one table, as this node knows it.
@@ -219,7 +220,7 @@ impl Leadership {
             let says = self.heard.get(node).filter(|_| around.peers.contains(node));
             says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
         };
-        let is_unusable = |node| around.skipped.contains(node) || is_outdated(node);
+        let is_unusable = |node| around.excluded.contains(node) || is_outdated(node);
         if offer.path.contains(&me) || offer.path.iter().any(is_unusable) {
             return None;
         }
