@@ -227,7 +227,8 @@ fn a_rollback_makes_a_hash_with_siblings_small_again() {
     let (record, own) = database.state().versions.into_iter().find(|it| it.0 != b"text").unwrap();
     let foreign = EntryRef { dot: Dot { origin: Incarnation(2), seq: 1 }, ..own.as_ref() };
     database.table.store_mut().replace(&record, &[], Some(foreign));
-    let (before, bytes) = (database.state(), database.reader.bytes());
+    let before = database.state();
+    let bytes = database.reader.bytes();
     let failed = database.try_write(|at| {
         at.hash_mut(b"hash")?.insert(b"large", &[0; 4_096], None)?;
         Err(TransactionError::WrongType)
