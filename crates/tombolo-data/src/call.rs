@@ -144,7 +144,7 @@ impl<'a> Call<'a> {
     /// for that may come from a peer. So any other call, and an impossible `index`, change nothing.
     pub fn without_part(encoded: &[u8], index: usize) -> Arc<[u8]> {
         let mut bytes = encoded.to_vec();
-        if let Some(call) = Call::decode(encoded).filter(|call| call.procedure == SHARED) {
+        if let Some(call) = Call::decode(encoded).filter(Call::is_shared) {
             shared_call::cancel_part(&mut bytes[encoded.len() - call.argument.len()..], index);
         }
         bytes.into()
@@ -153,6 +153,11 @@ impl<'a> Call<'a> {
     /// Returns true for a call from [`Call::of_proposal`].
     pub fn is_proposal(&self) -> bool {
         self.procedure == PROPOSAL
+    }
+
+    /// Returns true for a call from [`Call::of_shared`].
+    pub(crate) fn is_shared(&self) -> bool {
+        self.procedure == SHARED
     }
 
     /// Returns true if the call has watched keys, which must not have come and gone.

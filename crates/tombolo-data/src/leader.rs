@@ -9,6 +9,7 @@ use crate::keyspace::Keyspace;
 use crate::open_keys::OpenKeys;
 use crate::records::Due;
 use crate::rules::{Order, Rules};
+use crate::shared_call;
 use crate::subject::Subject;
 use crate::transact::Transacted;
 use crate::transaction::{Draft, Transaction};
@@ -43,7 +44,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             writer.transact_for(Some((request, |answer| answer)), checked_run)
         });
         match transacted {
-            Ok(written) => self.served(written).expect("nothing changes under the lock"),
+            Ok(written) => {
+                self.served(request, call, written).expect("nothing changes under the lock")
+            }
             Err(refused) => Served::Reply(Reply::Refused(refused)),
         }
     }
@@ -110,12 +113,20 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         let commit = |writer: &mut Self| writer.commit_for(draft, Some((request, &told)));
         let written = self.with_pressure_of(call, commit);
-        self.served(written.map(|last| (told, last)))
+        self.served(request, call, written.map(|last| (told, last)))
     }
 
     /// Returns the result of a request with this reply and this commit. `None` if the request must
     /// run again.
-    fn served(&self, written: Transacted<Arc<[u8]>>) -> Option<Served> {
+    fn served(
+        &mut self,
+        request: &Request,
+        call: &Call<'_>,
+        mut written: Transacted<Arc<[u8]>>,
+    ) -> Option<Served> {
+        if call.is_shared() && written == Err(Refusal::MemoryFull) {
+            written = self.with_pressure_of(call, |writer| writer.serve_when_full(request, call));
+        }
         match written {
             Ok((told, Some(seq))) => {
                 let dot = Dot { origin: self.table.me(), seq };
@@ -130,6 +141,27 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),
             Err(Refusal::Paused | Refusal::NotLeader) => unreachable!("the node leads"),
         }
+    }
+
+    /// Executes a shared call for which there is no memory as a whole. Only the parts that need
+    /// memory are refused, so that a delete, for example, does not fail beside an insert.
+    fn serve_when_full(&mut self, request: &Request, call: &Call<'_>) -> Transacted<Arc<[u8]>> {
+        let mut transaction = self.begin();
+        let room = self.room();
+        let me = self.table.me();
+        let needs_memory = |transaction: &Transaction<'_>| {
+            let changes = &transaction.staged.as_ref().expect("`begin` stages").changes;
+            let of_part = changes.since(changes.savepoint_serial()).map(|(record, staged)| {
+                let role = PartKey::parse(record).map(|part| part.role);
+                (record, staged.kind.change(role, &staged.value, staged.expires, me))
+            });
+            let replaced = |record: &[u8]| self.table.replaced_bytes(record);
+            room.needed(of_part, replaced, self.records, self.now) > 0
+        };
+        let reply = shared_call::execute_parts(&mut transaction, call.argument, needs_memory);
+        let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
+        let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
+        Ok((reply, last))
     }
 
     /// Does one short step of removing what readers do not see any more, and of folding sums. Call

@@ -16,46 +16,40 @@
 //!
 //! Invariant: sharing never gives a caller a worse result than a request of its own would.
 //!
+//! - Each part is decided in its place. No part is sent again, so no later call overtakes it.
 //! - Watchers see the writes of each part, even if a later part overwrites them.
-//! - A part that fails is rolled back, and only its caller gets the error.
+//! - A part that fails is rolled back, and only its caller gets the error. If the leader's memory is
+//!   full, only the parts that need memory are refused.
 //! - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
-//! - The reply has at most [`TOLD_BYTES`] bytes, so a later leader can repeat all of it.
-//!
-//! Exception: a part is rolled back and *skipped* if its results do not fit into the reply, or if
-//! the parts together exceed the memory of one transaction. Its caller then sends the operations
-//! alone, and later calls may overtake them. Each part has room for [`SMALL_RESULT_BYTES`], so only
-//! a large result can be the cause, such as the value that has failed a compare-and-set.
+//! - The reply has at most [`TOLD_BYTES`] bytes, so a later leader can repeat all of it. For that,
+//!   only operations with small results [may be a part](SharedCall::accepts).
 
 use crate::error::TransactionError;
-use crate::operation::{AtomicOp, AtomicResult, Edit};
+use crate::operation::{AtomicOp, AtomicResult, Edit, Expect};
 use crate::transaction::Transaction;
 use std::iter::successors;
 use tombolo_core::{Refused, TOLD_BYTES};
 
-/// Maximum number of parts: one for each bit of the set of cancelled parts.
-const MAX_PARTS: usize = u32::BITS as usize;
-
 /// Maximum size of the operations of one part, in bytes. Larger ones gain little by sharing.
 const MAX_PART_BYTES: usize = 2_048;
 
-/// Maximum number of operations of one part. Their results fit into [`SMALL_RESULT_BYTES`], even if
+/// Maximum number of operations of one part. Their results fit into [`MAX_RESULT_BYTES`], even if
 /// each is a 64-bit integer in digits.
 const MAX_PART_OPERATIONS: usize = 4;
 
-/// Space in the reply that the earlier parts must leave for each later part, in bytes.
-const SMALL_RESULT_BYTES: usize = 100;
-
-const _: () = assert!(MAX_PARTS * SMALL_RESULT_BYTES <= TOLD_BYTES);
+/// Maximum size of the results of one part in the reply, in bytes.
+const MAX_RESULT_BYTES: usize = TOLD_BYTES / SharedCall::MAX_PARTS;
 
 /// Size of a part for which a new call has room, in bytes.
 const USUAL_PART_BYTES: usize = 160;
 
-/// Size of the outcome and the length that precede the results of a part, in bytes.
-const RESULT_HEADER: usize = 3;
-
-const SKIPPED: u8 = 0;
+/// Outcomes of a part. A cancelled part counts as refused; nobody reads its outcome.
+const REFUSED: u8 = 0;
 const UNCHANGED: u8 = 1;
 const WRITTEN: u8 = 2;
+
+/// The reply for a refused part, which has no results.
+const REFUSAL: [u8; 3] = [REFUSED, 0, 0];
 
 /// The argument of a shared call, while callers add their parts.
 /// [`Call::of_shared`](crate::Call::of_shared) makes a call of it.
@@ -76,28 +70,21 @@ pub struct PartResult<'a> {
 }
 
 impl SharedCall {
-    /// Number of parts at which a call is full.
-    pub const MAX_PARTS: usize = MAX_PARTS;
+    /// Maximum number of parts: one for each bit of the set of cancelled parts.
+    pub const MAX_PARTS: usize = u32::BITS as usize;
 
-    /// Returns true if these operations may be a part. They must be small, and must not return
-    /// stored values. A part that pops a large element would be skipped, and cost two round trips.
+    /// Returns true if these operations may be a part. The operations must be small, and so must
+    /// any result that they can have.
     pub fn accepts(operations: &[AtomicOp]) -> bool {
-        let returns_values = |op: &AtomicOp| {
-            op.tell_previous
-                || matches!(
-                    op.edit,
-                    Edit::Pop(_) | Edit::MoveTo(_) | Edit::Deliver { .. } | Edit::Claim { .. }
-                )
-        };
         let size = || postcard::experimental::serialized_size(operations);
         operations.len() <= MAX_PART_OPERATIONS
-            && !operations.iter().any(returns_values)
+            && operations.iter().all(has_small_result)
             && size().is_ok_and(|size| size <= MAX_PART_BYTES)
     }
 
     /// Returns true if the call takes no further part.
     pub fn is_full(&self) -> bool {
-        self.parts == MAX_PARTS
+        self.parts == SharedCall::MAX_PARTS
     }
 
     /// Returns true if no part is left that was not cancelled.
@@ -113,7 +100,7 @@ impl SharedCall {
     pub fn add(&mut self, operations: &[AtomicOp]) -> usize {
         assert!(!self.is_full(), "the caller begins another call");
         if self.parts == 0 {
-            self.bytes.reserve(MAX_PARTS * USUAL_PART_BYTES);
+            self.bytes.reserve(SharedCall::MAX_PARTS * USUAL_PART_BYTES);
         }
         append_with_length(&mut self.bytes, &operations);
         self.parts += 1;
@@ -131,8 +118,8 @@ impl SharedCall {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Finds the result of a part in the leader's reply. `Some(None)` if the leader has skipped the
-    /// part, which then had no effect. `None` if the bytes are no such reply.
+    /// Finds the result of a part in the leader's reply. `Some(None)` if the leader had no memory
+    /// for the part, which then had no effect. `None` if the bytes are no such reply.
     pub fn result_of(mut reply: &[u8], index: usize) -> Option<Option<PartResult<'_>>> {
         for _ in 0..index {
             reply = split_by_length(reply.get(1..)?)?.1;
@@ -140,13 +127,25 @@ impl SharedCall {
         let (&outcome, rest) = reply.split_first()?;
         let (encoded, _) = split_by_length(rest)?;
         let result = PartResult { encoded, has_written: outcome == WRITTEN };
-        Some((outcome != SKIPPED).then_some(result))
+        Some((outcome != REFUSED).then_some(result))
     }
+}
+
+/// Returns true if no result of `op` has more than 24 bytes. For example, a failed compare-and-set
+/// returns the stored value, and a sum of floating-point numbers may have 300 digits.
+fn has_small_result(op: &AtomicOp) -> bool {
+    let returns_values = matches!(
+        op.edit,
+        Edit::Pop(_) | Edit::MoveTo(_) | Edit::Deliver { .. } | Edit::Claim { .. }
+    );
+    let returns_float = matches!(op.edit, Edit::AddFloat(_) | Edit::AddToScore(..));
+    matches!(op.expect, Expect::Anything | Expect::NewKey | Expect::Present)
+        && !(op.tell_previous || returns_values || returns_float)
 }
 
 /// Does [`SharedCall::cancel_part`] for the encoded `argument`, if a call can have such a part.
 pub(crate) fn cancel_part(argument: &mut [u8], index: usize) {
-    if let Some(cancelled) = argument.last_chunk_mut().filter(|_| index < MAX_PARTS) {
+    if let Some(cancelled) = argument.last_chunk_mut().filter(|_| index < SharedCall::MAX_PARTS) {
         *cancelled = (u32::from_le_bytes(*cancelled) | (1 << index)).to_le_bytes();
     }
 }
@@ -156,57 +155,53 @@ pub(crate) fn execute(
     transaction: &mut Transaction<'_>,
     argument: &[u8],
 ) -> Result<Vec<u8>, Refused> {
+    execute_parts(transaction, argument, |_| false)
+}
+
+/// Executes the parts of a shared call. A part is rolled back and refused if `lacks_memory` returns
+/// true for the writes since the transaction's savepoint.
+pub(crate) fn execute_parts(
+    transaction: &mut Transaction<'_>,
+    argument: &[u8],
+    lacks_memory: impl Fn(&Transaction<'_>) -> bool,
+) -> Result<Vec<u8>, Refused> {
     let (encoded, cancelled) = argument.split_last_chunk().ok_or(Refused::NoProcedure)?;
     let cancelled = u32::from_le_bytes(*cancelled);
     let parts = successors(split_by_length(encoded), |(_, later)| split_by_length(later));
-    let is_complete = parts.clone().take(MAX_PARTS).any(|(_, later)| later.is_empty());
+    let is_complete = parts.clone().take(SharedCall::MAX_PARTS).any(|(_, later)| later.is_empty());
     // No node sends this call to a strict table, whose log must be able to roll back any call.
     if !is_complete || transaction.is_strict() {
         return Err(Refused::NoProcedure);
     }
-    let count = parts.clone().count();
-    let mut reply = Vec::with_capacity(8 * count);
-    let mut results = Vec::new();
+    let mut reply = Vec::with_capacity(8 * SharedCall::MAX_PARTS);
+    let mut results: Vec<AtomicResult> = Vec::new();
     for (index, (part, _)) in parts.enumerate() {
+        if cancelled & (1 << index) != 0 {
+            reply.extend_from_slice(&REFUSAL);
+            continue;
+        }
         let operations: Vec<AtomicOp> = postcard::from_bytes(part).or(Err(Refused::NoProcedure))?;
-        let limit = TOLD_BYTES - SMALL_RESULT_BYTES * (count - 1 - index);
-        let is_cancelled = cancelled & (1 << index) != 0;
-        if is_cancelled || !execute_part(transaction, &operations, &mut results, &mut reply, limit)
-        {
-            reply.extend_from_slice(&[SKIPPED, 0, 0]);
+        if operations.len() > MAX_PART_OPERATIONS || !operations.iter().all(has_small_result) {
+            return Err(Refused::NoProcedure);
         }
+        let earlier_changes = transaction.mark_changes_final();
+        results.clear();
+        let executed = transaction.attempt(|transaction| {
+            for op in &operations {
+                results.push(transaction.apply(op)?);
+            }
+            if lacks_memory(transaction) { Err(TransactionError::MemoryFull) } else { Ok(()) }
+        });
+        if executed == Err(TransactionError::MemoryFull) {
+            reply.extend_from_slice(&REFUSAL);
+            continue;
+        }
+        let has_written = transaction.mark_changes_final() > earlier_changes;
+        reply.push(if has_written { WRITTEN } else { UNCHANGED });
+        append_with_length(&mut reply, &executed.map(|()| &results));
+        debug_assert!(reply.len() <= (index + 1) * MAX_RESULT_BYTES, "results are small");
     }
-    debug_assert!(reply.len() <= TOLD_BYTES, "a later leader can repeat the reply");
     Ok(reply)
-}
-
-/// Executes one part, and appends its result to `reply`, which may grow to `limit` bytes. Returns
-/// false, and changes nothing, if the part has to be skipped. `results` only lends its memory.
-fn execute_part(
-    transaction: &mut Transaction<'_>,
-    operations: &[AtomicOp],
-    results: &mut Vec<AtomicResult>,
-    reply: &mut Vec<u8>,
-    limit: usize,
-) -> bool {
-    let earlier_changes = transaction.mark_changes_final();
-    results.clear();
-    let executed = transaction.attempt(|transaction| {
-        for op in operations {
-            results.push(transaction.apply(op)?);
-        }
-        let size = postcard::experimental::serialized_size(&Ok::<_, TransactionError>(&results));
-        let fits = size.is_ok_and(|size| reply.len() + RESULT_HEADER + size <= limit);
-        if fits { Ok(()) } else { Err(TransactionError::MemoryFull) }
-    });
-    // The other parts may be the cause of these errors.
-    if matches!(executed, Err(TransactionError::MemoryFull | TransactionError::Halted)) {
-        return false;
-    }
-    let has_written = transaction.mark_changes_final() > earlier_changes;
-    reply.push(if has_written { WRITTEN } else { UNCHANGED });
-    append_with_length(reply, &executed.map(|()| &results));
-    true
 }
 
 /// Appends the length of a value's encoding, and then the encoding.
@@ -249,20 +244,21 @@ mod tests {
     #[test]
     fn a_withdrawal_of_a_part_that_cannot_exist_changes_nothing() {
         let shared = Call::of_shared(&mut shared_call(), &mut Vec::new()).encode();
-        for index in [MAX_PARTS, usize::MAX] {
+        for index in [SharedCall::MAX_PARTS, usize::MAX] {
             assert_eq!(Call::without_part(&shared, index), shared);
         }
         let truncated = Call { argument: &[], ..Call::decode(&shared).unwrap() }.encode();
         let operations = [AtomicOp::new("a", Edit::Delete)];
         let other = Call::of_operations(&operations, &mut Vec::new()).encode();
         for call in [truncated, other, [].into()] {
-            (0..MAX_PARTS).for_each(|index| assert_eq!(Call::without_part(&call, index), call));
+            (0..SharedCall::MAX_PARTS)
+                .for_each(|index| assert_eq!(Call::without_part(&call, index), call));
         }
     }
 
     #[test]
     fn a_truncated_reply_has_no_result_for_its_last_part() {
-        let reply = [SKIPPED, 0, 0, WRITTEN, 2, 0, 7, 8];
+        let reply = [REFUSED, 0, 0, WRITTEN, 2, 0, 7, 8];
         let written = PartResult { encoded: &[7, 8], has_written: true };
         assert_eq!(SharedCall::result_of(&reply, 0), Some(None));
         assert_eq!(SharedCall::result_of(&reply, 1), Some(Some(written)));
@@ -281,6 +277,6 @@ mod tests {
         let mut reply = vec![WRITTEN];
         let results = Ok::<_, TransactionError>(vec![longest; MAX_PART_OPERATIONS]);
         append_with_length(&mut reply, &results);
-        assert!(reply.len() <= SMALL_RESULT_BYTES);
+        assert!(reply.len() <= MAX_RESULT_BYTES);
     }
 }

@@ -19,10 +19,6 @@
 //!   So calls reach the leader in their order.
 //! - Once a call has been dropped, this node does not send its operations again, as for a request
 //!   of its own. The other calls of the request go on.
-//!
-//! Exception: if the leader skips a part, or refuses the entire request, nothing of the call was
-//! written. The call is then sent alone, and may be overtaken by later calls. Only the leader can
-//! know that its own memory is full. If this node can foresee a lack of memory, it shares nothing.
 
 use super::Engine;
 use crate::engine::parts::tables::registry::Host;
@@ -34,7 +30,7 @@ use std::future::poll_fn;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Done, Incarnation, Node, Reply};
+use tombolo_core::{Done, Incarnation, Node, Refused, Reply};
 use tombolo_data::{AtomicOp, Call, Pressure, SharedCall};
 
 /// The part of one call in a shared request. Dropping the part before the reply cancels it.
@@ -61,7 +57,7 @@ struct Receiver {
 
 impl Engine {
     /// Does the same as [`Engine::request`] for operations, in a request that other calls share.
-    /// Returns `None` if nothing was written, and the operations need a request of their own.
+    /// Returns `None` if nothing was sent, and the operations need a request of their own.
     pub(crate) async fn request_shared(
         self: &Arc<Self>,
         table: &RawTable,
@@ -73,7 +69,8 @@ impl Engine {
         if table.access().leads() {
             return None;
         }
-        // An unresolved conflict or a lack of memory makes the leader refuse an entire request.
+        // An unresolved conflict makes the leader refuse an entire request. And near a memory
+        // limit, some calls may fit although all of them together do not.
         let rules = table.rules();
         if rules.has_function || rules.max_bytes < usize::MAX || table.pressure() >= Pressure::Full
         {
@@ -97,7 +94,7 @@ impl Engine {
         if let Some(claim) = claim {
             claim.flush_with_others().await;
         }
-        part.reply().await
+        Some(part.reply().await)
     }
 
     /// Hands the table's unsent requests to the node machine, oldest first.
@@ -136,26 +133,22 @@ impl Engine {
 
 impl Part<'_> {
     /// Waits for the reply to the request, and returns the share of this part.
-    async fn reply(&self) -> Option<(Reply, Option<String>)> {
+    async fn reply(&self) -> (Reply, Option<String>) {
         let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
         self.table.mesh().delegation().wake_others();
-        let done = match reply {
-            (Reply::Done(done), _) => done,
-            // The cause may be another part, such as one that needs memory on a full node.
-            (Reply::Refused(_), _) => return None,
-            other => return Some(other.clone()),
-        };
+        let (Reply::Done(done), _) = reply else { return reply.clone() };
         let found = done.told.as_deref().and_then(|told| SharedCall::result_of(told, self.index));
-        let Some(result) = found else {
-            return Some((Reply::Done(Done { lost: true, ..Done::default() }), None));
+        let result = match found {
+            Some(Some(result)) => result,
+            Some(None) => return (Reply::Refused(Refused::Memory), None),
+            None => return (Reply::Done(Done { lost: true, ..Done::default() }), None),
         };
-        let result = result?;
         let told = Some(result.encoded.into());
         let own = match result.has_written {
             true => Done { told, by: done.by.clone(), missing: done.missing.clone(), ..*done },
             false => Done { told, dot: None, by: done.by.clone(), missing: Vec::new(), ..*done },
         };
-        Some((Reply::Done(own), None))
+        (Reply::Done(own), None)
     }
 }
 

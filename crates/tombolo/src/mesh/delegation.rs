@@ -15,7 +15,7 @@
 //! next flush. It lets the other ready tasks write, and then flushes for all of them.
 //!
 //! A claim also marks the end of a batch. Tasks that gather their calls leave a
-//! [job](Delegation::before_flush), which executes or sends those calls just before the flush.
+//! [job](Delegation::before_flush), which sends those calls just before the flush.
 //!
 //! A program may block a thread, or stop polling a future, and that must not hold up its other
 //! tasks. So a watchdog on the node's thread takes over.
@@ -164,7 +164,7 @@ impl Delegation {
 
     /// Tells the writer with the claim that other tasks are still writing.
     #[inline]
-    pub(crate) fn note_writer(&self) {
+    fn note_writer(&self) {
         // Two threads may count as one, which changes the number too.
         self.writers.store(self.writers.load(Relaxed).wrapping_add(1), Relaxed);
     }

@@ -65,7 +65,6 @@ impl Node {
         if engine.life().has_ended() {
             return;
         }
-        engine.tables().all().iter().for_each(|table| table.apply_open_batch());
         self.handle.strays.abandon_takers();
         if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
             tracing::error!(

@@ -45,27 +45,6 @@ impl RawTable {
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
         }
         let is_acknowledged = Acknowledged::new(self, receipt, ack, timeout).await;
-        self.result_of_wait(receipt, ack, is_acknowledged)
-    }
-
-    /// Waits for all peers to have a put that has waited in a batch. Most such puts are
-    /// acknowledged by now. The others were woken because their wait is long, and set a timer.
-    pub(crate) async fn acknowledged_after_batch(
-        &self,
-        receipt: Receipt,
-        timeout: Duration,
-    ) -> Result<Acked, AckTimeout> {
-        let wait = Acknowledged::new(self, receipt, Ack::All, timeout);
-        let is_acknowledged = Acknowledged { polled: true, ..wait }.await;
-        self.result_of_wait(receipt, Ack::All, is_acknowledged)
-    }
-
-    fn result_of_wait(
-        &self,
-        receipt: Receipt,
-        ack: Ack,
-        is_acknowledged: bool,
-    ) -> Result<Acked, AckTimeout> {
         self.mesh().delegation().wake_others();
         if is_acknowledged {
             return Ok(Acked { by: self.just_acked_by(receipt), receipt: Some(receipt) });
@@ -112,7 +91,7 @@ impl RawTable {
 }
 
 /// Timeout below which the timer is set at once.
-pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Future that resolves to true once enough nodes have the write. It resolves to false after the
 /// timeout, or if the node has ended before.

@@ -48,7 +48,6 @@ pub(crate) mod oversight;
 pub(crate) mod parts;
 pub(crate) mod pause;
 mod peers;
-mod put_batch;
 mod read;
 pub(crate) mod span;
 pub(crate) mod taking;
@@ -57,7 +56,6 @@ mod text;
 pub(crate) mod transaction_batch;
 pub(crate) mod write;
 
-pub(crate) use acknowledged::SHORT_TIMEOUT;
 pub(crate) use parts::access::Route;
 pub use read::Value;
 pub(crate) use write::Execution;
@@ -88,7 +86,6 @@ use parts::judging::Judging;
 use parts::lines::Lines;
 use parts::lock::BellLock;
 use parts::machine::Machine;
-use parts::open_batch::OpenBatch;
 use parts::time::Time;
 use parts::unsent::UnsentRequests;
 use std::sync::atomic::AtomicBool;
@@ -164,7 +161,6 @@ struct TableState {
     hub: Hub,
     acks: Acks,
     access: Access,
-    open_batch: OpenBatch,
     unsent_requests: UnsentRequests,
     /// The shapes of the keys and the values that this process has first opened the table with.
     shapes: [OnceLock<Shape>; 2],
@@ -196,7 +192,6 @@ impl RawTable {
             hub: Hub::default(),
             acks: Acks::new(common.lists.awaited.entrance(id)),
             access,
-            open_batch: OpenBatch::default(),
             unsent_requests: UnsentRequests::default(),
             shapes: Default::default(),
             common,

@@ -72,9 +72,6 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
-        // The puts in a batch came before the pause. No put joins them while the turnstile is busy.
-        let _no_batches = Busy::new(self.turnstile());
-        self.lock_and_close_batch();
         self.turnstile().close(|| self.engine().driver().lock().pause(self.id()));
         PauseGuard { table: self.clone() }
     }

@@ -363,7 +363,6 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
-        self.apply_open_batch();
         if self.is_strict() {
             self.check(0)?;
             let request = self.node().strict.request(self, None, timeout);

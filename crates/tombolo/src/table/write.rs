@@ -64,7 +64,6 @@
 use super::key_watch::KeyWatch;
 use super::oversight::Progress;
 use super::parts::access::Route;
-use super::parts::lock::BellGuard;
 use super::parts::machine::Machine;
 use super::transaction_batch::TransactionBatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
@@ -480,7 +479,6 @@ impl RawTable {
         F: FnMut(&mut Transaction<'_>) -> Result<R, E>,
         E: From<WriteError>,
     {
-        self.apply_open_batch();
         if request.may_run_locally {
             // Only a write that cannot be sent to the leader may call a closure of the application.
             let locking =
@@ -572,10 +570,6 @@ impl TransactionBatch<'_> {
     ) -> Result<LocalOutcome<R>, E> {
         let table = self.table();
         table.check(0)?;
-        // The first write under this hold of the lock has applied all earlier puts.
-        if !self.is_locked() {
-            table.apply_open_batch();
-        }
         let rules = self.rules();
         // Ask without the lock first, because a large transaction may hold the lock for seconds.
         let route = table.state.access.route(rules, order);
@@ -676,7 +670,6 @@ impl RawTable {
         if self.guard().is_some() {
             return self.put_strings_guarded(strings, expires);
         }
-        self.apply_open_batch();
         self.with_writer(|writer| {
             self.state.access.route(writer.keyspace.rules(), Order::Table).require_local()?;
             Ok(writer.put(strings, expires)??.map(|seq| self.receipt(seq)))
@@ -1133,16 +1126,7 @@ impl RawTable {
     /// begin here, because they write only to this node's copy and need no route.
     #[inline]
     pub(crate) fn with_writer<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
-        self.with_locked_writer(self.state.machine.lock(), step)
-    }
-
-    /// Does the same as [`RawTable::with_writer`] with a lock that the caller has just taken.
-    #[inline]
-    pub(super) fn with_locked_writer<'r, R>(
-        &'r self,
-        mut machine: BellGuard<'_, Machine>,
-        step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
-    ) -> R {
+        let mut machine = self.state.machine.lock();
         let result = self.write_to(&mut machine, step);
         let displaced = machine.keyspace().take_displaced();
         drop(machine);

@@ -386,7 +386,6 @@ where
 
     /// Returns the value to start from. If that is outdated, the leader returns the current one.
     async fn presumed(&self, key: &[u8], it: Options) -> Result<Option<Box<[u8]>>, WriteError> {
-        self.raw.apply_open_batch();
         if self.raw.is_strict() && self.decoded(key, self.held(&(), key).as_deref()).is_err() {
             // Only the leader can tell if the key still holds that value.
             self.raw.barrier(it.timeout).await?;

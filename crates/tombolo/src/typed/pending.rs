@@ -189,8 +189,7 @@ where
 /// - If the table is paused or in its initial sync, writes wait in arrival order. A write that is
 ///   dropped or times out during this wait changes nothing.
 /// - Then the write is applied atomically on this node, and sent to the other nodes. If it is
-///   dropped after that, it stays applied and continues to replicate. Concurrent inserts are
-///   applied together, so a read may miss an insert until its future has finished or is dropped.
+///   dropped after that, it stays applied and continues to replicate.
 /// - In an `ordered` table, the leader applies the write instead. If the write is dropped
 ///   meanwhile, it takes effect completely or not at all.
 ///

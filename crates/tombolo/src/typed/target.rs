@@ -6,8 +6,8 @@ use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::mesh::FlushClaim;
 use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked, Receipt};
-use crate::table::{RawTable, Route, SHORT_TIMEOUT};
+use crate::model::receipt::{Acked, Receipt};
+use crate::table::{RawTable, Route};
 use std::time::SystemTime;
 use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
 use tombolo_store::Spot;
@@ -28,18 +28,6 @@ pub(super) struct Target<'t> {
 
 type Done = Result<(), WriteError>;
 
-/// Returns the expiry of a new value, or `None` if that depends on the old value. With `Some(None)`
-/// the table's TTL applies.
-#[inline]
-fn blind_expiry(expiry: Expiry) -> Option<Option<SystemTime>> {
-    match expiry {
-        Expiry::Default => Some(None),
-        Expiry::In(ttl) => Some(Some(moment(now().plus(millis(ttl))))),
-        Expiry::At(at) => Some(Some(at)),
-        Expiry::Keep | Expiry::KeepOr(_) => None,
-    }
-}
-
 impl Target<'_> {
     #[inline]
     fn new(raw: &RawTable, options: Options, collects: bool) -> Target<'_> {
@@ -52,7 +40,13 @@ impl Target<'_> {
     /// cannot. With `Some(None)` the table's TTL applies.
     #[inline]
     pub(super) fn direct(&self) -> Option<Option<SystemTime>> {
-        if self.ops.is_some() { None } else { blind_expiry(self.expiry) }
+        match self.expiry {
+            _ if self.ops.is_some() => None,
+            Expiry::Default => Some(None),
+            Expiry::In(ttl) => Some(Some(moment(now().plus(millis(ttl))))),
+            Expiry::At(at) => Some(Some(at)),
+            Expiry::Keep | Expiry::KeepOr(_) => None,
+        }
     }
 
     #[inline]
@@ -115,11 +109,6 @@ impl Target<'_> {
 pub(super) trait Writes {
     /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
     fn arrive(&self, _raw: &RawTable) {}
-
-    /// Returns the key and the value, if the write is one put that may wait in a batch.
-    fn as_put(&self) -> Option<(&[u8], &[u8])> {
-        None
-    }
 }
 
 /// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
@@ -157,19 +146,6 @@ impl<R> Writes for One<R> {
     }
 }
 
-/// Data of an insert into a table: a key, and its value as the rest.
-pub(super) struct Insert(pub(super) One<Vec<u8>>);
-
-impl Writes for Insert {
-    fn arrive(&self, raw: &RawTable) {
-        self.0.arrive(raw);
-    }
-
-    fn as_put(&self) -> Option<(&[u8], &[u8])> {
-        Some((&self.0.key, &self.0.rest))
-    }
-}
-
 impl Writes for Packed {}
 
 impl Call<'_> {
@@ -186,21 +162,8 @@ impl Call<'_> {
             // An encoding error is only returned here, so that callers handle all errors in one
             // place.
             let encoded = encoded?;
-            let mut collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
-            // A batch has no timers, and wakes its tasks only when all peers have acknowledged.
-            if !collects
-                && options.ack == Ack::All
-                && options.timeout >= SHORT_TIMEOUT
-                && let Some((key, value)) = encoded.as_put()
-                && let Some(expires) = blind_expiry(options.expiry)
-                && let Some(put) = raw.put_in_batch(key, value, expires)
-            {
-                if let Some(receipt) = put.receipt().await? {
-                    return Ok(raw.acknowledged_after_batch(receipt, options.timeout).await?);
-                }
-                collects = raw.route(Order::Table) != Route::Local;
-            }
             encoded.arrive(&raw);
+            let collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
             let given = options;
             let apply = || {
                 let mut target = Target::new(&raw, given, collects);

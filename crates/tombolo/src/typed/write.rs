@@ -1,6 +1,6 @@
 //! Writing to a typed table.
 
-use super::target::{Insert, One};
+use super::target::One;
 use super::{Table, Write};
 use crate::codec::EncodesAs;
 use serde::Serialize;
@@ -43,7 +43,7 @@ where
     {
         let value = || self.codec.value::<V, _>(value);
         let one = One::new(&self.raw, self.codec.key::<K, _>(key), value);
-        self.call("insert").plain(one.map(Insert), |to, Insert(one)| to.put(&one.key, &one.rest))
+        self.call("insert").plain(one, |target, one| target.put(&one.key, &one.rest))
     }
 
     /// Inserts many keys, and waits for the acknowledgements only once. All records are encoded

@@ -1,11 +1,11 @@
 //! Concurrent calls get the same results as if each were made by itself.
 //!
-//! A node puts concurrent inserts into one batch, and a follower sends concurrent calls to its
+//! Concurrent writes share one flush of the links, and a follower sends concurrent calls to its
 //! leader in one request. Both happen only while another call is under way, so each test first
 //! starts such a call: see [`claim_flush`] and [`send_first_request`].
 //!
 //! Most tests run on a simulated machine. There the node cannot run between two polls of the test,
-//! so the calls are certain to meet in one batch or request. Races need real threads.
+//! so the calls are certain to meet in one flush or request. Races need real threads.
 
 use crate::common::{PATIENCE, cluster, declare, start, transact, until, whole};
 use std::pin::Pin;
@@ -89,10 +89,10 @@ impl Pair {
         Pair { nodes, leader, follower, other }
     }
 
-    /// Starts an insert on the follower, and checks that the insert waits in a batch.
-    fn start_batched(&self, key: &str, value: &str) -> StartedCall<'static, Written> {
+    /// Starts an insert on the follower, and checks that local reads see the value at once.
+    fn start_insert(&self, key: &str, value: &str) -> StartedCall<'static, Written> {
         let insert = start_call(self.follower.insert(key, value));
-        assert_ne!(get(&self.follower, key).as_deref(), Some(value), "the insert was not batched");
+        assert_eq!(get(&self.follower, key).as_deref(), Some(value));
         insert
     }
 
@@ -118,7 +118,7 @@ fn get(table: &Texts, key: &str) -> Option<String> {
     table.get(key).unwrap()
 }
 
-/// Starts a write that claims the node's next flush, so that the next inserts wait in a batch.
+/// Starts a write that claims the node's next flush, so that the next writes share that flush.
 fn claim_flush(table: &Texts) -> StartedCall<'static, Written> {
     // A writer keeps its claim only while an earlier write is unacknowledged.
     table.raw().insert(b"unacknowledged", b"", None).unwrap();
@@ -130,13 +130,13 @@ fn send_first_request(table: &Texts) -> StartedCall<'static, Result<bool, WriteE
     start_call(table.insert_new("first request", ""))
 }
 
-// Batches of inserts.
+// Shared flushes.
 
 #[apply(simulated)]
-async fn each_batched_insert_gets_its_own_receipt_and_is_on_the_peer_when_it_returns() {
+async fn each_concurrent_insert_gets_its_own_receipt_and_is_on_the_peer_when_it_returns() {
     let pair = Pair::eventual().await;
     let _claim = claim_flush(&pair.other);
-    let mut inserts = vec![pair.start_batched("0", "value")];
+    let mut inserts = vec![pair.start_insert("0", "value")];
     inserts.extend((1..200).map(|key| start_call(pair.follower.insert(&key.to_string(), "value"))));
     let mut receipts = Vec::new();
     for (key, insert) in inserts.into_iter().enumerate() {
@@ -149,126 +149,16 @@ async fn each_batched_insert_gets_its_own_receipt_and_is_on_the_peer_when_it_ret
 }
 
 #[apply(simulated)]
-async fn a_later_write_does_not_overtake_a_batched_insert() {
-    let pair = Pair::eventual().await;
-    let table = &pair.follower;
-    for way in ["remove", "local", "batch", "take", "transaction"] {
-        let _claim = claim_flush(&pair.other);
-        let insert = pair.start_batched(way, "1");
-        match way {
-            "remove" => drop(table.remove(way).await.unwrap()),
-            "local" => drop(table.remove(way).ack(Ack::Local).await.unwrap()),
-            "batch" => drop(table.batch().remove(way).unwrap().write().await.unwrap()),
-            "take" => assert_eq!(table.take(way).await.unwrap().as_deref(), Some("1")),
-            _ => drop(table.transaction(|at| at.write(table.remove(way))).await.unwrap()),
-        }
-        insert.result().await.unwrap();
-        assert_eq!(get(table, way), None, "{way}");
-    }
-}
-
-#[apply(simulated)]
-async fn a_later_raw_write_does_not_overtake_a_batched_insert() {
-    let pair = Pair::eventual().await;
-    let raw = pair.follower.raw();
-    for way in ["remove", "batch", "transaction"] {
-        let _claim = claim_flush(&pair.other);
-        let insert = pair.start_batched(way, "1");
-        let key = way.as_bytes();
-        match way {
-            "remove" => raw.remove(key).map(drop).unwrap(),
-            "batch" => raw.batch().remove(key).write().map(drop).unwrap(),
-            _ => transact(raw, |at| at.delete(key)).map(drop).unwrap(),
-        }
-        insert.result().await.unwrap();
-        assert_eq!(get(&pair.follower, way), None, "{way}");
-    }
-}
-
-#[apply(simulated)]
-async fn a_later_conditional_write_sees_a_batched_insert() {
-    let pair = Pair::eventual().await;
-    let table = &pair.follower;
-    for way in ["insert_new", "replace_if", "get_or_insert_with", "update"] {
-        let _claim = claim_flush(&pair.other);
-        let _insert = pair.start_batched(way, "1");
-        match way {
-            "insert_new" => assert_eq!(table.insert_new(way, "2").await, Ok(false)),
-            "replace_if" => assert_eq!(table.replace_if(way, "2", |_| true).await, Ok(true)),
-            "update" => drop(table.update(way, |old| Some(old.unwrap())).await.unwrap()),
-            _ => drop(table.get_or_insert_with(way, || panic!("the key exists")).await.unwrap()),
-        }
-    }
-}
-
-#[apply(simulated)]
-async fn a_batched_insert_that_is_dropped_is_applied_and_replicated() {
+async fn a_concurrent_insert_that_is_dropped_is_applied_and_replicated() {
     let pair = Pair::eventual().await;
     let _claim = claim_flush(&pair.other);
-    drop(pair.start_batched("k", "1"));
+    drop(pair.start_insert("k", "1"));
     assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
     until("the peer has the insert", || get(&pair.leader, "k").is_some()).await;
 }
 
 #[apply(simulated)]
-async fn a_pause_begins_after_the_batched_inserts() {
-    let pair = Pair::eventual().await;
-    let _claim = claim_flush(&pair.other);
-    let insert = pair.start_batched("k", "1");
-    let pause = pair.follower.pause();
-    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
-    let later = start_call(pair.follower.insert("k", "2"));
-    sleep(Duration::from_millis(10)).await;
-    assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
-    drop(pause);
-    later.result().await.unwrap();
-    insert.result().await.unwrap();
-    pair.assert_both_have("k", Some("2"));
-}
-
-#[apply(simulated)]
-async fn a_full_table_refuses_only_the_batched_inserts_that_need_memory_and_keeps_their_order() {
-    let limited = TableConfig { max_memory: Some(1_000), ..TableConfig::last_writer_wins() };
-    let pair = Pair::with(limited).await;
-    let table = &pair.follower;
-    table.insert("old", &"a".repeat(500)).await.unwrap();
-    let _claim = claim_flush(&pair.other);
-    let refused = pair.start_batched("new", &"b".repeat(500));
-    let replacing = pair.start_batched("old", &"c".repeat(500));
-    table.remove("old").await.unwrap();
-    assert_eq!(refused.result().await, Err(WriteError::MemoryFull));
-    replacing.result().await.unwrap();
-    pair.assert_both_have("old", None);
-    pair.assert_both_have("new", None);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn batched_inserts_keep_their_order_while_another_thread_holds_the_table() {
-    let pair = Pair::eventual().await;
-    let raw = pair.follower.raw().clone();
-    let (holds, held) = mpsc::channel();
-    let (release, released) = mpsc::channel::<()>();
-    let holder = std::thread::spawn(move || {
-        transact(&raw, |_| {
-            holds.send(()).unwrap();
-            // An insert that misses the batch blocks the test, which then cannot end the wait.
-            _ = released.recv_timeout(Duration::from_millis(200));
-            Ok(())
-        })
-    });
-    held.recv().unwrap();
-    let claim = claim_flush(&pair.other);
-    let first = start_call(pair.follower.insert("k", "1"));
-    drop(claim);
-    drop(release);
-    holder.join().unwrap().unwrap();
-    pair.follower.insert("k", "2").await.unwrap();
-    first.result().await.unwrap();
-    pair.assert_both_have("k", Some("2"));
-}
-
-#[apply(simulated)]
-async fn a_batched_insert_times_out_with_its_receipt_if_the_peer_does_not_acknowledge() {
+async fn a_concurrent_insert_times_out_with_its_receipt_if_the_peer_does_not_acknowledge() {
     let pair = Pair::eventual().await;
     let _pause = pair.leader.pause();
     let _claim = claim_flush(&pair.other);
@@ -280,10 +170,10 @@ async fn a_batched_insert_times_out_with_its_receipt_if_the_peer_does_not_acknow
 }
 
 #[apply(simulated)]
-async fn a_leaving_node_hands_over_its_batched_inserts() {
+async fn a_leaving_node_hands_over_its_concurrent_inserts() {
     let pair = Pair::eventual().await;
     let _claim = claim_flush(&pair.other);
-    let insert = pair.start_batched("k", "1");
+    let insert = pair.start_insert("k", "1");
     pair.nodes[1].leave().await;
     insert.result().await.unwrap();
     assert_eq!(get(&pair.leader, "k").as_deref(), Some("1"));
@@ -293,7 +183,7 @@ async fn a_leaving_node_hands_over_its_batched_inserts() {
 async fn the_acknowledgements_of_an_old_write_name_a_node_that_has_joined_since() {
     let mut pair = Pair::eventual().await;
     let _claim = claim_flush(&pair.other);
-    let inserts = vec![pair.start_batched("a", "1"), pair.start_batched("b", "1")];
+    let inserts = vec![pair.start_insert("a", "1"), pair.start_insert("b", "1")];
     let receipt = results(inserts).await.remove(0).unwrap().receipt.unwrap();
     pair.nodes.push(start("n3", &[&pair.nodes[0]]).await);
     whole(&pair.nodes).await;
@@ -307,7 +197,7 @@ async fn the_acknowledgements_of_an_old_write_name_a_node_that_has_joined_since(
 async fn calls_finish_although_the_writer_with_the_claim_is_never_polled_again() {
     let pair = Pair::eventual().await;
     let _first_claim = claim_flush(&pair.other);
-    pair.start_batched("a", "1").result().await.unwrap();
+    pair.start_insert("a", "1").result().await.unwrap();
     let _request = send_first_request(&pair.other);
     let _second_claim = claim_flush(&pair.other);
     assert_eq!(start_call(pair.follower.insert_new("b", "1")).result().await, Ok(true));
@@ -482,23 +372,18 @@ async fn insert_new_of_a_key_with_a_large_value_is_not_executed_after_a_later_re
 }
 
 #[apply(simulated)]
-async fn large_results_reach_their_callers_and_displace_no_small_results() {
+async fn a_call_with_a_large_result_is_not_executed_after_a_later_remove() {
     let pair = Pair::ordered().await;
     let raw = pair.follower.raw();
-    // One of these sizes fills the reply to the last byte that a large result may take.
-    for size in (3_900..4_100).step_by(4).chain([100, 1_000, 10_000]) {
+    for size in [100, 10_000] {
         let value = "v".repeat(size);
-        pair.follower.insert("large", &value).await.unwrap();
+        pair.follower.insert("k", &value).await.unwrap();
         let _request = send_first_request(&pair.other);
-        let unmet = AtomicOp { expect: Expect::Absent, ..AtomicOp::new("large", Edit::Delete) };
+        let unmet = AtomicOp { expect: Expect::Absent, ..AtomicOp::new("k", Edit::Delete) };
         let reading = start_call(raw.write_atomic(unmet, Ack::All, PATIENCE));
-        let mut small: Vec<_> =
-            (0..31).map(|_| start_call(pair.follower.insert("k", ""))).collect();
-        small.push(start_call(pair.follower.remove("k")));
+        pair.follower.remove("k").timeout(PATIENCE).await.unwrap();
         let found = reading.result().await.unwrap().1;
         assert_eq!(found, AtomicResult::Unmet(Some(value.as_bytes().into())));
-        assert!(results(small).await.iter().all(Result::is_ok));
-        pair.assert_both_have("k", None);
     }
 }
 
@@ -525,6 +410,9 @@ async fn a_full_leader_refuses_only_the_calls_of_a_shared_request_that_need_memo
     let _request = send_first_request(&pair.other);
     let refused = start_call(pair.follower.insert("new", &"b".repeat(1_000)));
     let removal = start_call(pair.follower.remove("old"));
+    // A call with another timeout takes another request, which must not overtake the removal.
+    let later = pair.follower.remove("old").timeout(2 * PATIENCE).await.unwrap();
+    assert_eq!(later.receipt, None);
     assert_eq!(refused.result().await, Err(Refused::Memory.into()));
     assert!(removal.result().await.unwrap().receipt.is_some());
 }
@@ -712,7 +600,7 @@ async fn the_overlapping_writes_of_each_task_keep_their_order_on_many_threads() 
             tasks.spawn(async move {
                 for round in 0..40 {
                     let key = format!("{task} {round}");
-                    // Some values are too large for a batch, and for a shared request.
+                    // Some values are too large for a shared request.
                     let first = "1".repeat(if round % 8 == task % 8 { 3_000 } else { 1 });
                     let (one, two, is_new) = tokio::join!(
                         biased;

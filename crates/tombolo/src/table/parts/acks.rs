@@ -103,13 +103,6 @@ impl Acks {
         self.for_some.release_all();
     }
 
-    /// Wakes the writers that have registered after their acknowledgement had come.
-    pub(in crate::table) fn release_if_due(&self, delegation: &Delegation) {
-        if self.for_all.first().is_some_and(|seq| seq <= self.acked()) {
-            self.for_all.release(self.acked(), delegation);
-        }
-    }
-
     /// Wakes all waiting writers after the end of the node.
     pub(crate) fn release_all(&self) {
         self.for_all.release_all();
@@ -136,14 +129,6 @@ impl Acks {
     ) -> usize {
         let waiters = if is_for_all { &self.for_all } else { &self.for_some };
         let crowd = waiters.register(seq, waker, is_timed);
-        self.awaited.enter();
-        crowd
-    }
-
-    /// Registers writers without a timer that wait for every peer, each with its sequence number.
-    /// Returns the number of writers that wait like them.
-    pub(in crate::table) fn register_all(&self, writers: Vec<(u64, Waker)>) -> usize {
-        let crowd = self.for_all.register_all(writers, false);
         self.awaited.enter();
         crowd
     }

@@ -9,7 +9,6 @@ pub(crate) mod judging;
 pub(super) mod lines;
 pub(super) mod lock;
 pub(super) mod machine;
-pub(super) mod open_batch;
 pub(super) mod time;
 pub(crate) mod turnstile;
 pub(crate) mod unanswered;

@@ -34,31 +34,15 @@ impl Waiters {
     /// its writer gives up, the waker may stay: it is woken once, without effect. Returns the
     /// number of wakers that wait now.
     pub(crate) fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
-        self.register_all([(seq, waker.clone())], timed)
-    }
-
-    /// Does [`Waiters::register`] for several writers, each with its sequence number.
-    pub(crate) fn register_all(
-        &self,
-        writers: impl IntoIterator<Item = (u64, Waker)>,
-        timed: bool,
-    ) -> usize {
         let waiting = &mut self.line.lock().waiting;
-        for (seq, waker) in writers {
-            // Threads may register their writes out of order. The line must be sorted, because a
-            // release stops at the first write that is not acknowledged yet.
-            let mut at = waiting.len();
-            while at > 0 && waiting[at - 1].seq > seq {
-                at -= 1;
-            }
-            waiting.insert(at, Waiting { seq, waker, timed });
+        // Threads may register their writes out of order. The line must be sorted, because a
+        // release stops at the first write that is not acknowledged yet.
+        let mut at = waiting.len();
+        while at > 0 && waiting[at - 1].seq > seq {
+            at -= 1;
         }
+        waiting.insert(at, Waiting { seq, waker: waker.clone(), timed });
         waiting.len()
-    }
-
-    /// Returns the lowest sequence number that a writer waits for.
-    pub(crate) fn first(&self) -> Option<u64> {
-        self.line.lock().waiting.front().map(|first| first.seq)
     }
 
     /// Wakes the waiters of all writes up to `seq`, through `delegation`.
