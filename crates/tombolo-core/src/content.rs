@@ -16,6 +16,7 @@ use crate::foreign::Foreign;
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::{OpRef, SyncEnd};
+use crate::page::{ChunkPage, PageRecords};
 use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, NeedsStaging, Reclaimer, Replica, Sweep, Written};
 use crate::store::{Cursor, Store};
@@ -350,6 +351,21 @@ impl<S: Store> Content<S> {
             Some(event) => self.follow_event(key, event),
             None => self.follow(key),
         }
+    }
+
+    /// Does [`Content::merge`] for all `records` of `page` at once. Returns false, and changes
+    /// nothing, if they must be merged one by one.
+    pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        // Watchers get the values before and after each change.
+        let is_followed = self.replica.delta().is_recording() || self.replica.has_unsettled_keys();
+        if is_followed || !self.replica.adopt_page(page, records) {
+            return false;
+        }
+        for (key, entry) in records.iter() {
+            self.note_foreign(key, &entry);
+            self.renewals.on_event(key, &entry, &self.replica);
+        }
+        true
     }
 
     /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.

@@ -6,6 +6,7 @@
 //! `h`, and names the record by its role (a field) and its name (`f`).
 
 use crate::entry::EntryRef;
+use crate::page::{ChunkPage, PageRecords};
 
 /// The key of a record, both encoded and split into its parts.
 ///
@@ -44,4 +45,11 @@ pub trait KeyCursor {
         takes: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     );
+
+    /// Adds all `records` at once, by keeping the `page` that they were
+    /// [unpacked](crate::Store::unpack_page) from. Returns false, and changes nothing, if the store
+    /// cannot do that, or may have a version of one of these records already.
+    fn adopt(&mut self, _page: &ChunkPage, _records: &PageRecords) -> bool {
+        false
+    }
 }

@@ -40,6 +40,7 @@ mod liveness;
 mod members;
 mod message;
 mod node;
+mod page;
 mod progress;
 mod radix_map;
 mod renewals;
@@ -91,6 +92,7 @@ pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use lease_notes::{ForgottenMember, LeaseNotes};
+pub use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 pub use progress::Progress;
 pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};

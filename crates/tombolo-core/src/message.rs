@@ -26,8 +26,11 @@ use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
 use crate::lease_notes::LeaseNotes;
 use crate::members::Member;
+use crate::page::{ChunkPage, MalformedPage, PageRecords};
 use crate::route::Following;
+use crate::store::Store;
 use crate::time::{Millis, Stamp};
+use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -391,6 +394,8 @@ pub struct Chunk {
     pub reclaimed: Dots,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
+    /// Pages of collections, of which the requester lacks every record. They follow `keys`.
+    pub pages: Vec<ChunkPage>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in
     /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
     pub requests: Vec<Remembered>,
@@ -408,17 +413,44 @@ pub struct ChunkKey {
 }
 
 impl Chunk {
-    /// The number of entries of all keys.
+    /// The number of entries of all keys and pages.
     pub(crate) fn entries(&self) -> u64 {
-        self.keys.iter().map(|key| key.entries.len() as u64).sum()
+        let of_pages = self.pages.iter().map(|page| u64::from(page.records));
+        self.keys.iter().map(|key| key.entries.len() as u64).chain(of_pages).sum()
+    }
+
+    /// The sum of the sizes of all keys and pages, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.keys.iter().map(ChunkKey::size).chain(self.pages.iter().map(ChunkPage::size)).sum()
+    }
+
+    /// Returns a chunk with the same meaning, in which keys take the place of the pages.
+    ///
+    /// # Errors
+    ///
+    /// If a store of the type `S` cannot read one of the pages.
+    pub fn without_pages<S: Store>(&self) -> Result<Cow<'_, Chunk>, MalformedPage> {
+        if self.pages.is_empty() {
+            return Ok(Cow::Borrowed(self));
+        }
+        let mut chunk = self.clone();
+        let mut records = PageRecords::default();
+        for page in core::mem::take(&mut chunk.pages) {
+            S::unpack_page(&page, &mut records)?;
+            chunk.keys.extend(records.to_chunk_keys());
+        }
+        Ok(Cow::Owned(chunk))
     }
 }
 
+/// Estimate of the bytes that a record takes in a chunk beside its key and its values.
+pub(crate) const RECORD_OVERHEAD: usize = 64;
+
 impl ChunkKey {
     /// The bytes of the key and its values, and an estimate for the rest.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let values = self.entries.iter().filter_map(|entry| entry.value.as_deref());
-        self.key.len() + 64 + values.map(<[u8]>::len).sum::<usize>()
+        self.key.len() + RECORD_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
     }
 
     /// Returns true if the responder lists `dot` as live under this key.

@@ -5,6 +5,7 @@ use crate::clock::{Dot, VersionVector};
 use crate::entry::{Entry, EntryRef, Original};
 use crate::id::Incarnation;
 use crate::key_cursor::{KeyCursor, RecordKey};
+use crate::page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 use crate::time::Millis;
 use crate::visible_owners::VisibleOwners;
 use alloc::boxed::Box;
@@ -155,6 +156,29 @@ pub trait Store {
     /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
     /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
     fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor>;
+
+    /// Does [`Store::walk`], but first passes some pages of collections to `offer`, which chooses
+    /// if `see` gets their records too. No record of such a page has a sibling.
+    fn walk_pages(
+        &self,
+        from: &Cursor,
+        _offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<Cursor> {
+        self.walk(from, see)
+    }
+
+    /// Replaces the content of `records` by the records of `page`.
+    ///
+    /// # Errors
+    ///
+    /// If no store of this type can have made `page`. The content of `records` is arbitrary then.
+    fn unpack_page(_page: &ChunkPage, _records: &mut PageRecords) -> Result<(), MalformedPage>
+    where
+        Self: Sized,
+    {
+        Err(MalformedPage)
+    }
 
     /// Does all steps of a walk at once. The time grows with the size of the store.
     fn walk_all(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {

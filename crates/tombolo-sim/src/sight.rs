@@ -128,6 +128,10 @@ listed! {
     DirectCommitOfSeveralKeys,
     /// Writes of a direct transaction were rolled back.
     DirectRollback,
+    /// A sync or a snapshot brought a page, and the store adopted it.
+    PageAdopted,
+    /// A sync or a snapshot brought a page that the store could not adopt.
+    PageMergedByRecord,
     /// A direct transaction ran again as a staged one.
     DirectRestart,
     /// A Lua script was executed.

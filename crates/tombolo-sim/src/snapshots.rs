@@ -161,7 +161,9 @@ fn saved(snapshot: &Snapshot) -> Moment {
         match decode(frame) {
             SyncBody::Begin(begin) => moment.seen = begin.seen.into_iter().collect(),
             SyncBody::Chunk(chunk) => {
-                for ChunkKey { key, entries, .. } in chunk.keys {
+                let chunk = chunk.without_pages::<tombolo_store::ConcurrentStore>();
+                for ChunkKey { key, entries, .. } in chunk.expect("it is intact").into_owned().keys
+                {
                     moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
                 }
             }

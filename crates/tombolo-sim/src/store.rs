@@ -7,6 +7,7 @@ use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, VisibleOwners};
+use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -83,6 +84,7 @@ struct CheckedCursor<'s, C> {
     reference: &'s mut BTreeStore,
     journal: &'s mut Option<Vec<SavedKey>>,
     changes: &'s mut u64,
+    sights: &'s mut Vec<Sight>,
 }
 
 /// Returns the entries of `record`, in the order of their dots.
@@ -129,6 +131,21 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
         self.reference.exchange(record, |version| gone.contains(&version.dot), new);
         *self.changes += 1;
     }
+
+    fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        if !self.shipped.adopt(page, records) {
+            self.sights.push(Sight::PageMergedByRecord);
+            return false;
+        }
+        for (key, entry) in records.iter() {
+            let is_replaced = |_: &EntryRef<'_>| panic!("an adopted record is new");
+            self.reference.exchange(&RecordKey::string(key), is_replaced, Some(entry));
+            self.versions(&ConcurrentStore::locate(key), &mut |_| ());
+        }
+        self.sights.push(Sight::PageAdopted);
+        *self.changes += 1;
+        true
+    }
 }
 
 impl Store for SimStore {
@@ -141,8 +158,8 @@ impl Store for SimStore {
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
-        let SimStore { shipped, reference, journal, changes, .. } = self;
-        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes }
+        let SimStore { shipped, reference, journal, changes, sights, .. } = self;
+        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes, sights }
     }
 
     fn begin(&mut self, kind: BatchKind) {
@@ -193,6 +210,23 @@ impl Store for SimStore {
         } else {
             self.reference.walk(from, see)
         }
+    }
+
+    fn walk_pages(
+        &self,
+        from: &Cursor,
+        offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<Cursor> {
+        if self.walks_shipped {
+            self.shipped.walk_pages(from, offer, see)
+        } else {
+            self.reference.walk(from, see)
+        }
+    }
+
+    fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
+        ConcurrentStore::unpack_page(page, records).map_err(|error| panic!("{error}: {page:?}"))
     }
 
     fn growth(&self, changes: &[Replacement<'_>], structure: &mut dyn FnMut(&[u8], i64)) -> i64 {

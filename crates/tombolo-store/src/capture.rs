@@ -14,14 +14,14 @@
 
 pub(crate) mod export;
 
-use crate::collections::{Collection, Parts, Stored};
+use crate::collections::{Collection, OutgoingPage, Parts, Stored};
 use crate::record::Record;
 use crate::records::Records;
 use crate::view::Lens;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tombolo_core::{EntryRef, LeaseId, Millis};
+use tombolo_core::{ChunkPage, EntryRef, LeaseId, Millis, PageChoice, StoredPage};
 use tombolo_data::encoding::{PartKey, RESERVED};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Value, stored};
@@ -79,20 +79,33 @@ impl Captured {
         OVERHEAD + self.record.iter().chain(collection).map(Record::size).sum::<usize>()
     }
 
-    /// Passes the keys of some records to `see`, each with all its entries: first the string, then
-    /// those of the collection that follow the record `after`. Returns the last, if more may
-    /// follow.
+    /// Passes some records to `see`, each with all its entries: first the string, then those of the
+    /// collection that follow the record `after`. Passes entire pages to `see_page` instead where
+    /// that is possible. Returns the last record, if more may follow.
     pub(crate) fn step(
         &self,
         after: Option<&[u8]>,
+        mut see_page: impl FnMut(ChunkPage),
         mut see: impl FnMut(&[u8], &[EntryRef<'_>]),
     ) -> Option<Box<[u8]>> {
         if let Some(record) = self.record.as_ref().filter(|_| after.is_none()) {
             see(record.key(), &record.events().iter().map(Record::entry).collect::<Vec<_>>());
         }
+        let collection = self.collection.as_ref()?;
+        if let Some(page) = collection.record().and_then(Stored::entire_page)
+            && self.record.is_none()
+        {
+            see_page(page.to_chunk_page());
+            return None;
+        }
         let mut records = 0;
         let mut bytes = 0;
-        self.collection.as_ref()?.walk(Parts::All, after.and_then(PartKey::parse), |key, events| {
+        let offer = &mut |page: &OutgoingPage<'_>| {
+            see_page(page.to_chunk_page());
+            PageChoice::SkipAndPause
+        };
+        let after = after.and_then(PartKey::parse);
+        collection.walk_leaves(Parts::All, after, Some(offer), |key, events| {
             let entries: Vec<_> = events.iter().map(|event| event.entry()).collect();
             see(key, &entries);
             records += 1;

@@ -5,7 +5,7 @@ use crate::store::ConcurrentStore;
 use std::borrow::BorrowMut;
 use std::collections::VecDeque;
 use std::fmt;
-use tombolo_core::{Chunk, ChunkKey, EntryRef, Incarnation, Store, SyncBody, Table};
+use tombolo_core::{Chunk, ChunkKey, ChunkPage, EntryRef, Incarnation, Store, SyncBody, Table};
 
 /// The messages that [`Table::replay`] makes a table of, equal to the recorded table at the moment
 /// of [`Recording::begin`]. Taking them needs no access to the table.
@@ -16,6 +16,8 @@ pub struct Recording {
     open: Option<(Captured, Option<Box<[u8]>>)>,
     /// Entries that the capture has yielded, and that no chunk holds yet.
     keys: VecDeque<ChunkKey>,
+    /// The page that follows `keys`.
+    page: Option<ChunkPage>,
     chunk_bytes: usize,
     closing: Option<SyncBody>,
 }
@@ -38,6 +40,7 @@ impl Recording {
             capture: table.store_mut().borrow_mut().capture(Grain::Records, room),
             open: None,
             keys: VecDeque::new(),
+            page: None,
             chunk_bytes: table.limits().chunk_bytes,
             closing: Some(closing),
         }
@@ -51,29 +54,31 @@ impl Recording {
         Recording::begin(&mut table, 0)
     }
 
-    /// Returns the next entry of the table.
-    fn next_key(&mut self) -> Result<Option<ChunkKey>, Overrun> {
-        while self.keys.is_empty() {
-            if self.open.is_none() {
-                self.open = self.capture.next().transpose()?.map(|captured| (captured, None));
-            }
-            let Some((captured, after)) = self.open.take() else { break };
-            let add =
-                |key: &[u8], entries: &[EntryRef<'_>]| self.keys.extend(one_by_one(key, entries));
-            self.open = captured.step(after.as_deref(), add).map(|last| (captured, Some(last)));
+    /// Reads some further records into `keys` and `page`. Returns false at the end of the table.
+    fn read_more(&mut self) -> Result<bool, Overrun> {
+        if self.open.is_none() {
+            self.open = self.capture.next().transpose()?.map(|captured| (captured, None));
         }
-        Ok(self.keys.pop_front())
+        let Some((captured, after)) = self.open.take() else { return Ok(false) };
+        let add = |key: &[u8], entries: &[EntryRef<'_>]| self.keys.extend(one_by_one(key, entries));
+        let last = captured.step(after.as_deref(), |page| self.page = Some(page), add);
+        self.open = last.map(|last| (captured, Some(last)));
+        Ok(true)
     }
 
     fn next_message(&mut self) -> Result<Option<SyncBody>, Overrun> {
         let mut chunk = Chunk::default();
         let mut bytes = 0;
-        while bytes < self.chunk_bytes
-            && let Some(key) = self.next_key()?
-        {
-            let values = key.entries.iter().filter_map(|entry| entry.value.as_deref());
-            bytes += 64 + key.key.len() + values.map(<[u8]>::len).sum::<usize>();
-            chunk.keys.push(key);
+        while bytes < self.chunk_bytes {
+            if let Some(key) = self.keys.pop_front() {
+                bytes += key.size();
+                chunk.keys.push(key);
+            } else if let Some(page) = self.page.take() {
+                bytes += page.size();
+                chunk.pages.push(page);
+            } else if !self.read_more()? {
+                break;
+            }
         }
         Ok(if bytes > 0 { Some(SyncBody::Chunk(chunk)) } else { self.closing.take() })
     }

@@ -17,7 +17,7 @@ pub const MAX_NAME: usize = 512;
 
 /// Largest sequence number. A process that writes a million records a second reaches it after
 /// 70,000 years. Below this limit, no sum of a few such numbers overflows.
-pub(crate) const LAST_SEQ: u64 = u64::MAX >> 3;
+pub(crate) const LAST_SEQ: u64 = Dot::MAX_SEQ;
 
 /// Maximum number of members in a message. A node accepts even fewer members from gossip.
 const MAX_MEMBERS: usize = 4_096;

@@ -9,8 +9,8 @@ use crate::parts::{
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, ForgottenMember, Incarnation, LeaseId,
-    LeaseNotes, LiveSet, Millis, Purpose, Rest, Stamp, SyncBody, SyncEnd,
+    Ask, Begin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dots, ForgottenMember, Incarnation,
+    LeaseId, LeaseNotes, LiveSet, Millis, Purpose, Rest, Stamp, SyncBody, SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -23,6 +23,7 @@ const OFFER: u8 = 6;
 const FULL: u8 = 7;
 const CANCEL: u8 = 8;
 const DONE_WITH_LEASES: u8 = 9;
+const CHUNK_WITH_PAGES: u8 = 10;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -31,6 +32,9 @@ const LOOK: u8 = 3;
 
 /// Shortest encoding of a key in a chunk: its length and two counts.
 const LEAST_KEY: usize = 3;
+
+/// Shortest encoding of a page in a chunk: two lengths, a count and a flag.
+const LEAST_PAGE: usize = 4;
 
 /// Shortest encoding of a forgotten member: two `u64`, a count and a flag.
 const LEAST_FORGOTTEN: usize = 18;
@@ -55,9 +59,12 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::varint(out, begin.lacking);
         }
         SyncBody::Chunk(chunk) => {
-            out.push(CHUNK);
+            out.push(if chunk.pages.is_empty() { CHUNK } else { CHUNK_WITH_PAGES });
             write_map(out, &chunk.reclaimed, write_set);
             write_chunk(out, chunk);
+            if !chunk.pages.is_empty() {
+                write::list(out, &chunk.pages, write_page);
+            }
         }
         SyncBody::Offer => out.push(OFFER),
         SyncBody::Cancel => out.push(CANCEL),
@@ -141,9 +148,13 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
                 lacking: reader.varint("lacking")?,
             }))
         }
-        CHUNK => {
+        step @ (CHUNK | CHUNK_WITH_PAGES) => {
             let reclaimed = read_sets(reader.rename("sync chunk"), "reclaimed")?;
-            read_chunk(reader, reclaimed).map(SyncBody::Chunk)
+            let mut chunk = read_chunk(reader, reclaimed)?;
+            if step == CHUNK_WITH_PAGES {
+                chunk.pages = reader.list("pages", LEAST_PAGE, read_page)?;
+            }
+            Ok(SyncBody::Chunk(chunk))
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
@@ -244,7 +255,26 @@ fn read_chunk(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Chunk> {
         })
     })?;
     let requests = read_remembered(reader)?;
-    Ok(Chunk { seen_since, ahead, reclaimed, keys, requests })
+    Ok(Chunk { seen_since, ahead, reclaimed, keys, pages: Vec::new(), requests })
+}
+
+fn write_page(out: &mut Vec<u8>, page: &ChunkPage) {
+    write::bytes(out, &page.key);
+    write::varint(out, page.records.into());
+    write::flag(out, page.is_entire_key);
+    write::bytes(out, &page.bytes);
+}
+
+/// Reads a page, but leaves its bytes for the store to validate.
+fn read_page(reader: &mut Reader<'_>) -> Read<ChunkPage> {
+    let key = reader.bytes("page's key")?.into();
+    let records = reader.varint("page's records")?;
+    Ok(ChunkPage {
+        key,
+        records: records.try_into().map_err(|_| reader.unknown("page's records", records))?,
+        is_entire_key: reader.flag("page's extent")?,
+        bytes: reader.bytes("page")?.into(),
+    })
 }
 
 fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {

@@ -16,6 +16,9 @@ pub(crate) fn unite(dots: &mut Dots, more: &Dots) {
 }
 
 impl Dot {
+    /// The highest sequence number that a peer may send. The margin keeps sums from overflowing.
+    pub const MAX_SEQ: u64 = u64::MAX >> 3;
+
     /// Returns each of `dots`, in order.
     pub fn each(dots: &Dots) -> impl Iterator<Item = Dot> + '_ {
         dots.iter().flat_map(|(&origin, seqs)| seqs.iter().map(move |seq| Dot { origin, seq }))

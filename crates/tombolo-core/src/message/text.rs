@@ -76,7 +76,11 @@ impl fmt::Display for SyncBody {
             SyncBody::Begin(begin) => write!(f, "begin, you lack {} records", begin.lacking),
             SyncBody::Chunk(chunk) => {
                 let entries = chunk.entries();
-                write!(f, "chunk of {} keys with {entries} records", chunk.keys.len())
+                write!(f, "chunk of {} keys", chunk.keys.len())?;
+                if !chunk.pages.is_empty() {
+                    write!(f, " and {} pages", chunk.pages.len())?;
+                }
+                write!(f, " with {entries} records")
             }
             SyncBody::Full { missing } => write!(f, "I lack {missing} bytes to merge"),
             SyncBody::Cancel => f.write_str("stop the response"),

@@ -17,7 +17,7 @@ use super::reports::Reports;
 use super::settings::Settings;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
-use crate::message::{Chunk, ChunkKey, Message, SyncBody};
+use crate::message::{Chunk, Message, SyncBody};
 use crate::sync::{Aim, Answered, Finished};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -528,7 +528,7 @@ impl Replication {
     /// Adds a chunk to the bytes of a small response, which may then be small no longer.
     fn count_chunk(&mut self, response: (Incarnation, TableId), chunk: &Chunk) {
         let Some(sent) = self.small_responses.get_mut(&response) else { return };
-        *sent += chunk.keys.iter().map(ChunkKey::size).sum::<usize>();
+        *sent += chunk.size();
         *sent += chunk.requests.len() * EXECUTED_REQUEST_BYTES;
         if *sent >= SMALL_RESPONSE_BYTES {
             self.small_responses.remove(&response);

@@ -178,7 +178,7 @@ impl Delta {
     }
 
     #[inline]
-    pub(super) fn is_recording(&self) -> bool {
+    pub(crate) fn is_recording(&self) -> bool {
         self.recorded.is_some()
     }
 

@@ -9,12 +9,13 @@
 //! Others must see all versions first. They [choose](KeyWriter::choose) the versions to remove, and
 //! then [replace](KeyWriter::replace) those.
 //!
-//! Invariant: no other code of the core calls [`KeyCursor::exchange`]. Local writes, ops of peers,
-//! syncs, eviction and garbage collection all end here.
+//! Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
+//! Local writes, ops of peers, syncs, eviction and garbage collection all end here.
 
 use super::delta::{Delta, Removed};
 use crate::entry::EntryRef;
 use crate::key_cursor::{KeyCursor, RecordKey};
+use crate::page::{ChunkPage, PageRecords};
 use crate::store::Store;
 use alloc::vec::Vec;
 
@@ -34,6 +35,12 @@ pub(super) fn open<'w, S: Store>(
 ) -> KeyWriter<'w, impl KeyCursor> {
     debug_assert_eq!(*record, S::locate(record.encoded), "both forms name the same record");
     KeyWriter { cursor: store.open_key(record.key), record, delta }
+}
+
+/// Adds the `records` of `page` to their key, if the store can adopt the page. The store loses no
+/// version by that, so there is no delta.
+pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRecords) -> bool {
+    store.open_key(&page.key).adopt(page, records)
 }
 
 impl<C: KeyCursor> KeyWriter<'_, C> {

@@ -43,6 +43,7 @@ use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
+use crate::page::{ChunkPage, PageRecords};
 use crate::store::{BatchKind, NO_KEYS, Store};
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
@@ -478,6 +479,25 @@ impl<S: Store> Replica<S> {
         } else if put.is_some() || !self.delta.removed().is_empty() {
             self.count(key, kept, put);
         }
+    }
+
+    /// Does [`Replica::merge`] for all `records` of `page`, if each is new here, and replaces
+    /// nothing. Otherwise returns false, and changes nothing.
+    pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        let is_new = |(_, entry): (_, EntryRef<'_>)| {
+            entry.value.is_some()
+                && !self.origins.refuses(entry.dot)
+                && !self.owners.refuses(entry.owner())
+                && LeaseId::of_entry(&entry).is_none()
+        };
+        let may_adopt =
+            self.has_collections && records.iter().all(is_new) && records.has_distinct_dots();
+        if !may_adopt || !key_writer::adopt(&mut self.store, page, records) {
+            return false;
+        }
+        self.delta.clear();
+        records.iter().for_each(|(key, entry)| self.count_change(key, 0, &[], Some(&entry)));
+        true
     }
 
     /// Removes the dots of the delta from `record` and adds `new`, in the store and in all derived

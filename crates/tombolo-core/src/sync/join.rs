@@ -12,15 +12,19 @@ use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
+use crate::page::{MalformedPage, PageRecords};
 use crate::progress::Peers;
 use crate::replica::{Reclaimer, Replica};
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 /// Number of reclaimed leases that one step of a join restores.
 const GRANTS_PER_STEP: usize = 64;
+
+const VALID: &str = "pages are validated before they wait";
 
 /// The effect of a sync on the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -75,8 +79,8 @@ struct Waiting {
 }
 
 enum Piece {
-    /// The keys of a chunk, and what the responder had seen when it read them.
-    Keys(Vec<ChunkKey>, VersionVector),
+    /// The keys and the valid pages of a chunk, and what the responder had seen when it read them.
+    Records(Box<Chunk>, VersionVector),
     Dead(Vec<Dead>),
 }
 
@@ -101,8 +105,8 @@ impl Join {
         let mut survey =
             Survey::after(self.horizon.clone(), self.reclaimed.clone(), self.has_merged);
         for waiting in &self.waiting {
-            if let Piece::Keys(keys, seen) = &waiting.piece {
-                survey.on_keys(replica, keys, seen);
+            if let Piece::Records(chunk, seen) = &waiting.piece {
+                survey.on_keys(replica, &chunk.without_pages::<S>().expect(VALID).keys, seen);
             }
         }
         survey
@@ -113,32 +117,37 @@ impl Join {
         self.horizon.join(seen);
     }
 
-    /// Takes in a chunk. `seen` is what the responder had seen when it read the chunk.
+    /// Takes in a chunk. `seen` is what the responder had seen when it read the chunk. After an
+    /// error, a part of the chunk may be merged, and the sync must be abandoned.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
         content: &mut Content<S>,
         chunk: &Chunk,
         seen: VersionVector,
         room: usize,
-    ) {
+    ) -> Result<(), MalformedPage> {
         // Record the requests before the entries: an interrupted sync must leave no write whose
         // request is unknown.
         content.executed_mut().learn_all(&chunk.requests);
         self.horizon.join(&chunk.seen_since);
         self.horizon.join(&chunk.ahead);
         unite(&mut self.reclaimed, &chunk.reclaimed);
-        if chunk.keys.is_empty() {
-            return;
+        if chunk.keys.is_empty() && chunk.pages.is_empty() {
+            return Ok(());
         }
         if room > 0 {
-            let bytes = chunk.keys.iter().map(ChunkKey::size).sum();
-            self.keep(Piece::Keys(chunk.keys.clone(), seen), bytes);
-            return self.release(content, room, None);
+            let mut records = PageRecords::default();
+            chunk.pages.iter().try_for_each(|page| S::unpack_page(page, &mut records))?;
+            let copy =
+                Chunk { keys: chunk.keys.clone(), pages: chunk.pages.clone(), ..Chunk::default() };
+            self.keep(Piece::Records(copy.into(), seen), chunk.size());
+            self.release(content, room, None);
+            return Ok(());
         }
         // A large sync does not pay for copies of its chunks.
         self.release(content, room, None);
         content.replica_mut().run_ahead(self.horizon.iter());
-        self.merge_keys(content, &chunk.keys, &seen);
+        self.merge_chunk(content, chunk, &seen)
     }
 
     /// Adds a piece with events that are dead at the responder.
@@ -214,7 +223,7 @@ impl Join {
 
     fn merge_piece<S: Store>(&mut self, content: &mut Content<S>, piece: Piece, ended: Ended<'_>) {
         match piece {
-            Piece::Keys(keys, seen) => self.merge_keys(content, &keys, &seen),
+            Piece::Records(chunk, seen) => self.merge_chunk(content, &chunk, &seen).expect(VALID),
             Piece::Dead(found) => {
                 for dead in found {
                     if content.replica().awaits_members(&dead.key) {
@@ -252,6 +261,27 @@ impl Join {
         }
         self.report.conflicts +=
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
+    }
+
+    /// Merges the keys of `chunk`. Then adopts each page, or else merges its records one by one.
+    fn merge_chunk<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        chunk: &Chunk,
+        seen: &VersionVector,
+    ) -> Result<(), MalformedPage> {
+        self.merge_keys(content, &chunk.keys, seen);
+        let mut records = PageRecords::default();
+        for page in &chunk.pages {
+            S::unpack_page(page, &mut records)?;
+            if content.adopt_page(page, &records) {
+                self.report.brought += u64::from(page.records);
+                self.has_merged = true;
+            } else {
+                self.merge_keys(content, &records.to_chunk_keys().collect::<Vec<_>>(), seen);
+            }
+        }
+        Ok(())
     }
 
     /// Merges one key of a chunk. An event is removed here if the responder has seen it, and

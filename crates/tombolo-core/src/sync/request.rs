@@ -425,14 +425,22 @@ impl Syncs {
         // The chunk was read after the capture, and may miss events that died since.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
-        match &mut open.sink {
+        let mut exclusive = Vec::new();
+        let merged = match &mut open.sink {
             Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
             Sink::Fill(join) => join.on_chunk(content, chunk, seen, 0),
-            Sink::Preview(preview) => preview.on_chunk(content.replica(), chunk, &seen),
-            Sink::Survey(survey) => survey.on_chunk(content.replica(), chunk, &seen),
-            Sink::Override => return self.overriding.on_chunk(content, chunk),
+            Sink::Preview(preview) => (chunk.without_pages::<S>())
+                .map(|chunk| preview.on_chunk(content.replica(), &chunk, &seen)),
+            Sink::Survey(survey) => (chunk.without_pages::<S>())
+                .map(|chunk| survey.on_chunk(content.replica(), &chunk, &seen)),
+            Sink::Override => (chunk.without_pages::<S>())
+                .map(|chunk| exclusive = self.overriding.on_chunk(content, &chunk)),
+        };
+        // The end of the response would claim the records of the malformed page.
+        if merged.is_err() {
+            self.abandon(peer);
         }
-        Vec::new()
+        exclusive
     }
 
     /// Notes the end of a response: the live dots of the responder, and the dots that it removed

@@ -1,12 +1,13 @@
 //! The responding side of a sync (rules 4b to 4d).
 
-use crate::clock::{DotSet, Dots, VersionVector, digest_part, unite};
+use crate::clock::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::message::{
     Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, SyncEnd, part_of,
 };
+use crate::page::{PageChoice, StoredPage};
 use crate::replica::{Reclaimer, Replica};
 use crate::store::{Cursor, Store};
 use alloc::boxed::Box;
@@ -16,6 +17,9 @@ use core::mem;
 
 /// Size limit in bytes up to which the siblings of a key travel in one chunk.
 const SIBLINGS: usize = 8 << 20;
+
+/// Number of elements above which the pages of a collection may be sent in several chunks.
+const MAX_SMALL_KEY: usize = 128;
 
 /// The responses that a table is sending, by peer.
 #[derive(Default)]
@@ -203,9 +207,9 @@ impl Responses {
             response.note_end_of_reads(content.replica());
             chunk
         } else if let Some(from) = response.next.take() {
-            response.walk(content.replica(), &from);
+            let chunk = response.walk(content.replica(), &from, chunk_bytes);
             response.note_end_of_reads(content.replica());
-            None
+            chunk
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
             Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
@@ -253,22 +257,48 @@ impl Response {
     }
 
     /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
-    /// lacks.
-    fn walk<S: Store>(&mut self, replica: &Replica<S>, from: &Cursor) {
+    /// lacks. Returns a chunk of about `max_bytes` with the pages that the asker lacks entirely, if
+    /// the step has met any. Unlike keys, pages cannot be read again later, because they have no name.
+    fn walk<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        from: &Cursor,
+        max_bytes: usize,
+    ) -> Option<Chunk> {
         let Response { asker, todo, purpose, .. } = self;
         let is_wanted = |key: &[u8]| match *purpose {
             Purpose::Fill { index, of } => part_of(key, of) == index,
             Purpose::Join | Purpose::Look => true,
         };
-        self.next = replica.store().walk(from, &mut |key, entry| {
+        let mut chunk = Chunk::default();
+        let mut ttl_records = Vec::new();
+        let mut bytes = 0;
+        let offer = &mut |page: &dyn StoredPage| {
+            if !is_wanted(page.key()) || page.all_dots(&mut |dot| asker.has(dot)) {
+                return PageChoice::Skip;
+            }
+            let is_small = !page.is_entire_key() && page.elements_of_key() <= MAX_SMALL_KEY;
+            if is_small || !page.all_dots(&mut |dot| asker.never_had(dot)) {
+                return PageChoice::VisitRecords;
+            }
+            ttl_records.extend((!page.is_entire_key()).then(|| page.ttl_record()));
+            let page = page.to_chunk_page();
+            bytes += page.size();
+            chunk.pages.push(page);
+            if bytes < max_bytes { PageChoice::Skip } else { PageChoice::SkipAndPause }
+        };
+        self.next = replica.store().walk_pages(from, offer, &mut |key, entry| {
             // The entries of one key are visited one after the other.
             let is_new = todo.last().is_none_or(|last| **last != *key);
-            if is_new && asker.lacks(replica, key, &entry) && is_wanted(key) {
+            if is_new && asker.lacks(replica, key, &entry) && is_wanted(S::locate(key).key) {
                 todo.push(key.into());
             }
         });
         // They are taken from the end. In their own order, members fill the asker's pages.
         todo.reverse();
+        ttl_records.dedup();
+        chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_lifetime(replica, key)));
+        (!chunk.pages.is_empty()).then(|| self.with_context(replica, chunk))
     }
 
     /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
@@ -301,15 +331,17 @@ impl Response {
                 chunk.keys.push(found);
             }
         }
-        if chunk.keys.is_empty() {
-            return None;
-        }
-        debug_assert!(content.replica().origins().covers_all(&self.seen), "`seen` never shrinks");
-        chunk.seen_since = content.replica().origins().seen_vector().beyond(&self.seen);
-        chunk.ahead = content.replica().ahead();
+        (!chunk.keys.is_empty()).then(|| self.with_context(replica, chunk))
+    }
+
+    /// Completes a chunk whose records were just read: adds what this table has seen and reclaimed.
+    fn with_context<S: Store>(&mut self, replica: &Replica<S>, mut chunk: Chunk) -> Chunk {
+        debug_assert!(replica.origins().covers_all(&self.seen), "`seen` never shrinks");
+        chunk.seen_since = replica.origins().seen_vector().beyond(&self.seen);
+        chunk.ahead = replica.ahead();
         chunk.reclaimed = replica.reclaimed().beyond(&self.named);
         unite(&mut self.named, &chunk.reclaimed);
-        Some(chunk)
+        chunk
     }
 
     /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
@@ -322,7 +354,12 @@ impl Response {
     ) -> Option<ChunkKey> {
         let key = replica.store().lifetime_of(&member.key);
         let key = key.filter(|it| !member.entries.is_empty() && last.as_ref() != Some(it))?;
-        let lifetime = read(replica, &self.asker, last.insert(key));
+        self.take_lifetime(replica, last.insert(key))
+    }
+
+    /// Returns the TTL record `key` if the asker lacks it, and counts the record as sent.
+    fn take_lifetime<S: Store>(&mut self, replica: &Replica<S>, key: &[u8]) -> Option<ChunkKey> {
+        let lifetime = read(replica, &self.asker, key);
         self.asker.gets(&lifetime);
         (!lifetime.entries.is_empty()).then_some(lifetime)
     }
@@ -353,7 +390,21 @@ impl Context {
         if dot.is_in(&self.reclaimed) {
             return replica.keeps(key, entry, replica.time(), Reclaimer::Asker(&self.seen));
         }
-        !self.seen.covers(dot) && !dot.is_in(&self.live_beyond)
+        !self.knows(dot)
+    }
+
+    fn knows(&self, dot: Dot) -> bool {
+        self.seen.covers(dot) || dot.is_in(&self.live_beyond)
+    }
+
+    /// Returns true if the asker certainly does not [lack](Context::lacks) the entry `dot`.
+    fn has(&self, dot: Dot) -> bool {
+        self.knows(dot) && !dot.is_in(&self.reclaimed)
+    }
+
+    /// Returns true if the asker certainly [lacks](Context::lacks) the entry `dot`.
+    fn never_had(&self, dot: Dot) -> bool {
+        !self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
     /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
@@ -463,7 +514,6 @@ fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Dot;
     use crate::conflict::Conflicts;
     use crate::declaration::{Consistency, Epochs, TableConfig};
     use crate::entry::Mark;

@@ -73,8 +73,8 @@ impl Growth {
         let entries = chunk.entries();
         let count = if is_admitted { entries } else { entries + later };
         let room = memory.room(2);
-        let sent = chunk.keys.iter().map(|key| key.size() as u64).sum::<u64>();
-        let trees = NEW_TREE * chunk.keys.len() as u64;
+        let sent = chunk.size() as u64;
+        let trees = NEW_TREE * (chunk.keys.len() + chunk.pages.len()) as u64;
         // Most syncs are far from the limit, and need not look up each key twice.
         let most = (sent / entries + MOST_OVERHEAD).saturating_mul(count);
         let surely_fits = most <= room.saturating_sub(trees);
@@ -82,6 +82,8 @@ impl Growth {
         if surely_fits && (self.entries > 0 || later == 0) {
             return true;
         }
+        // The join finds a malformed page too, and ends.
+        let Ok(chunk) = chunk.without_pages::<S>() else { return true };
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);

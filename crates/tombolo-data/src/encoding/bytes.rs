@@ -167,6 +167,13 @@ pub fn take_number(bytes: &mut &[u8]) -> u64 {
     number
 }
 
+/// Does [`take_number`] for bytes from a peer or a file. Returns `None` if the bytes end within the
+/// number, or if the number has more than ten bytes.
+#[inline]
+pub fn try_take_number(bytes: &mut &[u8]) -> Option<u64> {
+    bytes.iter().take(10).any(|byte| *byte < 0x80).then(|| take_number(bytes))
+}
+
 #[inline(never)]
 fn split_long_number(mut bytes: &[u8]) -> (u64, &[u8]) {
     let mut number = 0;

@@ -3,7 +3,7 @@
 //! A change of the expiry is one write, however many members there are, and it also covers members
 //! that arrive later. The latest of several concurrent changes wins.
 
-use super::{Bytes, PartKey, Role, at_distance, distance, take_number};
+use super::{Bytes, PartKey, Role, at_distance, distance, take_number, try_take_number};
 use tombolo_core::{Dot, Millis, Original, Store};
 
 /// Milliseconds by which a version may be ahead of its command.
@@ -89,6 +89,12 @@ impl Lifetime {
             0 => Bytes::of_numbers([lead, deadline]),
             floor => Bytes::of_numbers([lead, deadline, distance(floor, version.0)]),
         })
+    }
+
+    /// Returns true if [`Lifetime::unpack`] can read these bytes.
+    pub fn is_packed(mut packed: &[u8]) -> bool {
+        let numbers = std::iter::from_fn(|| try_take_number(&mut packed)).count();
+        packed.is_empty() && matches!(numbers, 2 | 3)
     }
 
     /// Reads the result of [`Lifetime::pack`].

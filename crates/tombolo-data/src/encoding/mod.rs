@@ -22,7 +22,7 @@ pub(crate) mod stream;
 mod sum;
 mod varint;
 
-pub use bytes::{Bytes, as_integer, at_distance, distance, take_number};
+pub use bytes::{Bytes, as_integer, at_distance, distance, take_number, try_take_number};
 pub use decimal::Decimal;
 pub use extents::Extents;
 pub use id::StreamId;

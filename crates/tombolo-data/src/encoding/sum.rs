@@ -11,7 +11,9 @@
 //! Nearly every sum is *plain*: it has met no reset and no seal, and has no decimal places. Each
 //! conversion handles a plain sum inline, and leaves all others to a function of its own.
 
-use super::{Bytes, CollectionType, Decimal, PartKey, at_distance, distance, take_number};
+use super::{
+    Bytes, CollectionType, Decimal, PartKey, at_distance, distance, take_number, try_take_number,
+};
 use std::ops::{Add, Sub};
 use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 
@@ -375,6 +377,20 @@ impl Sum {
             packed.push_number((fraction % HALF) as u64);
         }
         Some(packed)
+    }
+
+    /// Returns true if [`Sum::unpack`] can read these bytes.
+    pub fn is_packed(mut packed: &[u8]) -> bool {
+        let mut numbers = std::iter::from_fn(|| try_take_number(&mut packed));
+        let Some(head) = numbers.next() else { return false };
+        let has_totals = (0..(head >> 1 & 3).max(1)).all(|_| {
+            let whole = numbers.nth(1);
+            whole.is_some_and(|whole| whole & 1 == 0 || numbers.next().is_some())
+        });
+        let has_folds = head & 1 == 0 || numbers.next().is_some();
+        // Each fraction takes two numbers, and one byte counts the fractions.
+        let rest = numbers.count();
+        has_totals && has_folds && rest % 2 == 0 && rest / 2 <= u8::MAX.into() && packed.is_empty()
     }
 
     /// Returns the value of which [`Sum::pack`] has made `packed`.

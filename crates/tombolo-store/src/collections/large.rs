@@ -19,6 +19,7 @@
 use super::cleared::Cleared;
 use super::rows::Rows;
 use super::shelf::{Shelf, State};
+use super::transfer::PageBytes;
 use super::tree::Tree;
 use crate::page::{Address, Anchor, Kind, RowRef};
 use crate::record::Gone;
@@ -228,6 +229,34 @@ impl Large {
         } else if self.reach.is_some() && new.iter().any(|event| self.is_cleared(part, event)) {
             cleared.push(part);
         }
+    }
+
+    /// Adds a page of members, which has these `records`, as a leaf of the shown shelf. Returns
+    /// false, and changes nothing, if a shelf has members in the page's range, or if a record would
+    /// be hidden.
+    pub(super) fn adopt<'r>(
+        &mut self,
+        pages: &PageBytes<'_>,
+        records: impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)> + Clone,
+    ) -> bool {
+        let kind = Kind::Of(pages.of);
+        let page = pages.members();
+        let is_free = |shelf: &Shelf| shelf.kind != kind || shelf.rows().has_gap_for(&page);
+        if !self.shelves.iter().all(is_free)
+            || !records.clone().all(|(part, event)| self.is_plainly_shown(part, &event))
+        {
+            return false;
+        }
+        let Some(copied) = self.shelf(kind, State::Shown).adopt(pages) else {
+            self.shelves.retain(|shelf| !shelf.tree.is_empty());
+            return false;
+        };
+        self.copied += copied;
+        for (part, event) in records {
+            self.note_written(event.original().stamp.millis());
+            self.tally.add(part, &event);
+        }
+        true
     }
 
     /// Gives a record that has the `new` versions also the `kept` ones.

@@ -19,6 +19,7 @@ mod rows;
 mod shelf;
 mod small;
 mod stored;
+mod transfer;
 mod tree;
 
 pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
@@ -29,7 +30,8 @@ pub use collection::Collection;
 pub(crate) use large::Bounds;
 pub(crate) use open::{Closed, OpenCollection};
 pub use stored::Parts;
-pub(crate) use stored::{Slot, Standing, Stored, events, growth};
+pub(crate) use stored::{PageOffer, Slot, Standing, Stored, events, growth};
+pub(crate) use transfer::{IncomingPage, OutgoingPage};
 
 use crate::heap::Compaction;
 use crate::map::Map;

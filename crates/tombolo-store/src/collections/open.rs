@@ -13,10 +13,11 @@ use super::collection::Collection;
 use super::large::{Bounds, Large};
 use super::small::{self, Small};
 use super::stored::{Changed, Slot, Standing, standing};
+use super::transfer::{IncomingPage, parts_of};
 use crate::page::Address;
 use crate::record::{Gone, Record};
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::{EntryRef, Millis, PageRecords};
 use tombolo_data::Collection as _;
 use tombolo_data::encoding::PartKey;
 
@@ -214,6 +215,28 @@ impl OpenCollection {
             self.enlarge(part.key).replace(part, gone, new.as_slice(), cleared);
             self.collection.iter_mut().for_each(Collection::read_lifetime);
         }
+    }
+
+    /// Adds all `records` of `page`, without packing them again. Returns false if the collection
+    /// has members in the page's range, or the records need more than a place among the members.
+    pub(crate) fn adopt(&mut self, page: &IncomingPage<'_>, records: &PageRecords) -> bool {
+        if page.is_entire_key && self.collection.is_some() || !page.is_adoptable(records) {
+            return false;
+        }
+        self.is_settled = false;
+        if page.is_entire_key {
+            let small = small::adopt(page.key, &page.pages).ok();
+            self.collection = small.map(|record| Collection::unsettled(record, None));
+            self.is_edited |= self.collection.is_some();
+            return self.collection.is_some();
+        }
+        // The sender's collection is large, so this one becomes large even if the page is refused.
+        self.is_edited = true;
+        let large = match self.large_mut() {
+            Some(large) => large,
+            None => self.enlarge(page.key),
+        };
+        large.adopt(&page.pages, parts_of(records))
     }
 
     /// Replaces the small collection by an equal large one, and takes that out.

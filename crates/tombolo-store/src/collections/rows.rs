@@ -182,6 +182,12 @@ impl<'a> Rows<'a> {
         before + page.rank(spot)
     }
 
+    /// Returns true if no member lies in the range from the first to the last member of `page`.
+    pub(super) fn has_gap_for(self, page: &Page<'_>) -> bool {
+        let next = page.row(0).with_spot(|first| self.from(first).member());
+        next.is_none_or(|next| next.follows(&page.row(page.len() - 1)))
+    }
+
     /// Returns the place before the member with `rank`, or the end.
     #[inline]
     pub(super) fn at(self, rank: usize) -> Cursor<'a> {
@@ -262,6 +268,20 @@ impl<'a> Cursor<'a> {
             self.turn(self.rank);
         }
         self.within < self.page.len()
+    }
+
+    /// Returns the leaf that begins at the place, if one does.
+    pub(super) fn leaf(&mut self) -> Option<&'a Record> {
+        let Source::Tree(tree) = self.rows.source else { return None };
+        (self.has_member() && self.within == 0).then_some(())?;
+        tree.leaf_at(self.rank).map(|(leaf, _)| leaf)
+    }
+
+    /// Passes all members of the leaf that [`Cursor::leaf`] has returned.
+    pub(super) fn skip_leaf(&mut self) {
+        note_visits(1);
+        self.within = self.page.len();
+        self.rank += self.page.len();
     }
 
     /// Passes the member that [`Cursor::member`] has returned.

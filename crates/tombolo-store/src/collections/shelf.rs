@@ -5,13 +5,14 @@
 //! is sorted by the hashes of names, and moves `m` in the summary's index, which is sorted by
 //! score.
 //!
-//! Invariant: the summary counts exactly the members in the tree. [`Shelf::put`] is the only change
-//! of either. It takes the old member out of the summary, and then adds the new one.
+//! Invariant: the summary counts exactly the members in the tree. [`Shelf::put`] takes the old
+//! member out of the summary, and then adds the new one. [`Shelf::adopt`] adds an entire page.
 
 use super::member::{self, has_increments, index_order, score_of_order, share};
 use super::rows::Rows;
+use super::transfer::PageBytes;
 use super::tree::Tree;
-use crate::page::{Address, Anchor, Change, Kind, Old, RowRef, Spot};
+use crate::page::{Address, Anchor, Change, Kind, Old, Page, RowRef, Spot};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents};
 
@@ -118,6 +119,15 @@ impl Summary {
         rows.get(spot, |member| self.count_row(of, member, true)).flatten()
     }
 
+    /// Adds all members of `page`. Returns what [`Tree::put`] does.
+    fn add_page(&mut self, of: CollectionType, page: Page<'_>) -> usize {
+        let add = |row: RowRef<'_>| match self.count_row(of, row, true) {
+            None => 0,
+            indexed => self.reindex(&row.name(), None, indexed),
+        };
+        page.members().map(add).sum()
+    }
+
     /// Moves a member in the index. Returns what [`Tree::put`] does.
     #[inline(never)]
     fn reindex(&mut self, name: &[u8], before: Option<Indexed>, after: Option<Indexed>) -> usize {
@@ -145,12 +155,7 @@ impl Shelf {
     pub(super) fn of_page(kind: Kind, state: State, anchor: &Anchor, bytes: &[u8]) -> Shelf {
         let mut shelf = Shelf { tree: Tree::of_page(anchor, bytes), ..Shelf::new(kind, state) };
         if let Some(of) = shelf.members_of() {
-            let summary = &mut shelf.summary;
-            let add = |row: RowRef<'_>| {
-                let indexed = summary.count_row(of, row, true);
-                summary.reindex(&row.name(), None, indexed);
-            };
-            Rows::in_tree(kind, &shelf.tree).all(add).for_each(drop);
+            shelf.summary.add_page(of, Page::new(kind, anchor, bytes));
         }
         shelf
     }
@@ -178,6 +183,13 @@ impl Shelf {
     pub(super) fn has(&self, address: &Address<'_>) -> bool {
         let has = |member: RowRef<'_>| member.rows().any(|row| row.is_of(address));
         self.rows().get(address.spot, has) == Some(true)
+    }
+
+    /// Adds the page of members in `pages`. The shelf must have a [gap](Rows::has_gap_for) for the
+    /// page. Returns what [`Tree::adopt`] does.
+    pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
+        let copied = self.tree.adopt(self.kind, &pages.anchor, pages.members)?;
+        Some(copied + self.summary.add_page(pages.of, pages.members()))
     }
 
     /// Replaces the rows of the record at `address` by those of `events`, and passes the versions

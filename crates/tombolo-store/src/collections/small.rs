@@ -21,6 +21,7 @@ use super::cleared::Cleared;
 use super::large::{Large, is_member, keep};
 use super::rows::Rows;
 use super::shelf::State;
+use super::transfer::PageBytes;
 use crate::page::{self, Address, Anchor, Change, Kind, Old, Page, Placement, RowRef};
 use crate::page::{for_type, members_in};
 use crate::record::{Gone, Record};
@@ -48,7 +49,8 @@ const HEAD: usize = 2;
 /// The bit of the head which says that readers see a member, until the deadline.
 const SHOWS: u8 = 0x80;
 
-const TYPES: [CollectionType; 6] = {
+/// The types, in the order of their numbers in the head.
+pub(super) const TYPES: [CollectionType; 6] = {
     use CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
     [Counter, Hash, SortedSet, Set, List, Stream]
 };
@@ -149,6 +151,14 @@ impl<'a> Small<'a> {
     #[inline]
     pub(super) fn members(self) -> Option<Page<'a>> {
         self.members_of().map(|of| self.page(Kind::Of(of)))
+    }
+
+    /// Returns both pages, if there are members, and no record has a sibling.
+    pub(super) fn regular_pages(self) -> Option<PageBytes<'a>> {
+        let Small { anchor, lifetimes, members, .. } = self;
+        let is_regular = self.odd() == 0 && self.page(Kind::Lifetime).rows() <= 1;
+        let of = self.members_of().filter(|_| is_regular)?;
+        Some(PageBytes { anchor: *anchor, of, lifetimes, members })
     }
 
     /// The lifetime that counts.
@@ -560,6 +570,19 @@ pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, Un
         };
         Ok(Record::packed(part.key, anchor, &head, page))
     })
+}
+
+/// Returns the record of the collection `key` that consists of `pages`, in which no event is odd.
+pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, Unfit> {
+    let PageBytes { anchor, of, lifetimes, members } = *pages;
+    if members.len() > limit(Some(of)) {
+        return Err(Unfit);
+    }
+    let head = [of as u8, lifetimes.len() as u8];
+    let mut record = Record::packed(key, anchor, &head, &[lifetimes, members]);
+    // The members are judged as if the TTL record had just been added to them.
+    let edited = Edited { change: Changed::Lifetime(Lifetime::default()), showed_many: false };
+    finish(&mut record, head, &edited).map(|()| record)
 }
 
 /// Gives a changed record its `head`, with [`SHOWS`] if readers see a member.

@@ -6,18 +6,19 @@
 use super::cleared::Cleared;
 use super::large::Large;
 use super::open::OpenCollection;
-use super::rows::Rows;
+use super::rows::{Cursor, Rows};
 use super::shelf::{Shelf, State};
 use super::small::Small;
+use super::transfer::{OutgoingPage, PageBytes};
 use crate::backoff::retry;
 use crate::heap::Compaction;
-use crate::page::{Address, Change, Kind};
+use crate::page::{Address, Change, Kind, Page};
 use crate::record::{Attachment, Gone, Rare, Record};
 use parking_lot::RwLock;
 use std::any::Any;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis, Replacement};
+use tombolo_core::{EntryRef, Millis, PageChoice, Replacement};
 use tombolo_data::Part;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 
@@ -239,6 +240,9 @@ fn try_out(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     rows
 }
 
+/// A function that may take a page in place of its records.
+pub(crate) type PageOffer<'o, 'f> = &'o mut (dyn FnMut(&OutgoingPage<'_>) -> PageChoice + 'f);
+
 /// A snapshot of all events of a collection.
 #[derive(Clone)]
 pub(crate) struct Stored {
@@ -264,6 +268,25 @@ impl Stored {
         &self,
         parts: Parts,
         after: Option<PartKey<'_>>,
+        see: impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+    ) -> Option<Box<[u8]>> {
+        self.walk_leaves(parts, after, None, see)
+    }
+
+    /// Returns the pages of a small collection, unless one of its records has a sibling.
+    pub(crate) fn entire_page(record: &Record) -> Option<OutgoingPage<'_>> {
+        let pages = Slot::of(record).is_none().then(|| Small::of(record).regular_pages())??;
+        let page = OutgoingPage { key: record.key(), pages, members_of_large: None };
+        page.is_within_limits().then_some(page)
+    }
+
+    /// Does [`Stored::walk`], but first passes each leaf of a large collection to `offer`, if the
+    /// leaf has all events in its range.
+    pub(crate) fn walk_leaves(
+        &self,
+        parts: Parts,
+        after: Option<PartKey<'_>>,
+        mut offer: Option<PageOffer<'_, '_>>,
         mut see: impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
         let record = self.record.as_ref()?;
@@ -278,26 +301,73 @@ impl Stored {
         });
         let mut kinds = all.chunk_by(|one, other| one.kind == other.kind);
         kinds.find_map(|shelves| {
-            let after = after.filter(|after| after.kind == shelves[0].kind);
-            walk(record.key(), shelves, after.as_ref(), &mut see)
+            let kind = shelves[0].kind;
+            let after = after.filter(|after| after.kind == kind);
+            // The shown shelf is the first of its kind.
+            let shown = self
+                .large
+                .as_ref()
+                .and_then(|large| large.in_state(State::Shown).find(|shelf| shelf.kind == kind));
+            let offer = shown.zip(offer.as_deref_mut());
+            walk(record.key(), shelves, after.as_ref(), offer, &mut see)
         })
     }
 }
 
-/// Does [`Stored::walk`] for the `shelves` of one kind, by merging them.
-fn walk(
-    key: &[u8],
-    shelves: &[Rows<'_>],
+/// Returns the leaf that begins at the first of `cursors`, which is that of the `shown` shelf, if no
+/// other shelf has a member before the leaf's end.
+fn next_leaf<'a>(
+    key: &'a [u8],
+    shown: &Shelf,
+    cursors: &mut [Cursor<'a>],
+) -> Option<OutgoingPage<'a>> {
+    let (first, others) = cursors.split_first_mut()?;
+    let leaf = first.leaf()?;
+    let page = Page::of(shown.kind, leaf);
+    let last = page.row(page.len() - 1);
+    let is_alone = others.iter_mut().all(|it| it.member().is_none_or(|next| next.follows(&last)));
+    let of = shown.members_of()?;
+    let pages = PageBytes { anchor: *leaf.anchor(), of, lifetimes: &[], members: leaf.value() };
+    let outgoing = OutgoingPage { key, pages, members_of_large: Some(shown.tree.len()) };
+    (is_alone && outgoing.is_within_limits()).then_some(outgoing)
+}
+
+/// Does [`Stored::walk_leaves`] for the `shelves` of one kind, by merging them. `offer` comes with
+/// the first shelf, if that is the shown one.
+fn walk<'a>(
+    key: &'a [u8],
+    shelves: &[Rows<'a>],
     after: Option<&Address<'_>>,
+    mut offer: Option<(&Shelf, PageOffer<'_, '_>)>,
     see: &mut impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
 ) -> Option<Box<[u8]>> {
     let mut cursors: Vec<_> = shelves
         .iter()
         .map(|rows| after.map_or_else(|| rows.at(0), |it| rows.from(it.spot)))
         .collect();
+    for cursor in &mut cursors {
+        if cursor.member().zip(after).is_some_and(|(it, after)| *it.name() == *after.spot.name) {
+            cursor.advance();
+        }
+    }
     let mut events = Vec::new();
     let mut record = Vec::new();
     loop {
+        if let Some((shown, offer)) = &mut offer
+            && let Some(leaf) = next_leaf(key, shown, &mut cursors)
+        {
+            match offer(&leaf) {
+                PageChoice::VisitRecords => {}
+                PageChoice::Skip => {
+                    cursors[0].skip_leaf();
+                    continue;
+                }
+                PageChoice::SkipAndPause => {
+                    let page = leaf.pages.members();
+                    return Some(page.row(page.len() - 1).part(key).key().to_bytes().into());
+                }
+            }
+        }
         let firsts = cursors.iter_mut().filter_map(|cursor| {
             cursor.member().map(|it| (if shelves.len() > 1 { it.order() } else { 0 }, it.name()))
         });
@@ -310,9 +380,6 @@ fn walk(
             };
             events.extend(member.rows().filter(|row| !row.is_derived()).map(|row| row.part(key)));
             cursor.advance();
-        }
-        if after.is_some_and(|after| *after.spot.name == *name) {
-            continue;
         }
         events.sort_by(|one, other| {
             (one.role(), one.key().name).cmp(&(other.role(), other.key().name))

@@ -8,9 +8,9 @@
 //! others in place. So a reader can keep a snapshot for the cost of a pointer, while the writer
 //! continues.
 //!
-//! [`Tree::put`] makes every change. It descends to a leaf and edits the row there. If the leaf is
+//! [`Tree::put`] changes one record. It descends to a leaf and edits the row there. If the leaf is
 //! full, it is split first: the way back up adds the new child, and the change begins again. A leaf
-//! that has become small is merged with a neighbour.
+//! that has become small is merged with a neighbour. [`Tree::adopt`] adds an entire leaf.
 //!
 //! Invariant: all leaves have the same depth, none is empty, and no member spans two leaves.
 
@@ -225,6 +225,36 @@ impl Tree {
         if is_done { copied } else { copied + self.put(change, see) }
     }
 
+    /// Adds the page `bytes` as a leaf. The tree must have no member in the range of that page.
+    /// Returns what [`Tree::put`] does.
+    ///
+    /// Returns `None`, and changes nothing, if the bound between two leaves lies within the page's
+    /// range.
+    pub(super) fn adopt(&mut self, kind: Kind, anchor: &Anchor, bytes: &[u8]) -> Option<usize> {
+        let page = Page::new(kind, anchor, bytes);
+        let [first, last] = [0, page.len() - 1].map(|rank| {
+            page.row(rank).with_spot(|spot| self.leaf_for(spot, |_| ()).map(std::ptr::from_ref))
+        });
+        if first != last {
+            return None;
+        }
+        let Some(root) = &mut self.root else {
+            *self = Tree::of_page(anchor, bytes);
+            return Some(0);
+        };
+        let leaf = Some(Record::leaf(*anchor, &[bytes]));
+        let mut insertion = LeafInsertion { kind, page, leaf, bytes: 0, copied: 0 };
+        let split = page.row(0).with_spot(|spot| insertion.below(root, &spot));
+        self.bytes = self.bytes.wrapping_add(insertion.bytes);
+        self.change_root(split);
+        if insertion.leaf.is_some() {
+            let copied = self.adopt(kind, anchor, bytes).expect("the split has left the gap whole");
+            return Some(insertion.copied + copied);
+        }
+        self.len += page.len();
+        Some(insertion.copied)
+    }
+
     /// Adds a level above the root and the node `split`, or removes needless levels.
     #[cold]
     fn change_root(&mut self, split: Option<Box<Child>>) {
@@ -415,7 +445,7 @@ impl Put<'_, '_> {
     fn rebalance(&mut self, children: &mut Vec<Child>, at: usize) {
         if let Some(split) = self.split.take() {
             children[at].len -= split.len;
-            self.split = adopt(children, at + 1, *split);
+            self.split = insert_child(children, at + 1, *split);
         } else if children[at].len > 0 {
             self.merge(children, at);
         } else if let Node::Leaf(empty) = children.remove(at).node {
@@ -524,9 +554,64 @@ impl Put<'_, '_> {
     }
 }
 
+/// A new leaf on its way down a tree.
+struct LeafInsertion<'p> {
+    kind: Kind,
+    page: Page<'p>,
+    /// The record of `page`. It is left here if the insertion has only split an old leaf around the
+    /// page's range, and must begin again.
+    leaf: Option<Record>,
+    /// The change of the tree's bytes, wrapping.
+    bytes: usize,
+    /// See [`Put::copied`].
+    copied: usize,
+}
+
+impl LeafInsertion<'_> {
+    /// Adds the leaf, whose first member has this `spot`, below or beside `node`. Returns the new
+    /// node that follows `node`.
+    fn below(&mut self, node: &mut Node, spot: &Spot<'_>) -> Option<Box<Child>> {
+        let children = match node {
+            Node::Leaf(old) => return Some(Box::new(self.beside(old, spot))),
+            Node::Inner(children) => children.make_mut(),
+        };
+        let at = child_of(children, spot);
+        let split = self.below(&mut children[at].node, spot);
+        children[at].len += if self.leaf.is_none() { self.page.len() } else { 0 };
+        let split = split?;
+        children[at].len -= split.len;
+        insert_child(children, at + 1, *split)
+    }
+
+    /// Makes two leaves of `old` and the new leaf, or of the two halves of `old`. Leaves the first in
+    /// the place of `old`, and returns the second.
+    fn beside(&mut self, old: &mut Record, spot: &Spot<'_>) -> Child {
+        let page = Page::of(self.kind, old);
+        let rank = page.rank(*spot);
+        // The new leaf gets the rest of the gap, because the next page probably follows it.
+        let low = match rank == page.len() {
+            true => Bound::above(&page.row(rank - 1), spot.order),
+            false => Bound::at(&page.row(rank), self.page.row(self.page.len() - 1).order()),
+        };
+        if rank > 0 && rank < page.len() {
+            let [left, right] = [0..rank, rank..page.len()].map(|it| Builder::part_of(&page, it));
+            self.copied = if old.is_shared() { size(old) } else { 0 };
+            self.bytes = (size(&left) + size(&right)).wrapping_sub(size(old));
+            *old = left;
+            return Child::new(low, Node::Leaf(right));
+        }
+        let mut new = self.leaf.take().expect("one leaf is reached");
+        self.bytes = size(&new);
+        if rank == 0 {
+            mem::swap(old, &mut new);
+        }
+        Child::new(low, Node::Leaf(new))
+    }
+}
+
 /// Inserts a `new` child at `at`. Splits the node if it has too many then, and returns the second
 /// half.
-fn adopt(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<Child>> {
+fn insert_child(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<Child>> {
     let is_last = at == children.len();
     // Most trees have few leaves, and a `Vec` would double its room.
     children.reserve_exact(1);

@@ -24,10 +24,12 @@
 //!
 //! [`search`] finds a member, and [`row`] reads it. A write [`pack`]s one row, and [`mod@edit`]
 //! moves the bytes behind it. No other row is decoded. [`build`] makes pages from other pages.
+//! [`check`] validates the pages of peers and files.
 //!
 //! Invariant: a page with several members is shorter than 64 KiB. One without members has no bytes.
 
 mod build;
+mod check;
 mod edit;
 mod pack;
 mod row;
@@ -261,6 +263,11 @@ impl<'a> Page<'a> {
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.len
+    }
+
+    /// Number of rows. Takes time in proportion to the number of members.
+    pub(crate) fn rows(&self) -> usize {
+        (0..self.len).map(|rank| row::rows_in(self.cell(rank)).count()).sum()
     }
 
     /// Returns the offset of the cell with this rank. Behind the last rank, the end of the cells.

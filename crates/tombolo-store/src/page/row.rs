@@ -316,6 +316,16 @@ impl<'a> RowRef<'a> {
         }
     }
 
+    /// Calls `look` with the sort key of the member.
+    pub(crate) fn with_spot<R>(&self, look: impl FnOnce(Spot<'_>) -> R) -> R {
+        look(Spot { order: self.order(), name: &self.name() })
+    }
+
+    /// Returns true if the member sorts after that of `other`.
+    pub(crate) fn follows(&self, other: &RowRef<'_>) -> bool {
+        self.with_spot(|mine| other.with_spot(|theirs| mine > theirs))
+    }
+
     /// Calls `look` with the address of the row's record.
     pub(super) fn with_address<R>(&self, look: impl FnOnce(&Address<'_>) -> R) -> R {
         look(&Address {

@@ -22,10 +22,10 @@
 
 use super::ConcurrentStore;
 use super::open_keys::OpenKey;
-use crate::collections;
+use crate::collections::{self, IncomingPage};
 use crate::record::{Gone, Record, Takes};
 use std::mem;
-use tombolo_core::{BatchKind, EntryRef, KeyCursor, Millis, RecordKey};
+use tombolo_core::{BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey};
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{Collection, KeyView, OpenKeys};
 
@@ -102,6 +102,21 @@ impl KeyCursor for StoreCursor<'_> {
             Some(part) => store.edit_part(number, (part, record.encoded), takes, new),
             None => store.edit_string(number, key, &mut |old| takes(&old), new),
         }
+    }
+
+    fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        let StoreCursor { store, key, number } = self;
+        debug_assert_eq!(*page.key, **key, "the page belongs to the open key");
+        debug_assert_ne!(store.batch, Some(BatchKind::Direct), "an adoption cannot be undone");
+        // The ordered index of a table lists each record.
+        if store.records.index.is_some() {
+            return false;
+        }
+        let number = *number.get_or_insert_with(|| store.open_number(key));
+        let OpenKey { string, collection, .. } = &mut store.open.keys[number];
+        // The sender of an entire key lacks the string, which may have to go in the same step.
+        !(page.is_entire_key && string.is_some())
+            && collection.adopt(&IncomingPage::already_checked(page), records)
     }
 }
 

@@ -14,7 +14,7 @@ mod totals;
 mod walking;
 
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, Slot};
+use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, IncomingPage, Slot};
 use crate::index::Index;
 use crate::map::{Map, Writer};
 use crate::reader::Reader;
@@ -30,7 +30,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original};
+use tombolo_core::{ChunkPage, MalformedPage, Message, PageChoice, PageRecords};
 use tombolo_core::{KeyCursor, RecordKey, Replacement, Store, VersionVector, VisibleOwners};
+use tombolo_core::{StoredPage, SyncBody};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Subject};
 
@@ -126,6 +128,16 @@ impl ConcurrentStore {
     pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
         assert!(self.batch.is_none(), "a capture holds whole batches");
         self.captures.begin(&self.records, grain, room)
+    }
+
+    /// Validates the structure of the pages in a message from a peer or a file.
+    ///
+    /// # Errors
+    ///
+    /// If the message has a page that cannot be read.
+    pub fn check_pages(message: &Message) -> Result<(), MalformedPage> {
+        let Message::Sync { body: SyncBody::Chunk(chunk), .. } = message else { return Ok(()) };
+        chunk.pages.iter().try_for_each(|page| IncomingPage::checked(page).map(drop))
     }
 
     /// Frees the memory of all records that were removed or overwritten.
@@ -336,6 +348,19 @@ impl Store for ConcurrentStore {
     }
 
     fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
-        self.walk_step(from, see)
+        self.walk_step(from, None, see)
+    }
+
+    fn walk_pages(
+        &self,
+        from: &Cursor,
+        offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<Cursor> {
+        self.walk_step(from, Some(&mut |page| offer(page)), see)
+    }
+
+    fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
+        IncomingPage::checked(page)?.unpack(records)
     }
 }

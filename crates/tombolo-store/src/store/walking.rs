@@ -1,14 +1,19 @@
 //! The writer's walk over all records, which includes the edits of an open batch.
 
 use super::ConcurrentStore;
-use crate::collections::{Parts, Stored};
+use crate::collections::{OutgoingPage, PageOffer, Parts, Stored};
 use crate::record::Record;
 use crate::walk;
+use std::cell::Cell;
 use std::ops::ControlFlow;
-use tombolo_core::{Cursor, EntryRef};
+use tombolo_core::{Cursor, EntryRef, PageChoice};
+use tombolo_data::encoding::PartKey;
 
 /// Minimum number of records that a step of a walk examines, even if it must cross small shards.
 const ENOUGH: usize = 256;
+
+/// Number of members in a page that count as one examined record, because only their dots are read.
+const MEMBERS_PER_RECORD: usize = 8;
 
 type See<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
 
@@ -18,12 +23,19 @@ fn walk_string(string: Option<&Record>, see: &mut See<'_>) {
 }
 
 impl ConcurrentStore {
-    /// Does [`Store::walk`](tombolo_core::Store::walk).
-    pub(super) fn walk_step(&self, from: &Cursor, see: &mut See<'_>) -> Option<Cursor> {
-        let mut looked_at = 0;
+    /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
+    pub(super) fn walk_step(
+        &self,
+        from: &Cursor,
+        offer: Option<PageOffer<'_, '_>>,
+        see: &mut See<'_>,
+    ) -> Option<Cursor> {
+        // In a batch, a step must not end within a collection.
+        let mut offer = offer.filter(|_| self.batch.is_none());
+        let looked_at = Cell::new(0);
         let mut next = Some(from.clone());
-        while let Some(at) = next.take_if(|_| looked_at < ENOUGH) {
-            next = self.walk_entries(&at, &mut looked_at, see);
+        while let Some(at) = next.take_if(|_| looked_at.get() < ENOUGH) {
+            next = self.walk_entries(&at, &looked_at, offer.as_deref_mut(), see);
         }
         // No walk spans a commit, so an open key may be visited at any point of its step.
         for open in &self.open.keys {
@@ -44,7 +56,8 @@ impl ConcurrentStore {
     fn walk_entries(
         &self,
         from: &Cursor,
-        looked_at: &mut usize,
+        looked_at: &Cell<usize>,
+        mut offer: Option<PageOffer<'_, '_>>,
         see: &mut See<'_>,
     ) -> Option<Cursor> {
         let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
@@ -52,7 +65,7 @@ impl ConcurrentStore {
         let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
         // Without collections the step is short enough as a whole, and so needs no sorting.
         if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
-            *looked_at += entries.len();
+            looked_at.update(|count| count + entries.len());
             let closed = entries.iter().filter(|entry| is_closed(entry));
             closed.for_each(|entry| walk_string(entry.string(), see));
             return step.next.and_then(walk::next_place).map(Cursor::at);
@@ -61,17 +74,53 @@ impl ConcurrentStore {
             if !is_closed(entry) {
                 return ControlFlow::Continue(());
             }
-            if after.is_none() && entry.string().is_some() {
-                *looked_at += 1;
-                walk_string(entry.string(), see);
+            let last = self.walk_entry(entry, after, looked_at, offer.as_deref_mut(), see);
+            if looked_at.get() < ENOUGH {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(last)
             }
-            let last = Stored::of(entry.collection()).walk(Parts::All, after, |key, events| {
-                events.iter().for_each(|event| see(key, event.entry()));
-                *looked_at += 1;
-                let stops = *looked_at >= ENOUGH && self.batch.is_none();
-                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
-            if *looked_at < ENOUGH { ControlFlow::Continue(()) } else { ControlFlow::Break(last) }
+        })
+    }
+
+    /// Visits the records of one key that follow the record `after`. Returns the last record that
+    /// was visited, if the step has ended within the key.
+    fn walk_entry(
+        &self,
+        entry: &Record,
+        after: Option<PartKey<'_>>,
+        looked_at: &Cell<usize>,
+        offer: Option<PageOffer<'_, '_>>,
+        see: &mut See<'_>,
+    ) -> Option<Box<[u8]>> {
+        let is_enough_after = |records: usize| {
+            looked_at.update(|count| count + records);
+            looked_at.get() >= ENOUGH
+        };
+        let mut offer = offer.map(|offer| {
+            move |page: &OutgoingPage<'_>| {
+                let records = match offer(page) {
+                    PageChoice::VisitRecords => return PageChoice::VisitRecords,
+                    PageChoice::Skip => 1 + page.len() / MEMBERS_PER_RECORD,
+                    PageChoice::SkipAndPause => ENOUGH,
+                };
+                if is_enough_after(records) { PageChoice::SkipAndPause } else { PageChoice::Skip }
+            }
+        });
+        if after.is_none() && entry.string().is_some() {
+            is_enough_after(1);
+            walk_string(entry.string(), see);
+        } else if let Some(offer) = offer.as_mut().filter(|_| after.is_none())
+            && let Some(page) = entry.collection().and_then(Stored::entire_page)
+            && offer(&page) != PageChoice::VisitRecords
+        {
+            return None;
+        }
+        let offer = offer.as_mut().map(|offer| offer as PageOffer<'_, '_>);
+        Stored::of(entry.collection()).walk_leaves(Parts::All, after, offer, |key, events| {
+            events.iter().for_each(|event| see(key, event.entry()));
+            let stops = is_enough_after(1) && self.batch.is_none();
+            if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     }
 }

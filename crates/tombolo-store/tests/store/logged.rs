@@ -103,7 +103,7 @@ impl Node {
         let mut installed = table.begin_install();
         for body in Recording::begin(&mut from.database.table, usize::MAX) {
             let SyncBody::Chunk(chunk) = body.unwrap() else { continue };
-            for found in &chunk.keys {
+            for found in &chunk.without_pages::<tombolo_store::ConcurrentStore>().unwrap().keys {
                 table.install(&mut installed, &found.key, found.entries[0].as_ref());
             }
         }

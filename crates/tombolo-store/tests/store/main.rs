@@ -12,6 +12,7 @@ mod eviction;
 mod fields;
 mod logged;
 mod ordered;
+mod pages;
 mod reader;
 mod views;
 mod writes;

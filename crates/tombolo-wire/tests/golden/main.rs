@@ -294,6 +294,7 @@ fn sync_chunk() {
             ahead: [(OTHER, 9)].into_iter().collect(),
             reclaimed: Dots::new(),
             keys: vec![key],
+            pages: Vec::new(),
             requests: vec![remembered()],
         })),
         "9f000000 05 a100000000000000 02 03 00 \

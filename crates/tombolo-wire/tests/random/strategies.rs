@@ -254,12 +254,22 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     let key = (bytes(), vec(dot(), 0..4), vec(entry(), 0..4));
     let key =
         key.prop_map(|(key, others, entries)| ChunkKey { key: Box::from(key), others, entries });
-    let parts = (vector(), vector(), dots(), vec(key, 1..6), vec(remembered(), 0..3));
-    parts.prop_map(|(seen_since, ahead, reclaimed, keys, requests)| Chunk {
+    let page = (bytes(), any::<u16>(), any::<bool>(), bytes()).prop_map(
+        |(key, records, is_entire_key, bytes)| tombolo_core::ChunkPage {
+            key: key.into(),
+            records,
+            is_entire_key,
+            bytes: bytes.into(),
+        },
+    );
+    let lists = (vec(key, 1..6), vec(page, 0..3), vec(remembered(), 0..3));
+    let parts = (vector(), vector(), dots(), lists);
+    parts.prop_map(|(seen_since, ahead, reclaimed, (keys, pages, requests))| Chunk {
         seen_since,
         ahead,
         reclaimed,
         keys,
+        pages,
         requests,
     })
 }

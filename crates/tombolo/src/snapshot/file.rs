@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use tombolo_core::{Epochs, Member, Message, SyncBody, TableConfig, TableId};
 use tombolo_platform::disk::{NewFile, disk};
+use tombolo_store::ConcurrentStore;
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// File name ending of snapshots.
@@ -137,6 +138,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
     let mut members = Vec::new();
     let mut stage = Stage::Table;
     let header = walk(path, clusters, &mut |message| {
+        ConcurrentStore::check_pages(&message).map_err(content)?;
         stage = match (stage, message) {
             (Stage::Table, Message::Declare { name, declaration, epochs }) => {
                 // A copy of a snapshot under another name would fill the table a second time.

@@ -10,10 +10,10 @@ use super::state::{Reign, Strict, encode};
 use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
-use tombolo_core::{Message, Reply, SyncBody, TableId};
+use tombolo_core::{ChunkKey, Message, Reply, SyncBody, TableId};
 use tombolo_data::Position;
 use tombolo_raft::Capture;
-use tombolo_store::Recording;
+use tombolo_store::{ConcurrentStore, Recording};
 
 /// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
 type SavedCatalog<'a> = (Facts, Vec<&'a [u8]>);
@@ -115,14 +115,16 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
         };
         match body {
             SyncBody::Done(_) => break,
-            SyncBody::Chunk(chunk) => table.peek(|machine| {
-                for found in &chunk.keys {
-                    found
-                        .entries
-                        .iter()
-                        .for_each(|it| machine.install(&mut installed, &found.key, it.as_ref()));
-                }
-            }),
+            SyncBody::Chunk(chunk) => {
+                let chunk = chunk.without_pages::<ConcurrentStore>().or(Err(malformed()))?;
+                table.peek(|machine| {
+                    for ChunkKey { key, entries, .. } in &chunk.keys {
+                        entries
+                            .iter()
+                            .for_each(|it| machine.install(&mut installed, key, it.as_ref()));
+                    }
+                });
+            }
             _ => {}
         }
     }

@@ -7,9 +7,9 @@
 //! Most tests run on a simulated machine. There the node cannot run between two polls of the test,
 //! so the calls are certain to meet in one flush or request. Races need real threads.
 
-use crate::common::{PATIENCE, cluster, declare, start, transact, until, whole};
+use crate::common::{PATIENCE, cluster, declare, start, until, whole};
 use std::pin::Pin;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::task::coop;

@@ -10,7 +10,7 @@
 
 use super::Replication;
 use crate::id::{Incarnation, TableId};
-use crate::message::{Chunk, ChunkKey};
+use crate::message::Chunk;
 use crate::node::catching_up;
 use crate::node::context::Context;
 use crate::node::event::Effect;
@@ -97,7 +97,7 @@ impl Replication {
         {
             // Twice as much as has come, so that the memory falls again. The last eighth is left
             // for the gaps that eviction tears into the heap.
-            let bytes = 2 * chunk.keys.iter().map(ChunkKey::size).sum::<usize>();
+            let bytes = 2 * chunk.size();
             cx.effects.push(Effect::Evict { table, bytes });
         }
     }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 use tombolo_core::{Arrival, AtomicMessage, Event, Message, OpRef, SyncBody};
+use tombolo_store::ConcurrentStore;
 use tombolo_wire::{Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
 
 /// Number of frames for which the list of one read has room from the start.
@@ -273,6 +274,8 @@ fn on_frame(
         }
         Frame::Message(message) => {
             let is_piece = is_piece(&message);
+            ConcurrentStore::check_pages(&message)
+                .map_err(|_| LaneError::Unreadable("a page of a collection".to_owned()))?;
             touch(engine, &message);
             engine.handle(Event::Received { from: link.incarnation, message });
             if is_piece {

@@ -1,0 +1,180 @@
+//! Pages on their way between nodes, or through a snapshot.
+//!
+//! `tombolo_core::ChunkPage` explains why pages are sent as they lie in memory. A walk offers an
+//! [`OutgoingPage`]: a small collection with its TTL record, or one leaf of a large collection. The
+//! receiver reads the bytes as an [`IncomingPage`], which validates them.
+//!
+//! | part | bytes | content |
+//! |---|---|---|
+//! | anchor | 24 | origin, sequence number and HLC timestamp, little-endian |
+//! | type | 1 | the type of the members, as in the head of a small collection |
+//! | length | 1 | the length of the next part; 0 for a leaf |
+//! | TTL record | | the page of the TTL record |
+//! | members | | the page of the members |
+
+use super::large::is_member;
+use super::small::TYPES;
+use crate::page::{Anchor, Kind, Page};
+use tombolo_core::{ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords};
+use tombolo_core::{Stamp, StoredPage};
+use tombolo_data::encoding::{CollectionType, PartKey};
+
+// Unpacking repeats the key for each record. These limits bound the memory that this takes. A page
+// beyond them is sent as single records.
+const MAX_KEY_BYTES: usize = 1_024;
+const MAX_PAGE_BYTES: usize = 16 << 10;
+
+/// The page of a collection that is offered to a sync or a snapshot.
+#[derive(Clone, Copy)]
+pub(crate) struct OutgoingPage<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) pages: PageBytes<'a>,
+    /// The number of members of a large collection. `None` if `pages` are a small collection.
+    pub(super) members_of_large: Option<usize>,
+}
+
+/// A page of members, and the page of the TTL record if that has the same anchor.
+#[derive(Clone, Copy)]
+pub(super) struct PageBytes<'a> {
+    pub(super) anchor: Anchor,
+    pub(super) of: CollectionType,
+    pub(super) lifetimes: &'a [u8],
+    pub(super) members: &'a [u8],
+}
+
+impl PageBytes<'_> {
+    pub(super) fn lifetimes(&self) -> Page<'_> {
+        Page::new(Kind::Lifetime, &self.anchor, self.lifetimes)
+    }
+
+    pub(super) fn members(&self) -> Page<'_> {
+        Page::new(Kind::Of(self.of), &self.anchor, self.members)
+    }
+}
+
+impl OutgoingPage<'_> {
+    /// Returns true if a receiver accepts a page of this size.
+    pub(super) fn is_within_limits(&self) -> bool {
+        self.key.len() <= MAX_KEY_BYTES && self.pages.members.len() <= MAX_PAGE_BYTES
+    }
+
+    /// Number of members in the page.
+    pub(crate) fn len(&self) -> usize {
+        self.pages.members().len()
+    }
+}
+
+impl StoredPage for OutgoingPage<'_> {
+    fn key(&self) -> &[u8] {
+        self.key
+    }
+
+    fn is_entire_key(&self) -> bool {
+        self.members_of_large.is_none()
+    }
+
+    fn elements_of_key(&self) -> usize {
+        self.members_of_large.unwrap_or_else(|| self.len())
+    }
+
+    fn ttl_record(&self) -> Box<[u8]> {
+        PartKey::lifetime(self.key).to_bytes().into()
+    }
+
+    fn all_dots(&self, holds: &mut dyn FnMut(Dot) -> bool) -> bool {
+        [self.pages.lifetimes(), self.pages.members()]
+            .iter()
+            .all(|page| page.all().all(|row| holds(row.version().0.dot)))
+    }
+
+    fn to_chunk_page(&self) -> ChunkPage {
+        let PageBytes { anchor, of, lifetimes, members } = self.pages;
+        let numbers = [anchor.origin.0, anchor.seq, anchor.stamp.0].map(u64::to_le_bytes);
+        let head = [of as u8, u8::try_from(lifetimes.len()).expect("the head has this length")];
+        let records = self.pages.lifetimes().rows() + self.pages.members().rows();
+        ChunkPage {
+            key: self.key.into(),
+            records: u16::try_from(records).expect("the page is within the limits"),
+            is_entire_key: self.is_entire_key(),
+            bytes: [numbers.as_flattened(), &head, lifetimes, members].concat().into(),
+        }
+    }
+}
+
+/// A page from a peer or a file, whose rows can be read.
+pub(crate) struct IncomingPage<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) pages: PageBytes<'a>,
+    pub(super) is_entire_key: bool,
+}
+
+/// Splits the bytes of `page` into their parts, without validating the parts.
+fn split(page: &ChunkPage) -> Option<PageBytes<'_>> {
+    let (numbers, rest) = page.bytes.split_at_checked(24)?;
+    let [origin, seq, stamp] =
+        <[_; 3]>::try_from(numbers.as_chunks().0).ok()?.map(u64::from_le_bytes);
+    let anchor = Anchor { origin: Incarnation(origin), seq, stamp: Stamp(stamp) };
+    let ([of, length], rest) = rest.split_first_chunk()?;
+    let (lifetimes, members) = rest.split_at_checked(usize::from(*length))?;
+    Some(PageBytes { anchor, of: *TYPES.get(usize::from(*of))?, lifetimes, members })
+}
+
+impl<'a> IncomingPage<'a> {
+    /// Validates the structure of `page`.
+    pub(crate) fn checked(page: &'a ChunkPage) -> Result<IncomingPage<'a>, MalformedPage> {
+        let PageBytes { anchor, of, lifetimes, members } = split(page).ok_or(MalformedPage)?;
+        let rows_in = |kind, bytes| Page::check(kind, &anchor, bytes).ok_or(MalformedPage);
+        let is_valid = page.key.len() <= MAX_KEY_BYTES
+            && (1..=MAX_PAGE_BYTES).contains(&members.len())
+            && (page.is_entire_key || lifetimes.is_empty())
+            && rows_in(Kind::Lifetime, lifetimes)? + rows_in(Kind::Of(of), members)?
+                == usize::from(page.records);
+        if is_valid { Ok(IncomingPage::already_checked(page)) } else { Err(MalformedPage) }
+    }
+
+    /// Returns the view of a `page` that has passed [`IncomingPage::checked`].
+    pub(crate) fn already_checked(page: &'a ChunkPage) -> IncomingPage<'a> {
+        let pages = split(page).expect("the page was checked");
+        IncomingPage { key: &page.key, pages, is_entire_key: page.is_entire_key }
+    }
+
+    /// Replaces the content of `records` by the records of the page. Fails for a dot that no frame
+    /// could carry either.
+    pub(crate) fn unpack(&self, records: &mut PageRecords) -> Result<(), MalformedPage> {
+        records.clear();
+        // The encoded keys of all records with the same role begin with the same bytes.
+        let mut prefix = Vec::new();
+        let mut prefix_role = None;
+        for row in self.pages.lifetimes().all().chain(self.pages.members().all()) {
+            let part = row.part(self.key);
+            if prefix_role.replace(part.role()) != Some(part.role()) {
+                PartKey { name: &[], ..part.key() }.encode(&mut prefix);
+            }
+            let entry = part.entry();
+            if entry.dot.seq > Dot::MAX_SEQ {
+                return Err(MalformedPage);
+            }
+            records.push([&prefix, part.key().name], &entry);
+        }
+        Ok(())
+    }
+
+    /// Returns true if the page, which has these `records`, may become part of a collection: it can
+    /// be edited, it has one TTL record at most, and all its other records are members.
+    pub(super) fn is_adoptable(&self, records: &PageRecords) -> bool {
+        let lifetimes = self.pages.lifetimes();
+        let mut parts = parts_of(records);
+        lifetimes.rows() <= 1
+            && lifetimes.is_editable(&mut parts)
+            && self.pages.members().is_editable(&mut parts)
+            && parts_of(records).all(|(part, entry)| is_member(part.role, entry.value))
+    }
+}
+
+/// Returns the unpacked `records` of a page, with their keys split into parts.
+#[inline]
+pub(super) fn parts_of(
+    records: &PageRecords,
+) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + Clone {
+    records.iter().map(|(key, entry)| (PartKey::parse(key).expect("a page has parts"), entry))
+}

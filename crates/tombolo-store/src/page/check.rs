@@ -1,0 +1,164 @@
+//! Validation of pages that come from a peer or from a file.
+//!
+//! The readers and the editors of pages trust their bytes. A length that points beyond its row
+//! would make them panic, and a member in the wrong place could never be found again. So a foreign
+//! page passes two checks:
+//!
+//! - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
+//! - [`Page::is_editable`] verifies that this node could have built the page itself: the members are
+//!   sorted, the tags and the header agree with them, and packing each row gives the same bytes.
+//!
+//! A page that passes only the first check is still usable: its records are merged one by one.
+//!
+//! Invariant: [`check_row`] takes the same parts from a row as `RowRef::new` and its readers do.
+
+use super::pack::{Address, Change, PackedRow};
+use super::row::{AUTHOR, DERIVED, EPOCH, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG};
+use super::row::{ORIGIN, ORIGINAL, OWNER, SEVERAL, TOMBSTONE, VERBATIM, WRITER, rows_in};
+use super::{Anchor, Bases, HAS_PROCESSES, HEADER, Kind, MEMBERS, Page, header_of};
+use std::slice;
+use tombolo_core::EntryRef;
+use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
+use tombolo_data::encoding::{Lifetime, PartKey, Sum, try_take_number};
+
+impl<'a> Page<'a> {
+    /// Returns the number of rows in `bytes`, or `None` if the bytes are no page of records. Empty
+    /// bytes are a page without rows.
+    pub(crate) fn check(kind: Kind, anchor: &'a Anchor, bytes: &'a [u8]) -> Option<usize> {
+        if bytes.is_empty() {
+            return Some(0);
+        }
+        let header = header_of(bytes);
+        let members = usize::from(header & MEMBERS);
+        let processes = match header & HAS_PROCESSES {
+            0 => 0,
+            _ => HEADER + 8 * usize::from(header_of(&bytes[HEADER..])),
+        };
+        let directory = 2 * members.checked_sub(1)? + if kind.is_hashed() { members } else { 0 };
+        if bytes.len() < HEADER + processes + kind.base_length() + directory {
+            return None;
+        }
+        let page = Page::new(kind, anchor, bytes);
+        let mut rows = 0;
+        for rank in 0..members {
+            let cell = page.cells.get(page.start_of(rank)..page.end_of(rank))?;
+            rows += check_cell(page.bases, cell)?;
+        }
+        Some(rows)
+    }
+
+    /// Returns true if the page may be edited. `records` must yield the record of each row of this
+    /// [checked](Page::check) page. The page must also have one row for each record.
+    pub(crate) fn is_editable<'r>(
+        &self,
+        records: &mut impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)>,
+    ) -> bool {
+        let mut previous = None;
+        let mut tails = Vec::new();
+        (0..self.len).all(|rank| {
+            let cell = self.cell(rank);
+            let is_shared = cell[0] == SEVERAL;
+            let mut spot = None;
+            tails.clear();
+            let has_valid_rows = rows_in(cell).all(|row| {
+                let Some((part, version)) = records.next() else { return false };
+                let address = Address::of(part);
+                tails.extend(is_shared.then_some((address.is_increments, address.tail)));
+                *spot.get_or_insert(address.spot) == address.spot
+                    && self.packs_to(&address, &version, row)
+            });
+            tails.sort_unstable();
+            has_valid_rows
+                && (!is_shared || tails.len() > 1 && tails.is_sorted_by(|one, next| one < next))
+                && self.tags.get(rank).is_none_or(|tag| Some(*tag) == spot.map(|it| it.tag()))
+                && std::mem::replace(&mut previous, spot) < spot
+        })
+    }
+
+    /// Returns true if `version` has the bytes `row` in this page, and the header has its flags.
+    #[inline]
+    fn packs_to(&self, address: &Address<'_>, version: &EntryRef<'_>, row: &[u8]) -> bool {
+        let change = Change::new(address, slice::from_ref(version));
+        let mut packed = PackedRow::new();
+        address.kind == self.bases.kind
+            && change.header_flags() & !self.header == 0
+            && packed.pack(self.bases, &change, version)
+            && packed.pieces().iter().try_fold(row, |rest, piece| rest.strip_prefix(*piece))
+                == Some(&[])
+    }
+}
+
+/// Returns the number of rows in `cell`, if all are well-formed.
+#[inline]
+fn check_cell(bases: Bases<'_>, cell: &[u8]) -> Option<usize> {
+    let [SEVERAL, rows @ ..] = cell else { return check_row(bases, cell).map(|()| 1) };
+    let mut rest = rows;
+    let mut count = 0;
+    while count == 0 || !rest.is_empty() {
+        let length = usize::try_from(try_take_number(&mut rest)?).ok()?;
+        check_row(bases, rest.split_off(..length)?)?;
+        count += 1;
+    }
+    Some(count)
+}
+
+/// Returns `None` if the row is malformed, or is no version of a record.
+#[inline]
+fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
+    let (&first, mut rest) = row.split_first()?;
+    let flags = if first & HAS_FLAGS == 0 { 0 } else { try_take_number(&mut rest)? };
+    let flags = u32::try_from(flags).ok().filter(|flags| *flags < 2 * INCREMENTS)?;
+    let has = |flag| flags & flag != 0;
+    let length = match first & SEVERAL {
+        LONG => usize::try_from(try_take_number(&mut rest)?).ok()?,
+        SEVERAL => return None,
+        short => short.into(),
+    };
+    let has_numbers = first & HAS_NUMBERS != 0;
+    let (name_length, numbers) = match bases.kind {
+        Kind::Lifetime if length > 0 || has_numbers => return None,
+        _ if !has_numbers => (length, 0),
+        Kind::Of(Counter | List | Stream) => (0, 1),
+        Kind::Of(Set) => ((1..=8).contains(&length).then_some(length)?, 0),
+        _ => (length, 2),
+    };
+    rest.split_off(..name_length)?;
+    skip_numbers(&mut rest, numbers)?;
+    let may_have_increments = matches!(bases.kind, Kind::Of(Hash | SortedSet));
+    if has(DERIVED) || has(AUTHOR) && !has(ORIGINAL) || has(INCREMENTS) && !may_have_increments {
+        return None;
+    }
+    if flags != 0 {
+        check_marks(bases, flags, &mut rest)?;
+    }
+    // The first number of a version says if two more follow. A reader looks only at its first byte.
+    let is_short = rest.first()? & 1 == 1;
+    skip_numbers(&mut rest, if is_short { 1 } else { 3 })?;
+    let is_increments = has(INCREMENTS) || may_have_increments && has_numbers;
+    match bases.kind {
+        _ if has(VERBATIM | TOMBSTONE) => true,
+        Kind::Lifetime => Lifetime::is_packed(rest),
+        kind => kind != Kind::Of(Counter) && !is_increments || Sum::is_packed(rest),
+    }
+    .then_some(())
+}
+
+#[inline(never)]
+fn check_marks(bases: Bases<'_>, flags: u32, rest: &mut &[u8]) -> Option<()> {
+    for mark in [WRITER, ORIGIN, OWNER, EXPIRY, ORIGINAL, ORIGINAL, AUTHOR, EPOCH] {
+        if flags & mark == 0 {
+            continue;
+        }
+        let number = try_take_number(rest)?;
+        let is_process = mark & (WRITER | ORIGIN | OWNER | AUTHOR) != 0;
+        if is_process && number >= bases.processes().len() as u64 {
+            return None;
+        }
+    }
+    Some(())
+}
+
+#[inline]
+fn skip_numbers(rest: &mut &[u8], count: usize) -> Option<()> {
+    (0..count).try_for_each(|_| try_take_number(rest).map(drop))
+}
