@@ -19,7 +19,7 @@ use crate::message::{OpRef, SyncEnd};
 use crate::page::{ChunkPage, PageRecords};
 use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, NeedsStaging, Reclaimer, Replica, Sweep, Written};
-use crate::store::{Cursor, Store};
+use crate::store::{BatchKind, Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -290,6 +290,16 @@ impl<S: Store> Content<S> {
             renewals.on_event(op.key, &op.entry, replica);
             wrote(op);
         });
+    }
+
+    /// Calls `change`, which changes a few `records`, so that readers see all of that at once.
+    pub(crate) fn in_one_step(&mut self, records: usize, change: impl FnOnce(&mut Self)) {
+        if records <= 1 || self.replica.is_in_batch() {
+            return change(self);
+        }
+        self.replica.begin(BatchKind::Short);
+        change(self);
+        self.replica.commit();
     }
 
     /// Remembers that the write `dot` executed the request `id`, with the result `told`.

@@ -96,10 +96,10 @@ pub use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 pub use progress::Progress;
 pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
-pub use store::{BTreeStore, BatchKind, Cursor, Replacement, Store};
+pub use store::{BTreeStore, BatchKind, Cursor, Replacement, SeeEntry, Store};
 pub use sync::{
-    Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
-    SyncReport,
+    Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MAX_SMALL_KEY_ENTRIES, MemoryUse, Need,
+    Preview, SyncProgress, SyncReport,
 };
 pub use table::{Arrival, Installed, Limits, Replayed, Savepoint, Table};
 pub use table_name::{FIRST_LOGGED, full_name, is_full_name, is_table_name, split_name};

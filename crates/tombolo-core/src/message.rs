@@ -243,10 +243,15 @@ impl SyncEnd {
 
     /// Returns true if `dot` is known to be dead at the responder, which has `seen`.
     pub(crate) fn is_dead(&self, dot: Dot, seen: &VersionVector) -> bool {
+        self.is_gone(dot, seen) && !dot.is_in(&self.reclaimed)
+    }
+
+    /// Returns true if `dot` is known to have been dead or reclaimed at the capture of the
+    /// responder, which has `seen`.
+    pub(crate) fn is_gone(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
-        let is_gone = seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
-            || dot.is_in(&self.removed_ahead);
-        is_gone && !dot.is_in(&self.reclaimed)
+        seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
+            || dot.is_in(&self.removed_ahead)
     }
 }
 
@@ -410,6 +415,9 @@ pub struct ChunkKey {
     pub others: Vec<Dot>,
     /// The entries that the asker lacks.
     pub entries: Vec<Entry>,
+    /// `Some` if the responder has read a small key of clients at once, and this is the last of its
+    /// records in the chunk. The list has the live dots of the key's records that are not sent.
+    pub rest_of_key: Option<Vec<Dot>>,
 }
 
 impl Chunk {
@@ -437,7 +445,7 @@ impl Chunk {
         let mut records = PageRecords::default();
         for page in core::mem::take(&mut chunk.pages) {
             S::unpack_page(&page, &mut records)?;
-            chunk.keys.extend(records.to_chunk_keys());
+            records.append_to(&page, &mut chunk.keys);
         }
         Ok(Cow::Owned(chunk))
     }
@@ -447,6 +455,11 @@ impl Chunk {
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 impl ChunkKey {
+    /// Returns a record that says nothing about the other records of its key.
+    pub fn new(key: Box<[u8]>, others: Vec<Dot>, entries: Vec<Entry>) -> ChunkKey {
+        ChunkKey { key, others, entries, rest_of_key: None }
+    }
+
     /// The bytes of the key and its values, and an estimate for the rest.
     pub fn size(&self) -> usize {
         let values = self.entries.iter().filter_map(|entry| entry.value.as_deref());

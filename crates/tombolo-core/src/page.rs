@@ -129,13 +129,15 @@ impl PageRecords {
         })
     }
 
-    /// Returns the keys of a chunk that mean the same as the page.
-    pub fn to_chunk_keys(&self) -> impl Iterator<Item = ChunkKey> {
-        self.iter().map(|(key, entry)| ChunkKey {
-            key: key.into(),
-            others: Vec::new(),
-            entries: [entry.to_entry()].into(),
-        })
+    /// Appends the keys of a chunk that mean the same as `page`, which has these records.
+    pub(crate) fn append_to(&self, page: &ChunkPage, keys: &mut Vec<ChunkKey>) {
+        let new = |(key, entry): (&[u8], EntryRef<'_>)| {
+            ChunkKey::new(key.into(), Vec::new(), [entry.to_entry()].into())
+        };
+        keys.extend(self.iter().map(new));
+        if let Some(last) = keys.last_mut().filter(|_| page.is_entire_key) {
+            last.rest_of_key = Some(Vec::new());
+        }
     }
 
     /// Returns true if no two records have the same dot. Only a faulty peer sends such a page.

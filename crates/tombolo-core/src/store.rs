@@ -11,6 +11,7 @@ use crate::visible_owners::VisibleOwners;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::ops::ControlFlow;
 
 pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
@@ -102,6 +103,9 @@ impl BatchKind {
     }
 }
 
+/// A function that gets the key of a record and one of its entries, and may end the walk.
+pub type SeeEntry<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
+
 /// The in-memory store of one table, with a single writer.
 ///
 /// A walk over all records is made of steps that are short however many records there are, and the
@@ -186,6 +190,18 @@ pub trait Store {
         while let Some(from) = next {
             next = self.walk(&from, see);
         }
+    }
+
+    /// Calls `see` for the entries of all records of the clients' key `key`, until it breaks. The
+    /// entries of one record come in a row, and a TTL record comes before the elements.
+    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        let mut flow = ControlFlow::Continue(());
+        self.entries(key, &mut |entry| {
+            if flow.is_continue() {
+                flow = see(key, entry);
+            }
+        });
+        flow
     }
 
     /// Returns the bytes that the store would gain by `changes`, which are in the order of a walk.

@@ -75,6 +75,9 @@ pub struct Config {
     pub waiting_bytes: usize,
     /// Largest difference that a table applies in one step, in bytes.
     pub one_step_bytes: usize,
+    /// Number of entries up to which a sync changes a key in one step. The keys of a schedule have
+    /// few entries, so only a low limit lets some of them arrive in pieces.
+    pub small_key_entries: usize,
     /// Starts every node in the end phase, so that all tombstones must disappear.
     pub whole_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
@@ -145,6 +148,7 @@ impl Config {
             dropping: rng.clone().chance(12),
             // No record, a few records, or all.
             one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
+            small_key_entries: [0, 3, 128, 128, 128][rng.clone().below(1_000) % 5],
             shipped_walks: rng.chance(8),
             separate_pieces: rng.clone().below(1_000).is_multiple_of(2),
             database: false,
@@ -207,6 +211,8 @@ impl Config {
             // Some steps are whole episodes.
             steps: if config.calm { config.steps } else { config.steps * 2 / 3 },
             one_step_bytes: if config.calm || rng.chance(25) { config.one_step_bytes } else { 0 },
+            // Most rules for streams concern those that arrive in pieces.
+            small_key_entries: if rng.clone().chance(50) { 0 } else { config.small_key_entries },
             streams: true,
             short_of_memory: false,
             ..config
@@ -310,6 +316,7 @@ impl Config {
             conflict_log_bytes: 1 << 20,
             waiting_bytes: Limits::default().waiting_bytes,
             one_step_bytes: 0,
+            small_key_entries: 128,
             whole_at_end: false,
             snapshots: false,
             damaged_disks: false,
@@ -388,6 +395,7 @@ impl Config {
             forgotten_wait: 300,
             reclaimed_rounds: 30,
             one_step_bytes: self.one_step_bytes,
+            small_key_entries: self.small_key_entries,
         }
     }
 }

@@ -77,6 +77,23 @@ impl Op {
     }
 }
 
+/// The keys and transactions of a table that may arrive in pieces.
+#[derive(Default, Debug)]
+pub struct Exemptions {
+    /// The keys that have been large on some process.
+    pub large_keys: BTreeSet<Box<[u8]>>,
+    /// The first dots of the transactions that some process could not have passed on entirely.
+    pub transactions: BTreeSet<Dot>,
+}
+
+impl Exemptions {
+    /// Adds the `other` exemptions.
+    pub fn add(&mut self, mut other: Exemptions) {
+        self.large_keys.append(&mut other.large_keys);
+        self.transactions.append(&mut other.transactions);
+    }
+}
+
 /// All writes of one table.
 #[derive(Default, Debug)]
 pub struct Log {
@@ -93,6 +110,8 @@ pub struct Log {
     declared: BTreeMap<u8, Vec<TableConfig>>,
     /// The writes that some process went on without, after it had shown parts of them (rule 16).
     pub lost: VersionVector,
+    /// The keys and transactions that a sync may bring in pieces.
+    pub exemptions: Exemptions,
 }
 
 impl Log {

@@ -139,6 +139,8 @@ impl World {
         }
         // After an incomplete replay the entries stay, but `seen` does not advance (rule 4e).
         self.procs[process].look(id, |t| t.drop_replay());
+        // No reader has seen the steps of the replay.
+        self.procs[process].look(id, |t| t.store_mut().take_steps());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
         if matches!(came, Replayed::Complete(report) if report.brought > 0) {
             self.sight(Sight::FromSnapshot);

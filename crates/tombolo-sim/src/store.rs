@@ -3,10 +3,11 @@
 use crate::sight::Sight;
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
-use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, VisibleOwners};
+use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, SeeEntry, VisibleOwners};
 use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
@@ -25,6 +26,31 @@ pub struct SimStore {
     pub(crate) sights: Vec<Sight>,
     /// Number of changes so far.
     pub(crate) changes: u64,
+    steps: Steps,
+}
+
+/// One change of a record.
+pub(crate) struct Exchange {
+    pub(crate) removed: Vec<Dot>,
+    pub(crate) added: Option<Dot>,
+}
+
+/// The changes since the last check, in the steps in which readers have got to see them.
+#[derive(Default)]
+struct Steps {
+    shown: Vec<Vec<Exchange>>,
+    /// The changes of the open batch. `None` outside of a batch.
+    batch: Option<Vec<Exchange>>,
+}
+
+impl Steps {
+    /// Adds changes that readers see at once: now, or at the commit of the open batch.
+    fn add(&mut self, exchanges: Vec<Exchange>) {
+        match &mut self.batch {
+            Some(batch) => batch.extend(exchanges),
+            None => self.shown.push(exchanges),
+        }
+    }
 }
 
 /// A key, with the entries that the reference store had for it before a change.
@@ -36,7 +62,24 @@ impl SimStore {
         let (shipped, reader) = Records::open(Order::Hashed, 0);
         let reference = BTreeStore::default();
         let sights = Vec::new();
-        (SimStore { shipped, reference, walks_shipped, journal: None, sights, changes: 0 }, reader)
+        let steps = Steps::default();
+        (
+            SimStore {
+                shipped,
+                reference,
+                walks_shipped,
+                journal: None,
+                sights,
+                changes: 0,
+                steps,
+            },
+            reader,
+        )
+    }
+
+    /// Takes the steps that readers have seen since the last call, the oldest first.
+    pub(crate) fn take_steps(&mut self) -> Vec<Vec<Exchange>> {
+        std::mem::take(&mut self.steps.shown)
     }
 
     /// Calls `see` with every entry of the reference store.
@@ -85,6 +128,7 @@ struct CheckedCursor<'s, C> {
     journal: &'s mut Option<Vec<SavedKey>>,
     changes: &'s mut u64,
     sights: &'s mut Vec<Sight>,
+    steps: &'s mut Steps,
 }
 
 /// Returns the entries of `record`, in the order of their dots.
@@ -130,6 +174,8 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
         assert!(expected.is_empty(), "the store passes all entries of the key");
         self.reference.exchange(record, |version| gone.contains(&version.dot), new);
         *self.changes += 1;
+        let exchange = Exchange { removed: gone, added: new.map(|entry| entry.dot) };
+        self.steps.add(vec![exchange]);
     }
 
     fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
@@ -142,6 +188,9 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
             self.reference.exchange(&RecordKey::string(key), is_replaced, Some(entry));
             self.versions(&ConcurrentStore::locate(key), &mut |_| ());
         }
+        let added =
+            |(_, entry): (_, EntryRef<'_>)| Exchange { removed: vec![], added: Some(entry.dot) };
+        self.steps.add(records.iter().map(added).collect());
         self.sights.push(Sight::PageAdopted);
         *self.changes += 1;
         true
@@ -158,12 +207,13 @@ impl Store for SimStore {
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
-        let SimStore { shipped, reference, journal, changes, sights, .. } = self;
-        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes, sights }
+        let SimStore { shipped, reference, journal, changes, sights, steps, .. } = self;
+        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes, sights, steps }
     }
 
     fn begin(&mut self, kind: BatchKind) {
         self.journal = (kind == BatchKind::Direct).then(Vec::new);
+        self.steps.batch = Some(Vec::new());
         self.shipped.begin(kind);
     }
 
@@ -181,6 +231,7 @@ impl Store for SimStore {
 
     fn roll_back(&mut self, savepoint: usize) {
         self.shipped.roll_back(savepoint);
+        self.steps.batch.iter_mut().for_each(|batch| batch.truncate(savepoint));
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
         self.sights.extend((!undone.is_empty()).then_some(Sight::DirectRollback));
         for (key, entries) in undone.iter().rev() {
@@ -201,6 +252,7 @@ impl Store for SimStore {
         let keys: BTreeSet<_> = journal.iter().map(|(record, _)| Subject::of(record).key).collect();
         self.sights.extend((!keys.is_empty()).then_some(Sight::DirectCommit));
         self.sights.extend((keys.len() > 1).then_some(Sight::DirectCommitOfSeveralKeys));
+        self.steps.shown.extend(self.steps.batch.take());
         self.shipped.commit();
     }
 
@@ -227,6 +279,10 @@ impl Store for SimStore {
 
     fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
         ConcurrentStore::unpack_page(page, records).map_err(|error| panic!("{error}: {page:?}"))
+    }
+
+    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        self.shipped.walk_key(key, see)
     }
 
     fn growth(&self, changes: &[Replacement<'_>], structure: &mut dyn FnMut(&[u8], i64)) -> i64 {

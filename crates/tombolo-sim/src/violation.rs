@@ -57,6 +57,7 @@ invariants! {
     HiddenWhileDown = "hidden while down",
     WatcherHasTable = "a watcher has the table",
     WholeTransactions = "transactions are whole",
+    SmallKeysInOneStep = "a small key changes in one step",
     OvertakenRenewals = "only deleted values overtake their renewals",
     Bookkeeping = "bookkeeping",
     BoundedMemory = "bounded memory",

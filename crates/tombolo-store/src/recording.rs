@@ -96,6 +96,6 @@ impl Iterator for Recording {
 fn one_by_one(key: &[u8], entries: &[EntryRef<'_>]) -> impl Iterator<Item = ChunkKey> {
     entries.iter().map(move |entry| {
         let others = entries.iter().map(|other| other.dot).filter(|dot| *dot != entry.dot);
-        ChunkKey { key: key.into(), others: others.collect(), entries: vec![entry.to_entry()] }
+        ChunkKey::new(key.into(), others.collect(), vec![entry.to_entry()])
     })
 }

@@ -2,15 +2,16 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
-    read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
-    write_set, write_vector,
+    LAST_SEQ, LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map,
+    read_option, read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map,
+    write_option, write_set, write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dots, ForgottenMember, Incarnation,
-    LeaseId, LeaseNotes, LiveSet, Millis, Purpose, Rest, Stamp, SyncBody, SyncEnd,
+    Ask, Begin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenMember, Incarnation,
+    LeaseId, LeaseNotes, LiveSet, MAX_SMALL_KEY_ENTRIES, Millis, Purpose, Rest, Stamp, SyncBody,
+    SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -30,8 +31,8 @@ const JOIN: u8 = 1;
 const FILL: u8 = 2;
 const LOOK: u8 = 3;
 
-/// Shortest encoding of a key in a chunk: its length and two counts.
-const LEAST_KEY: usize = 3;
+/// Shortest encoding of a key in a chunk: its length, two counts and a flag.
+const LEAST_KEY: usize = 4;
 
 /// Shortest encoding of a page in a chunk: two lengths, a count and a flag.
 const LEAST_PAGE: usize = 4;
@@ -240,6 +241,7 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
         write::bytes(out, &key.key);
         write_dots(out, &key.others);
         write::list(out, &key.entries, write_entry);
+        write_option(out, key.rest_of_key.as_deref(), write_dot_runs);
     });
     write_remembered(out, &chunk.requests);
 }
@@ -252,6 +254,7 @@ fn read_chunk(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Chunk> {
             key: Box::from(reader.bytes("key")?),
             others: read_dots(reader, "other live dots of a key")?,
             entries: reader.list("entries", LEAST_ENTRY, read_entry)?,
+            rest_of_key: read_option(reader, "rest of a key", read_dot_runs)?,
         })
     })?;
     let requests = read_remembered(reader)?;
@@ -275,6 +278,45 @@ fn read_page(reader: &mut Reader<'_>) -> Read<ChunkPage> {
         is_entire_key: reader.flag("page's extent")?,
         bytes: reader.bytes("page")?.into(),
     })
+}
+
+/// Writes dots as runs of one origin and ascending sequence numbers. Each number is written as its
+/// distance from the previous one, so the elements of a key mostly take a byte each.
+fn write_dot_runs(out: &mut Vec<u8>, dots: &[Dot]) {
+    let runs = || dots.chunk_by(is_one_run);
+    write::count(out, runs().count());
+    for run in runs() {
+        write_dot(out, run[0]);
+        write::count(out, run.len() - 1);
+        run.windows(2).for_each(|pair| write::varint(out, pair[1].seq - pair[0].seq));
+    }
+}
+
+fn read_dot_runs(reader: &mut Reader<'_>) -> Read<Vec<Dot>> {
+    const FIELD: &str = "rest of a key";
+    let mut dots: Vec<Dot> = Vec::new();
+    for _ in 0..reader.count(FIELD, LEAST_DOT + 1)? {
+        let mut dot = read_dot(reader, FIELD)?;
+        // A list has one encoding.
+        if dots.last().is_some_and(|last| is_one_run(last, &dot)) {
+            return Err(reader.unknown(FIELD, dot.seq));
+        }
+        let further = reader.count(FIELD, 1)?;
+        reader.at_most(FIELD, dots.len() + 1 + further, MAX_SMALL_KEY_ENTRIES)?;
+        dots.push(dot);
+        for _ in 0..further {
+            dot.seq += read_seq(reader, FIELD)?;
+            if dot.seq > LAST_SEQ {
+                return Err(reader.unknown(FIELD, dot.seq));
+            }
+            dots.push(dot);
+        }
+    }
+    Ok(dots)
+}
+
+fn is_one_run(one: &Dot, next: &Dot) -> bool {
+    one.origin == next.origin && one.seq <= next.seq
 }
 
 fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {

@@ -67,6 +67,8 @@ pub struct Replica<S> {
     precedence: Precedence,
     /// False if no key has a special meaning, even if it looks like that of a clear marker.
     has_collections: bool,
+    /// See [`Replica::set_small_key_entries`].
+    small_key_entries: usize,
     is_bag: bool,
     /// True if the declaration has `owner_down=hide`.
     allows_leases: bool,
@@ -89,8 +91,8 @@ pub struct Replica<S> {
     /// True if records, their owners or `seen` changed.
     stirred: bool,
     delta: Delta,
-    /// True during a direct transaction, whose local writes are `pending` until its commit.
-    is_direct: bool,
+    /// The open batch. The local writes of a direct one are `pending` until its commit.
+    batch: Option<BatchKind>,
     pending: PendingWrites,
 }
 
@@ -108,6 +110,7 @@ impl<S: Store> Replica<S> {
             key_groups: KeyGroups::default(),
             precedence: Precedence::new(declaration, epochs),
             has_collections: declaration.takes_collections(),
+            small_key_entries: 0,
             is_bag: declaration.kind == Kind::Bag,
             allows_leases: declaration.owner_down == OwnerDown::Hide,
             horizon: Horizon::default(),
@@ -121,7 +124,7 @@ impl<S: Store> Replica<S> {
             skips: 0,
             stirred: false,
             delta: Delta::default(),
-            is_direct: false,
+            batch: None,
             pending: PendingWrites::default(),
         }
     }
@@ -161,6 +164,16 @@ impl<S: Store> Replica<S> {
     /// The deletes and expired values that are not stable yet.
     pub fn tombstones(&self) -> &Tombstones {
         &self.tombstones
+    }
+
+    /// Sets the number of entries up to which a sync changes a key of clients in one step.
+    pub(crate) fn set_small_key_entries(&mut self, entries: usize) {
+        self.small_key_entries = entries;
+    }
+
+    /// Returns that number. It is 0 in a table without collections, whose keys are single records.
+    pub(crate) fn small_key_entries(&self) -> usize {
+        if self.has_collections { self.small_key_entries } else { 0 }
     }
 
     /// The keys of the clear markers (rule 15).
@@ -332,7 +345,7 @@ impl<S: Store> Replica<S> {
     /// Begins a batch: readers see none of its changes before [`Replica::commit`].
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
-        self.is_direct = kind == BatchKind::Direct;
+        self.batch = Some(kind);
         // Readers of a table without collections never wait, and it has nothing to clone.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
@@ -341,8 +354,13 @@ impl<S: Store> Replica<S> {
     /// Shows all changes since [`Replica::begin`] to readers at once.
     #[inline]
     pub fn commit(&mut self) {
-        self.is_direct = false;
+        self.batch = None;
         self.store.commit();
+    }
+
+    /// Returns true between [`Replica::begin`] and [`Replica::commit`].
+    pub(crate) fn is_in_batch(&self) -> bool {
+        self.batch.is_some()
     }
 
     /// The effect of the last change of a key.

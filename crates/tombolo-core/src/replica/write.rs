@@ -13,7 +13,7 @@ use crate::entry::{Change, EntryRef, Mark};
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::OpRef;
-use crate::store::Store;
+use crate::store::{BatchKind, Store};
 use crate::time::{Millis, Stamp};
 use alloc::vec::Vec;
 use core::{mem, slice};
@@ -99,7 +99,7 @@ impl<S: Store> Replica<S> {
         record: &RecordKey<'_>,
         change: Change<'c>,
     ) -> Option<EntryRef<'c>> {
-        debug_assert!(!self.is_direct, "a direct transaction counts its writes at the commit");
+        debug_assert!(!self.is_direct(), "a direct transaction counts its writes at the commit");
         let Edit { event, is_stored, kept } = self.edit(now, record, change)?;
         self.basis.on_write(self.me, &self.origins);
         self.count(record.encoded, kept, is_stored.then_some(event));
@@ -176,7 +176,7 @@ impl<S: Store> Replica<S> {
     /// Returns true during a direct transaction.
     #[inline]
     pub fn is_direct(&self) -> bool {
-        self.is_direct
+        self.batch == Some(BatchKind::Direct)
     }
 
     /// Returns the number of pending writes.

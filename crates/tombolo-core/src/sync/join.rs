@@ -6,6 +6,7 @@
 
 use super::damage;
 use super::removals::Dead;
+use super::small_keys::{self, KeyRemovals};
 use super::survey::{Growth, Survey};
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, unite};
@@ -225,12 +226,14 @@ impl Join {
         match piece {
             Piece::Records(chunk, seen) => self.merge_chunk(content, &chunk, &seen).expect(VALID),
             Piece::Dead(found) => {
-                for dead in found {
-                    if content.replica().awaits_members(&dead.key) {
-                        self.markers.push(dead);
-                    } else {
-                        self.merge_dead(content, &dead, ended);
+                for step in small_keys::by_step::<S>(&found) {
+                    if content.replica().awaits_members(&step[0].key) {
+                        self.markers.extend_from_slice(step);
+                        continue;
                     }
+                    content.in_one_step(step.len(), |content| {
+                        step.iter().for_each(|dead| self.merge_dead(content, dead, ended));
+                    });
                 }
             }
         }
@@ -252,15 +255,52 @@ impl Join {
         seen: &VersionVector,
     ) {
         let siblings = content.conflicts().siblings().len();
-        for found in keys {
+        for records in small_keys::by_key::<S>(keys) {
+            if records.last().is_some_and(|last| last.rest_of_key.is_some()) {
+                self.merge_small_key(content, records, seen);
+            } else {
+                self.merge_records(content, records, seen);
+            }
+        }
+        self.report.conflicts +=
+            content.conflicts().siblings().len().saturating_sub(siblings) as u64;
+    }
+
+    /// Adds the `records` of a small key, and removes what the responder lacks, in one step.
+    fn merge_small_key<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        records: &[ChunkKey],
+        seen: &VersionVector,
+    ) {
+        let is_reclaimed = |dot: Dot| dot.is_in(&self.reclaimed);
+        let removals = KeyRemovals::find(content.replica(), records, seen, &is_reclaimed);
+        let entries: usize = records.iter().map(|found| found.entries.len()).sum();
+        content.in_one_step(entries + removals.dead().len(), |content| {
+            self.merge_records(content, records, seen);
+            for dead in removals.dead() {
+                // Only the end of the response offers a sync for a value that is kept.
+                let replica = content.replica();
+                if replica.origins().is_live(dead.dot) && !removals.is_kept(replica, dead, seen) {
+                    self.merge_dead(content, dead, Some((seen, removals.end())));
+                }
+            }
+        });
+    }
+
+    fn merge_records<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        records: &[ChunkKey],
+        seen: &VersionVector,
+    ) {
+        for found in records {
             if self.repairs {
                 damage::repair(content, found);
             }
             self.report.brought += found.entries.len() as u64;
             self.report.removed += self.merge_key(content, found, seen);
         }
-        self.report.conflicts +=
-            content.conflicts().siblings().len().saturating_sub(siblings) as u64;
     }
 
     /// Merges the keys of `chunk`. Then adopts each page, or else merges its records one by one.
@@ -278,7 +318,9 @@ impl Join {
                 self.report.brought += u64::from(page.records);
                 self.has_merged = true;
             } else {
-                self.merge_keys(content, &records.to_chunk_keys().collect::<Vec<_>>(), seen);
+                let mut keys = Vec::new();
+                records.append_to(page, &mut keys);
+                self.merge_keys(content, &keys, seen);
             }
         }
         Ok(())
@@ -435,7 +477,7 @@ mod tests {
         let value = Some([7].into());
         let entry =
             Entry { dot: DOT, stamp: Stamp(1), mark: Mark::default(), expires: None, value };
-        let found = ChunkKey { key: (*b"k").into(), others: Vec::new(), entries: [entry].into() };
+        let found = ChunkKey::new((*b"k").into(), Vec::new(), [entry].into());
         let mut join = Join::default();
         join.merge_key(&mut content, &found, &VersionVector::default());
         join.has_merged

@@ -11,6 +11,7 @@ mod preview;
 mod removals;
 mod request;
 mod response;
+mod small_keys;
 mod survey;
 
 pub use join::SyncReport;
@@ -18,4 +19,5 @@ pub use overriding::ExclusiveWrite;
 pub use preview::Preview;
 pub use request::{Aim, Checkpoint, Finished, SyncProgress, Syncs};
 pub use response::{Answered, Responses};
+pub use small_keys::MAX_SMALL_KEY_ENTRIES;
 pub use survey::{MemoryUse, Need};

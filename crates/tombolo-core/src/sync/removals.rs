@@ -1,5 +1,6 @@
 //! The removals at the end of a response (rule 4d).
 
+use super::small_keys;
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
 use crate::message::{OpRef, SyncEnd};
@@ -26,16 +27,20 @@ pub(super) struct Removals {
 }
 
 /// An event that is dead or reclaimed at the responder.
+#[derive(Clone)]
 pub(super) struct Dead {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
     /// True if the event has an expiry.
     pub(super) expires: bool,
+    /// True if the event must go in one step with the other dead events of its key of clients.
+    pub(super) is_of_small_key: bool,
 }
 
 impl Dead {
-    fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
-        Dead { key: key.into(), dot: entry.dot, expires: entry.expires.is_some() }
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
+        let expires = entry.expires.is_some();
+        Dead { key: key.into(), dot: entry.dot, expires, is_of_small_key: false }
     }
 }
 
@@ -94,7 +99,7 @@ impl Removals {
             let rest = self.last.len().saturating_sub(LAST_AT_ONCE);
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
-        let mut found = self.walk(&from, replica);
+        let mut found = self.walk(&from, seen, replica);
         // A preview removes nothing, and needs the events of one key together.
         let comes_last = |it: &mut Dead| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
@@ -138,24 +143,41 @@ impl Removals {
         dead
     }
 
-    /// Does the step of the walk that begins at the position `from`.
-    fn walk<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) -> Vec<Dead> {
-        let mut found: Vec<Dead> = Vec::new();
-        let Removals { dead, next, .. } = self;
-        *next = replica.store().walk(from, &mut |key, entry| {
-            let dot = entry.dot;
-            if dead.get(&dot.origin).is_some_and(|dead| dead.contains(dot.seq)) {
-                found.push(Dead::of(key, &entry));
+    /// Does the step of the walk that begins at the position `from`. With one dead event of a small
+    /// key it returns all others, even if the walk has not reached them.
+    fn walk<S: Store>(
+        &mut self,
+        from: &Cursor,
+        seen: &VersionVector,
+        replica: &Replica<S>,
+    ) -> Vec<Dead> {
+        let mut walked: Vec<Dead> = Vec::new();
+        self.next = replica.store().walk(from, &mut |key, entry| {
+            if entry.dot.is_in(&self.dead) {
+                walked.push(Dead::of(key, &entry));
             }
         });
-        for Dead { dot, .. } in &found {
-            self.found.entry(dot.origin).or_default().insert(dot.seq);
-            let of_origin = dead.get_mut(&dot.origin).expect("the dot was found in it");
-            of_origin.remove(dot.seq);
-            if of_origin.is_empty() {
-                dead.remove(&dot.origin);
-            }
+        let mut found = Vec::new();
+        for run in walked.chunk_by(|a, b| small_keys::have_same_key::<S>(&a.key, &b.key)) {
+            // `dead` lacks the events that a third node has sent since the search.
+            let is_gone = |dot: Dot| !dot.is_in(&self.found) && self.end.is_gone(dot, seen);
+            let mut together = small_keys::find_dead(replica, S::locate(&run[0].key).key, is_gone);
+            together.retain(|dead| !replica.store().may_hide_others(&dead.key));
+            together.iter().for_each(|dead| _ = self.note_found(dead.dot));
+            found.extend(run.iter().filter(|dead| self.note_found(dead.dot)).cloned());
+            found.append(&mut together);
         }
         found
+    }
+
+    /// Moves `dot` from the dead dots to the found ones. Returns false if it was found before.
+    fn note_found(&mut self, dot: Dot) -> bool {
+        if let Some(of_origin) = self.dead.get_mut(&dot.origin) {
+            of_origin.remove(dot.seq);
+            if of_origin.is_empty() {
+                self.dead.remove(&dot.origin);
+            }
+        }
+        self.found.entry(dot.origin).or_default().insert(dot.seq)
     }
 }

@@ -1,5 +1,6 @@
 //! The responding side of a sync (rules 4b to 4d).
 
+use super::small_keys;
 use crate::clock::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
@@ -12,14 +13,12 @@ use crate::replica::{Reclaimer, Replica};
 use crate::store::{Cursor, Store};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::mem;
 
 /// Size limit in bytes up to which the siblings of a key travel in one chunk.
 const SIBLINGS: usize = 8 << 20;
-
-/// Number of elements above which the pages of a collection may be sent in several chunks.
-const MAX_SMALL_KEY: usize = 128;
 
 /// The responses that a table is sending, by peer.
 #[derive(Default)]
@@ -42,6 +41,8 @@ struct Response {
     markers: Vec<ChunkKey>,
     /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
+    /// The last key of clients that was found not to be small.
+    large_key: Option<Box<[u8]>>,
     /// The writes beyond the capture that the last chunk must name (rule 16).
     ahead: VersionVector,
     /// The reclaimed dots of this table that chunks have named.
@@ -175,6 +176,7 @@ impl Responses {
             requests: 0,
             markers,
             todo: Vec::new(),
+            large_key: None,
             ahead: replica.ahead(),
             named: Dots::new(),
             reclaimed_beyond: Dots::new(),
@@ -258,7 +260,7 @@ impl Response {
 
     /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
     /// lacks. Returns a chunk of about `max_bytes` with the pages that the asker lacks entirely, if
-    /// the step has met any. Unlike keys, pages cannot be read again later, because they have no name.
+    /// the step has met any. Pages have no names, so they cannot be read later, as keys are.
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -277,8 +279,11 @@ impl Response {
             if !is_wanted(page.key()) || page.all_dots(&mut |dot| asker.has(dot)) {
                 return PageChoice::Skip;
             }
-            let is_small = !page.is_entire_key() && page.elements_of_key() <= MAX_SMALL_KEY;
-            if is_small || !page.all_dots(&mut |dot| asker.never_had(dot)) {
+            // A small key must arrive in one step, so a page with only a part of it will not do.
+            let may_be_small = page.elements_of_key() <= replica.small_key_entries();
+            if may_be_small && !page.is_entire_key()
+                || !page.all_dots(&mut |dot| asker.never_had(dot))
+            {
                 return PageChoice::VisitRecords;
             }
             ttl_records.extend((!page.is_entire_key()).then(|| page.ttl_record()));
@@ -315,6 +320,10 @@ impl Response {
             let Some(key) = self.todo.pop() else { break };
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
+            if let Some(added) = self.add_small_key(replica, &key, &mut chunk.keys) {
+                bytes += added;
+                continue;
+            }
             let found = read(replica, &self.asker, &key);
             chunk.keys.extend(self.lifetime_before(replica, &found, &mut last_lifetime));
             if found.entries.len() > 1 && found.size() > SIBLINGS {
@@ -342,6 +351,51 @@ impl Response {
         chunk.reclaimed = replica.reclaimed().beyond(&self.named);
         unite(&mut self.named, &chunk.reclaimed);
         chunk
+    }
+
+    /// Adds all that the asker lacks of the key to which `record` belongs, and returns its bytes.
+    /// Returns `None`, and adds nothing, if that key is not small.
+    fn add_small_key<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        record: &[u8],
+        records: &mut Vec<ChunkKey>,
+    ) -> Option<usize> {
+        let key = S::locate(record).key;
+        if replica.small_key_entries() == 0 || self.large_key.as_deref() == Some(key) {
+            return None;
+        }
+        let first = records.len();
+        let mut rest = Vec::new();
+        let is_small = small_keys::visit(replica, key, &mut |record, entry| {
+            if !self.asker.lacks(replica, record, &entry) {
+                return rest.push(entry.dot);
+            }
+            match records[first..].last_mut().filter(|last| *last.key == *record) {
+                Some(last) => last.entries.push(entry.to_entry()),
+                None => records.push(ChunkKey::new(record.into(), vec![], vec![entry.to_entry()])),
+            }
+        });
+        if !is_small {
+            records.truncate(first);
+            self.large_key = Some(key.into());
+            return None;
+        }
+        while self.todo.pop_if(|next| S::locate(next).key == key).is_some() {}
+        let added = &mut records[first..];
+        if !rest.is_empty() {
+            added.iter_mut().for_each(|found| take_siblings(replica, found, &mut rest));
+        }
+        // The walk may find further records of the key in its next step.
+        if added.iter().any(|found| *found.key != *record) {
+            added.iter().for_each(|found| self.asker.gets(found));
+        }
+        if let Some(last) = added.last_mut() {
+            // Ascending dots have the shortest encoding.
+            rest.sort_unstable();
+            last.rest_of_key = Some(rest);
+        }
+        Some(added.iter().map(ChunkKey::size).sum())
     }
 
     /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
@@ -427,12 +481,19 @@ fn markers_for<S: Store>(replica: &Replica<S>, asker: &mut Context) -> Vec<Chunk
 
 /// The current content of `key`: the entries that the asker lacks, and the dots of the others.
 fn read<S: Store>(replica: &Replica<S>, asker: &Context, key: &[u8]) -> ChunkKey {
-    let mut found = ChunkKey { key: key.into(), others: Vec::new(), entries: Vec::new() };
+    let mut found = ChunkKey::new(key.into(), Vec::new(), Vec::new());
     replica.store().entries(key, &mut |entry| match asker.lacks(replica, key, &entry) {
         true => found.entries.push(entry.to_entry()),
         false => found.others.push(entry.dot),
     });
     found
+}
+
+/// Moves those `dots` to `found` that belong to its record.
+fn take_siblings<S: Store>(replica: &Replica<S>, found: &mut ChunkKey, dots: &mut Vec<Dot>) {
+    replica.store().entries(&found.key, &mut |entry| {
+        found.others.extend(dots.extract_if(.., |dot| *dot == entry.dot));
+    });
 }
 
 /// The digest parts in which unnamed origins differ. The asker and the responder are always named,

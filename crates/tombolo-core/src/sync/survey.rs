@@ -5,6 +5,7 @@
 
 use super::join;
 use super::removals::{Dead, Removals};
+use super::small_keys::{self, KeyRemovals};
 use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
@@ -129,8 +130,8 @@ pub(super) struct Survey {
     structures: BTreeMap<u64, i64>,
     /// The dots that the chunks have named as reclaimed. No new entry replaces them.
     reclaimed: Dots,
-    /// The other events of the keys that the response has new entries for. They must stay until
-    /// these arrive.
+    /// The other events of the records and small keys that the response has new entries for. They
+    /// must stay until these arrive.
     spared: Dots,
     /// The dots that were live at the first chunk. All others stay too: another peer may have
     /// brought them after the chunk of their key.
@@ -196,6 +197,11 @@ impl Survey {
                 }
             });
         }
+        for records in small_keys::by_key::<S>(keys) {
+            for Dead { dot, .. } in KeyRemovals::find(replica, records, seen, &stays).dead() {
+                self.spared.entry(dot.origin).or_default().insert(dot.seq);
+            }
+        }
     }
 
     pub(super) fn is_pruning(&self) -> bool {
@@ -227,25 +233,42 @@ impl Survey {
         };
         let present = self.present.as_ref();
         let is_late = |dead: &Dead| present.is_some_and(|dots| !dead.dot.is_in(dots));
-        let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared) && !is_late(dead));
+        let steps = small_keys::by_step::<S>(&found).filter(|step| !step.iter().any(is_late));
+        let may_go = |dead: &&Dead| !dead.dot.is_in(&self.spared);
         if self.pass == Pass::Counting {
+            let found = steps.flatten().filter(may_go);
             let removals = prunable(content.replica(), found, seen, removals.end());
             let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
             self.bytes += content.replica().store().growth(&removals, saved);
             return true;
         }
-        for dead in found {
-            let store = content.replica().store();
-            let time = content.replica().time();
-            let is_free = !store.may_hide_others(&dead.key)
-                || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
-            if is_free && !content.replica().awaits_members(&dead.key) {
-                // The table may have stopped catching up meanwhile.
-                content.replica_mut().run_ahead(self.horizon.iter());
-                join::remove(content, dead, seen, removals.end());
-            }
+        for step in steps {
+            content.in_one_step(step.len(), |content| {
+                for dead in step.iter().filter(may_go) {
+                    self.prune_event(content, dead, seen, removals.end());
+                }
+            });
         }
         true
+    }
+
+    /// Removes `dead`, unless it still has to hide other records.
+    fn prune_event<S: Store>(
+        &self,
+        content: &mut Content<S>,
+        dead: &Dead,
+        seen: &VersionVector,
+        end: &SyncEnd,
+    ) {
+        let store = content.replica().store();
+        let time = content.replica().time();
+        let is_free = !store.may_hide_others(&dead.key)
+            || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
+        if is_free && !content.replica().awaits_members(&dead.key) {
+            // The table may have stopped catching up meanwhile.
+            content.replica_mut().run_ahead(self.horizon.iter());
+            join::remove(content, dead, seen, end);
+        }
     }
 
     pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
@@ -292,8 +315,20 @@ fn growth<S: Store>(
     stays: &dyn Fn(Dot) -> bool,
     structure: &mut dyn FnMut(&[u8], i64),
 ) -> i64 {
-    let changes: Vec<_> =
-        keys.iter().filter_map(|found| change_by(replica, found, seen, stays)).collect();
+    let with_removals = |records| (records, KeyRemovals::find(replica, records, seen, stays));
+    let runs: Vec<_> = small_keys::by_key::<S>(keys).map(with_removals).collect();
+    let mut changes = Vec::new();
+    for (records, removals) in &runs {
+        let first = changes.len();
+        changes.extend(records.iter().filter_map(|found| change_by(replica, found, seen, stays)));
+        for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
+            if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
+                changes.push(Replacement { key: &dead.key, gone: vec![dead.dot], new: vec![] });
+            }
+        }
+        // The store measures the changes of a collection together only if they are adjacent.
+        changes[first..].sort_by_key(|change| S::locate(change.key).part.is_some());
+    }
     replica.store().growth(&changes, structure)
 }
 
@@ -344,7 +379,7 @@ mod tests {
         let store = BTreeStore::default();
         let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
         replica.merge(b"k", &[], Some(old.as_ref()), false);
-        let found = ChunkKey { key: (*b"k").into(), others: Vec::new(), entries: [new].into() };
+        let found = ChunkKey::new((*b"k").into(), Vec::new(), [new].into());
         let seen = [(origin, 2)].into_iter().collect();
         let memory = MemoryUse { used: 1_000, limit: 1_000 };
         for is_reclaimed in [false, true] {

@@ -33,7 +33,7 @@ use crate::replica::{Replica, Written};
 use crate::roster::Roster;
 use crate::stability::Stability;
 use crate::store::{BatchKind, Store};
-use crate::sync::{Responses, Syncs};
+use crate::sync::{MAX_SMALL_KEY_ENTRIES, Responses, Syncs};
 use crate::time::Millis;
 use alloc::sync::Arc;
 use hidden_records::HiddenSweep;
@@ -67,6 +67,9 @@ pub struct Limits {
     /// Largest difference that is applied in one step, in bytes of memory: of the ops that wait,
     /// and of each sync. With a larger one the table is catching up (rule 16).
     pub one_step_bytes: usize,
+    /// Number of entries up to which a sync changes a key in one step, however large the difference
+    /// is. It counts as [`MAX_SMALL_KEY_ENTRIES`] at most.
+    pub small_key_entries: usize,
 }
 
 impl Default for Limits {
@@ -82,6 +85,7 @@ impl Default for Limits {
             forgotten_wait: 24 * 3_600_000,
             reclaimed_rounds: 300,
             one_step_bytes: 8 << 20,
+            small_key_entries: MAX_SMALL_KEY_ENTRIES,
         }
     }
 }
@@ -118,7 +122,8 @@ impl<S: Store> Table<S> {
         epochs: Epochs,
     ) -> Table<S> {
         let is_strict = declaration.is_strict();
-        let replica = Replica::new(me, store, declaration, epochs);
+        let mut replica = Replica::new(me, store, declaration, epochs);
+        replica.set_small_key_entries(limits.small_key_entries.min(MAX_SMALL_KEY_ENTRIES));
         let conflicts = Conflicts::new(limits.conflict_log_bytes, declaration);
         Table {
             content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),

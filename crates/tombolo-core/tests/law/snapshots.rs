@@ -16,7 +16,7 @@ fn record(replica: &Replica) -> Vec<SyncBody> {
         keys.entry(key.into()).or_default().push(entry.to_entry());
     });
     for (key, entries) in keys {
-        let keys = vec![ChunkKey { key, others: Vec::new(), entries }];
+        let keys = vec![ChunkKey::new(key, Vec::new(), entries)];
         pieces.push(SyncBody::Chunk(Chunk { keys, ..Chunk::default() }));
     }
     pieces.push(closing);

@@ -27,6 +27,7 @@ mod resolved;
 mod rest;
 pub(crate) mod room;
 mod same_view;
+mod small_keys;
 mod stores;
 mod survival;
 mod tombstones;
@@ -145,6 +146,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     world.filter.apply(paused::check(&view))?;
     world.filter.apply(loss::check(world, &view))?;
     world.filter.apply(whole::check(world, &view))?;
+    let exemptions = small_keys::check(world, &view)?;
     // An older write of a forgotten member may win over a delete (rule 7).
     if !world.config.forgetting {
         world.filter.apply(newest_wins::check(world, &view))?;
@@ -160,6 +162,9 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     // Record the new state last, because the checks above compare with the state at the
     // previous check.
     dead_for_ever::remember(world, process, table, lives);
+    if let Some(log) = world.oracle.logs.get_mut(&table) {
+        log.exemptions.add(exemptions);
+    }
     Ok(())
 }
 

@@ -13,6 +13,7 @@
 //! | `separate-pieces` | moves the pieces of syncs from the lane `messages` to the lane `pieces` |
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
+//! | `small-keys ENTRIES` | sets the size of the keys that later nodes sync in one step |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
 //! | `reload N` | writes snapshots, crashes N, and starts it from its disk |
@@ -144,6 +145,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             }
         }
         "one-step" => world.config.one_step_bytes = number(1),
+        "small-keys" => world.config.small_key_entries = number(1),
         "cut" => world.cut(number(1), number(2)),
         "reject" => world.reject(number(1), number(2)),
         "cut-way" => world.cut_one_way(number(1), number(2)),

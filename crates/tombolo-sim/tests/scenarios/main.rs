@@ -19,6 +19,7 @@ mod peers;
 mod policies;
 mod renewals;
 mod sites;
+mod small_keys;
 mod streams;
 mod torn_streams;
 mod unresponsive;

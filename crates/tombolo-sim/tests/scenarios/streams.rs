@@ -6,8 +6,10 @@ pub(crate) const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n
 const SYNC_BEGINS: &str = "heal 0 1 \n link 0 1 \n come 1 0 receiving";
 
 /// Plays `story` on two linked nodes, of which node 0 leads. The stream `k0` has the group `g`.
+/// A sync treats the stream as a large key.
 pub(crate) fn on_two_nodes(story: &str) {
-    let beginning = "streams consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+    let beginning = "streams consistency=ordered \n small-keys 0
+         start all \n wait 60 \n link all \n wait 60
          send 0 XGROUP CREATE k0 g 0 MKSTREAM \n rest";
     scenario(2, &format!("{beginning} \n {story} \n whole"));
 }

@@ -27,9 +27,10 @@ use editing::StoreCursor;
 use journal::Journal;
 use open_keys::{OpenKeyList, TableChanges};
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original};
+use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original, SeeEntry};
 use tombolo_core::{ChunkPage, MalformedPage, Message, PageChoice, PageRecords};
 use tombolo_core::{KeyCursor, RecordKey, Replacement, Store, VersionVector, VisibleOwners};
 use tombolo_core::{StoredPage, SyncBody};
@@ -362,5 +363,9 @@ impl Store for ConcurrentStore {
 
     fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
         IncomingPage::checked(page)?.unpack(records)
+    }
+
+    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        self.walk_records_of(key, see)
     }
 }

@@ -6,7 +6,7 @@ use crate::record::Record;
 use crate::walk;
 use std::cell::Cell;
 use std::ops::ControlFlow;
-use tombolo_core::{Cursor, EntryRef, PageChoice};
+use tombolo_core::{Cursor, EntryRef, PageChoice, SeeEntry};
 use tombolo_data::encoding::PartKey;
 
 /// Minimum number of records that a step of a walk examines, even if it must cross small shards.
@@ -50,6 +50,23 @@ impl ConcurrentStore {
             }
         }
         next
+    }
+
+    /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
+    pub(super) fn walk_records_of(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        let open = self.opened(key);
+        let entry = if open.is_none() { self.writer.get(key) } else { None };
+        let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
+        string.into_iter().flat_map(Record::events).try_for_each(|it| see(key, it.entry()))?;
+        let edited = open.and_then(|open| open.collection.snapshot());
+        let collection = Stored::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
+        let mut flow = ControlFlow::Continue(());
+        collection.walk(Parts::All, None, |record, events| {
+            flow?;
+            flow = events.iter().try_for_each(|event| see(record, event.entry()));
+            flow
+        });
+        flow
     }
 
     /// Visits some entries of the map, without those of the open keys.

@@ -251,9 +251,14 @@ pub fn dot_set() -> impl Strategy<Value = DotSet> {
 }
 
 fn chunk() -> impl Strategy<Value = Chunk> {
-    let key = (bytes(), vec(dot(), 0..4), vec(entry(), 0..4));
     let key =
-        key.prop_map(|(key, others, entries)| ChunkKey { key: Box::from(key), others, entries });
+        (bytes(), vec(dot(), 0..4), vec(entry(), 0..4), proptest::option::of(vec(dot(), 0..4)));
+    let key = key.prop_map(|(key, others, entries, rest_of_key)| ChunkKey {
+        key: Box::from(key),
+        others,
+        entries,
+        rest_of_key,
+    });
     let page = (bytes(), any::<u16>(), any::<bool>(), bytes()).prop_map(
         |(key, records, is_entire_key, bytes)| tombolo_core::ChunkPage {
             key: key.into(),
