@@ -64,7 +64,7 @@ impl<'a> Page<'a> {
                 let Some((part, version)) = records.next() else { return false };
                 let address = Address::of(part);
                 tails.extend(is_shared.then_some((address.is_increments, address.tail)));
-                *spot.get_or_insert(address.spot) == address.spot
+                spot.replace(address.spot).is_none_or(|earlier| earlier == address.spot)
                     && self.packs_to(&address, &version, row)
             });
             tails.sort_unstable();
@@ -80,11 +80,12 @@ impl<'a> Page<'a> {
     fn packs_to(&self, address: &Address<'_>, version: &EntryRef<'_>, row: &[u8]) -> bool {
         let change = Change::new(address, slice::from_ref(version));
         let mut packed = PackedRow::new();
-        address.kind == self.bases.kind
+        let is_packed = address.kind == self.bases.kind
             && change.header_flags() & !self.header == 0
-            && packed.pack(self.bases, &change, version)
-            && packed.pieces().iter().try_fold(row, |rest, piece| rest.strip_prefix(*piece))
-                == Some(&[])
+            && packed.pack(self.bases, &change, version);
+        // An empty piece may have a dangling address, for which `memcmp` is very slow.
+        let mut pieces = packed.pieces().into_iter().filter(|piece| !piece.is_empty());
+        is_packed && pieces.try_fold(row, <[u8]>::strip_prefix).is_some_and(<[u8]>::is_empty)
     }
 }
 
