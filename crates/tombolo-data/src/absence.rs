@@ -6,6 +6,10 @@ use tombolo_core::{ForgottenMember, Incarnation, Millis, Store, Table, VersionVe
 /// Number of rounds for which a member may leave writes unconfirmed before it counts as absent.
 const PATIENCE: u64 = 2;
 
+/// Number of rounds for which an absent member still counts as a [recipient](Delivery), if its link
+/// has stayed up. A member that lacks writes requests a sync after one round.
+const MAX_LAG_ROUNDS: u64 = 30;
+
 /// The last contact with each other member.
 #[derive(Default)]
 pub(crate) struct Contacts {
@@ -14,6 +18,39 @@ pub(crate) struct Contacts {
     settling: (VersionVector, VersionVector),
     /// See [`Attendance::settled`].
     settled: VersionVector,
+    /// The writes that this node had at three rounds, the oldest first. The recipients have
+    /// confirmed the first two, and are to confirm the third.
+    checkpoints: [Checkpoint; 3],
+}
+
+/// The writes that this node had at some time.
+#[derive(Clone, Default)]
+pub(crate) struct Checkpoint {
+    pub(crate) writes: VersionVector,
+    pub(crate) time: Millis,
+}
+
+/// How far the writes have reached the nodes that are applying this node's ops.
+///
+/// Suppose that node C increments a counter, and node B deletes it. Node A gets B's reset at once,
+/// while C's increments are delayed. If B now frees the reset, A applies that too, and then shows
+/// the late increments. A has reported the reset, so stability does not prevent that. Nor does it
+/// help to wait for the present members only: A counts as absent because of that very delay.
+#[derive(Clone, Default)]
+pub(crate) struct Delivery {
+    /// The members that are present, or lag behind on a link that has not broken.
+    recipients: Vec<Incarnation>,
+    /// Every recipient has these writes, with all that any recipient wrote before it had them.
+    pub(crate) settled: Checkpoint,
+}
+
+impl Delivery {
+    /// Returns true if every recipient has all writes of other processes that `table` has. Only
+    /// such writes can arrive after the ops that this process sends next.
+    pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
+        let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
+        self.recipients.iter().all(|member| table.is_confirmed_by(*member, &of_others))
+    }
 }
 
 #[derive(Default)]
@@ -27,6 +64,8 @@ struct Contact {
     /// The round in which the member was last found to keep up, or was first met.
     time: Millis,
     has_confirmed: bool,
+    /// True if the member's link has been up in every round since `time`.
+    has_stayed_linked: bool,
 }
 
 /// The absence of at least one member: it is down, cut off, or far behind.
@@ -47,6 +86,7 @@ pub(crate) struct Attendance {
     pub(crate) confirmed: VersionVector,
     /// Writes that every member has, with all that any member wrote before it had them.
     pub(crate) settled: VersionVector,
+    pub(crate) delivery: Delivery,
 }
 
 impl Contacts {
@@ -80,7 +120,24 @@ impl Contacts {
         if stable.includes(&self.settling.1) {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
         }
-        Attendance { absence, confirmed, settled: self.settled.clone() }
+        let delivery = self.delivery(table, now, round);
+        Attendance { absence, confirmed, settled: self.settled.clone(), delivery }
+    }
+
+    /// Finds the recipients, and takes the next checkpoint if they have all confirmed the last one.
+    fn delivery<S: Store>(&mut self, table: &Table<S>, now: Millis, round: u64) -> Delivery {
+        let is_recipient = |contact: &Contact| {
+            let rounds = if contact.has_stayed_linked { MAX_LAG_ROUNDS } else { PATIENCE };
+            contact.has_confirmed && now.since(contact.time) < rounds * round
+        };
+        let recipients = self.members.iter().filter(|(_, contact)| is_recipient(contact));
+        let recipients: Vec<_> = recipients.map(|(member, _)| *member).collect();
+        let awaited = &self.checkpoints[2].writes;
+        if recipients.iter().all(|member| table.is_confirmed_by(*member, awaited)) {
+            self.checkpoints.rotate_left(1);
+            self.checkpoints[2] = Checkpoint { writes: table.seen(), time: now };
+        }
+        Delivery { recipients, settled: self.checkpoints[0].clone() }
     }
 }
 
@@ -159,6 +216,7 @@ impl Contact {
     fn update<S: Store>(&mut self, table: &Table<S>, member: Incarnation, now: Millis) {
         // The clock may have been set back.
         self.time = self.time.min(now);
+        self.has_stayed_linked &= table.is_attached(member);
         if !table.is_confirmed_by(member, &self.awaited) {
             return;
         }
@@ -166,6 +224,7 @@ impl Contact {
         // In a table without writes, even the old report of a dead member confirms all.
         if table.is_current(member) || reported != self.reported {
             self.time = now;
+            self.has_stayed_linked = table.is_attached(member);
         }
         self.confirmed = std::mem::replace(&mut self.awaited, table.seen());
         self.reported = reported;

@@ -14,7 +14,7 @@ use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
 use std::{collections::BTreeMap, sync::Arc};
-use tombolo_core::{Dot, Incarnation, Millis, VersionVector};
+use tombolo_core::{Incarnation, Millis, VersionVector};
 
 /// Approximate memory of a leftover in bytes, beside its key and value. Most of it is its share of
 /// the collection's index.
@@ -142,8 +142,9 @@ pub(crate) struct Visit<'v, 't, 'k> {
     pub(crate) found: &'v dyn Collection,
     pub(crate) knowledge: &'v Knowledge<'k>,
     pub(crate) waiting: &'v mut Waiting,
-    /// The evictions whose resets must go at once. `None` while all racing resets fit the budget.
-    pub(crate) evictions: Option<&'v Evictions>,
+    pub(crate) evictions: &'v Evictions,
+    /// True if the racing resets exceed their budget, so that those of evictions must go at once.
+    pub(crate) is_crowded: bool,
 }
 
 impl Visit<'_, '_, '_> {
@@ -193,8 +194,10 @@ impl Visit<'_, '_, '_> {
             && knowledge.stable.includes(&since);
         // An expiry that every member has takes effect there by itself.
         let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
+        let is_racing = is_clear && is_leaving && bytes.is_none() && self.hides_late_elements();
         let may_go = is_clear
             && is_leaving
+            && !is_racing
             && (deadline.is_some() || is_whole && !knowledge.may_await_members(&name));
         if may_go && (is_spare || !self.waits(is_needed, bytes.is_some())) {
             let floor = lifetime.filter(|_| is_stable).and_then(|it| sole_floor(it, now));
@@ -202,7 +205,9 @@ impl Visit<'_, '_, '_> {
         } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
             self.waiting.bytes += bytes;
             self.waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
-        } else if found.remains().take(knowledge.limits.step).any(|it| self.is_racing(it.key())) {
+        } else if is_racing
+            || found.remains().take(knowledge.limits.step).any(|it| self.is_racing(it.key()))
+        {
             return Ok(Next::Round);
         }
         Ok(Next::WhenFound)
@@ -254,25 +259,45 @@ impl Visit<'_, '_, '_> {
         knowledge.is_stable(record) && (!fits || knowledge.covers(&knowledge.settled, record))
     }
 
-    /// Returns true if `part` has a reset, and an increment from a present member may be on its way
-    /// to it. Without the reset, that would bring the whole sum back. Such a reset stays even if it
-    /// has no room: within a few rounds the member has it, or counts as absent. Only the resets of
-    /// evictions have a budget, because they cause further evictions.
+    /// Returns true if `part` has a reset that must stay even if it has no room, because an
+    /// increment is on its way. Without the reset, that increment would bring the whole sum back.
+    ///
+    /// - An increment that the reset cancels may not have reached every
+    ///   [recipient](crate::absence::Delivery).
+    /// - A present member may have made a further increment before it got the reset.
+    ///
+    /// Both waits end within a bounded number of rounds. The resets of evictions cause further
+    /// evictions, so they have only the second wait, and a budget.
     fn is_racing(&self, part: PartKey<'_>) -> bool {
         let knowledge = self.knowledge;
         let is_only_writer = self.transaction.start.rules.is_ordered && !knowledge.has_far_peers;
-        if is_only_writer || !part.role.is_sum() {
+        if !part.role.is_sum() || is_only_writer && knowledge.delivered.is_none() {
             return false;
         }
         let record = part.to_bytes();
-        let must_go = |dot: Dot| {
-            dot.origin == self.transaction.start.writer
-                && self.evictions.is_some_and(|it| it.has(dot.seq))
+        let Some(reset) = knowledge.reset(&record) else { return false };
+        let is_evicted =
+            reset.origin == self.transaction.start.writer && self.evictions.has(reset.seq);
+        let is_undelivered =
+            knowledge.delivered.as_ref().is_some_and(|it| !knowledge.covers(&it.writes, &record));
+        let may_be_extended = || {
+            !is_only_writer
+                && !knowledge.is_stable(&record)
+                && !knowledge.covers(&knowledge.confirmed, &record)
+                && !is_written_elsewhere(part, knowledge)
         };
-        knowledge.reset(&record).is_some_and(|dot| !must_go(dot))
-            && !knowledge.is_stable(&record)
-            && !knowledge.covers(&knowledge.confirmed, &record)
-            && !is_written_elsewhere(part, knowledge)
+        match is_evicted {
+            true => !self.is_crowded && may_be_extended(),
+            false => is_undelivered || may_be_extended(),
+        }
+    }
+
+    /// Does [`Visit::is_racing`] for the TTL record: returns true if an element from before the
+    /// expiry may not have reached every recipient. That element would show without the record,
+    /// until its own removal arrives.
+    fn hides_late_elements(&self) -> bool {
+        let cutoff = self.found.lifetime().unwrap_or_default().cutoff(self.transaction.start.now);
+        self.knowledge.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
     }
 
     /// Decides about a leftover that is not stable, and counts it if it is given up.

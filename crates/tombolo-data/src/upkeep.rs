@@ -3,7 +3,7 @@
 //! These are the [leftovers](crate::leftovers) of expired and deleted keys, and members whose key
 //! shows another type. This file finds the keys to visit.
 
-use crate::absence::{Absence, Attendance, Contacts, LeaseContacts};
+use crate::absence::{Absence, Attendance, Checkpoint, Contacts, LeaseContacts};
 use crate::encoding::{PartKey, Sum};
 use crate::error::TransactionError;
 use crate::leftovers::{self, Evictions, Next, Visit, Waiting};
@@ -58,6 +58,9 @@ pub(crate) struct Knowledge<'k> {
     pub(crate) absence: Option<Absence>,
     /// The writes that every member has, except the absent ones. It lags by a few rounds.
     pub(crate) confirmed: VersionVector,
+    /// [`Delivery::settled`](crate::absence::Delivery::settled), or `None` if no write of another
+    /// process can still reach a recipient after the ops of this step.
+    pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_far_peers: bool,
     /// True if an open sync brings entries that this node lacks. They may be older than every
     /// stable write, because no report names the entries that a peer has beyond a gap.
@@ -84,6 +87,7 @@ impl<'k> Knowledge<'k> {
             attendance.confirmed.clone()
         };
         final_lifetimes.raise(table.me(), table.last_written());
+        let delivery = &attendance.delivery;
         Knowledge {
             limits,
             seen,
@@ -91,6 +95,7 @@ impl<'k> Knowledge<'k> {
             settled,
             absence,
             confirmed: attendance.confirmed.clone(),
+            delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
             has_far_peers: table.has_far_peers(),
             is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
             final_lifetimes,
@@ -188,6 +193,35 @@ impl Notes {
     }
 }
 
+/// The keys with a leftover that had no room, but must wait for a write on its way.
+#[derive(Default)]
+struct RacingKeys {
+    /// The keys with a reset. Only they count against the budget of the evictions.
+    resets: Notes,
+    /// The keys of which only the TTL record waits.
+    ttl_records: Notes,
+}
+
+impl RacingKeys {
+    fn has(&self, key: &[u8]) -> bool {
+        self.resets.has(key) || self.ttl_records.has(key)
+    }
+
+    fn add(&mut self, found: &dyn Collection) {
+        let has_remains = found.remains().next().is_some();
+        if has_remains { self.resets.add(found) } else { self.ttl_records.add(found) }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.resets.remove(key);
+        self.ttl_records.remove(key);
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = Box<[u8]>> {
+        self.resets.take(&|_| false).chain(self.ttl_records.take(&|_| false))
+    }
+}
+
 /// Progress of a table's upkeep.
 #[derive(Default)]
 pub(crate) struct Cleaner {
@@ -200,8 +234,7 @@ pub(crate) struct Cleaner {
     cursor: u64,
     /// The keys under which this node's writes have left something.
     noted: Notes,
-    /// The keys with a reset that had no room, but must wait for an increment on its way.
-    racing: Notes,
+    racing: RacingKeys,
     pub(crate) evictions: Evictions,
     /// The last expired key that a round has taken on, and true if this node was the leader then.
     last_due: Option<(Due, bool)>,
@@ -227,12 +260,12 @@ impl Cleaner {
 
     /// Approximate number of bytes that the next rounds free without a further delete.
     pub(crate) fn noted_bytes(&self) -> usize {
-        self.noted.bytes + self.racing.bytes
+        self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
     }
 
     /// Number of keys that were put off to the next round.
     pub(crate) fn put_off(&self) -> usize {
-        self.racing.keys.len()
+        self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
     }
 
     /// Begins a round if one is due. A node that does not lead visits only the keys that it has
@@ -252,7 +285,7 @@ impl Cleaner {
         }
         if is_time {
             self.attendance = self.contacts.attendance(table, now, round);
-            self.evictions.forget(self.attendance.confirmed.reach(table.me()));
+            self.evictions.forget(self.attendance.delivery.settled.writes.reach(table.me()));
         }
         // The keys that wait for an absent member would otherwise fill every round.
         let begins_anew = is_time && self.attendance.absence.is_none();
@@ -273,7 +306,7 @@ impl Cleaner {
         });
         if is_time {
             self.last_round = now;
-            self.keys.extend(self.noted.take(&|_| false).chain(self.racing.take(&|_| false)));
+            self.keys.extend(self.noted.take(&|_| false).chain(self.racing.take()));
             let stable = self.attendance.absence.as_ref().map(|_| table.all_stable());
             self.keys.extend(self.waiting.next_round(stable).map(Box::from));
         }
@@ -332,7 +365,7 @@ impl Cleaner {
     /// Drops all work, because another node must do it.
     pub(crate) fn give_up(&mut self) {
         self.keys.clear();
-        self.racing = Notes::default();
+        self.racing = RacingKeys::default();
         self.noted = Notes::default();
         self.waiting = Waiting::default();
     }
@@ -353,11 +386,12 @@ impl Cleaner {
             let found = transaction.collection(&key).filter(|_| !is_spared(&key));
             let Some(found) = found else { continue };
             let before = transaction.written();
-            let racing_bytes = self.racing.bytes + found.leftover_bytes();
+            let racing_bytes = self.racing.resets.bytes + found.leftover_bytes();
             let is_crowded = racing_bytes > knowledge.limits.waiting_bytes;
-            let evictions = is_crowded.then_some(&self.evictions);
+            let evictions = &self.evictions;
             let waiting = &mut self.waiting;
-            let mut visit = Visit { transaction, found: &*found, knowledge, waiting, evictions };
+            let mut visit =
+                Visit { transaction, found: &*found, knowledge, waiting, evictions, is_crowded };
             match visit.free(waited)? {
                 Next::AtOnce => unfinished.push(key),
                 Next::Round => {

@@ -464,16 +464,62 @@ fn a_full_budget_keeps_a_reset_while_an_increment_may_be_on_its_way() {
     }
 }
 
+/// Makes node 1 free the garbage that it can do without.
+const PRESSURE: &str = "short 1 \n send 1 SET k1 a \n rest";
+
+/// Plays `story` on three sites with one node each. A node may keep `budget` bytes of garbage for
+/// an absent node.
+fn among_three_sites(budget: usize, story: &str) {
+    let script = format!(
+        "database consistency=zonal \n sites 3 \n leftovers {budget}
+         start all \n wait 60 \n link all \n wait 300 \n {story} \n whole"
+    );
+    scenario(3, &script);
+}
+
 /// Site 1 deletes the count of site 2. Site 0 gets the delete first, and cannot ask for a sync.
+fn with_late_increments(budget: usize, meanwhile: &str) {
+    let story = format!(
+        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
+         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n rest \n send 1 DEL k0 \n {meanwhile}
+         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
+    );
+    among_three_sites(budget, &story);
+}
+
 #[test]
 fn a_deleted_count_does_not_show_while_its_increments_arrive() {
-    scenario(
-        3,
-        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
-         hold 2 0 ops 200 \n hold 2 0 messages 200 \n hold 0 1 messages 200
-         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n rest \n send 1 DEL k0 \n wait 120
-         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0 \n whole",
-    );
+    with_late_increments(100_000, "wait 120");
+}
+
+#[test]
+fn memory_pressure_does_not_make_a_deleted_count_show() {
+    for pause in [40, 120, 600] {
+        with_late_increments(100_000, &format!("wait {pause} \n {PRESSURE}"));
+    }
+}
+
+#[test]
+fn a_full_budget_does_not_make_a_deleted_count_show() {
+    with_late_increments(0, "wait 600");
+}
+
+/// Node 0 stays linked, but confirms no writes.
+#[test]
+fn garbage_does_not_wait_for_ever_for_a_node_that_lags_behind() {
+    let story = "pause 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
+                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n rest
+                 send 1 DEL k0 \n wait 600 \n records 1 2 \n wait 1000 \n records 1 0
+                 unpause 0";
+    among_three_sites(0, story);
+}
+
+#[test]
+fn garbage_does_not_wait_for_late_writes_to_a_node_without_a_link() {
+    let story = "crash 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
+                 send 2 INCRBY k0 1 ; SADD k1 a ; PEXPIREAT k1 +20 \n rest
+                 send 1 DEL k0 \n wait 400 \n records 1 0";
+    among_three_sites(0, story);
 }
 
 #[test]
@@ -487,16 +533,39 @@ fn a_reset_goes_although_the_latest_write_is_never_stable() {
 }
 
 /// Site 1 never finds the member of site 2, which has come and gone between two of its rounds.
-#[test]
-fn an_expired_key_does_not_show_while_a_member_and_its_removal_arrive() {
-    scenario(
-        3,
-        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
-         hold 2 0 ops 400 \n hold 2 0 messages 400 \n hold 0 1 messages 400
+fn with_a_late_element(budget: usize, meanwhile: &str) {
+    let story = format!(
+        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
          hold 1 2 ops 100 \n hold 2 1 ops 100 \n hold 1 2 messages 100 \n hold 2 1 messages 100
          send 2 SADD k0 m \n send 2 SREM k0 m
-         send 1 SADD k0 a ; PEXPIREAT k0 +20 \n send 1 SREM k0 a \n wait 200
-         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0 \n whole",
+         send 1 SADD k0 a ; PEXPIREAT k0 +20 \n send 1 SREM k0 a \n {meanwhile}
+         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
+    );
+    among_three_sites(budget, &story);
+}
+
+#[test]
+fn an_expired_key_does_not_show_while_a_member_and_its_removal_arrive() {
+    with_a_late_element(100_000, "wait 200");
+}
+
+#[test]
+fn memory_pressure_does_not_make_an_expired_element_show() {
+    for pause in [200, 600] {
+        with_a_late_element(100_000, &format!("wait {pause} \n {PRESSURE}"));
+    }
+}
+
+/// The key is created when the other nodes count as absent, so the budget limits its garbage.
+#[test]
+fn a_full_budget_does_not_make_an_expired_element_show() {
+    among_three_sites(
+        0,
+        "hold 2 0 ops 900 \n hold 2 0 messages 900 \n hold 0 1 messages 900
+         hold 1 2 ops 900 \n hold 1 2 messages 900 \n send 1 SET k2 a \n wait 200
+         send 2 SADD k0 m \n send 2 SREM k0 m \n rest
+         send 1 SADD k0 a ; PEXPIREAT k0 +10 \n wait 400
+         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0",
     );
 }
 
