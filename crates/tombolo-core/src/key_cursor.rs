@@ -47,8 +47,8 @@ pub trait KeyCursor {
     );
 
     /// Adds all `records` at once, by keeping the `page` that they were
-    /// [unpacked](crate::Store::unpack_page) from. Returns false, and changes nothing, if the store
-    /// cannot do that, or may have a version of one of these records already.
+    /// [unpacked](crate::Store::unpack_page) from. Returns false, and changes no record, if the
+    /// store cannot do that, or may have a version of one of these records already.
     fn adopt(&mut self, _page: &ChunkPage, _records: &PageRecords) -> bool {
         false
     }

@@ -1,4 +1,5 @@
-//! Pages in syncs and snapshots: many records of one collection, in the bytes that a store has them.
+//! Pages in syncs and snapshots: many records of one collection, in the bytes that a store has
+//! them.
 //!
 //! Every element of a collection is a record with its own dot. Sent one by one, each element would
 //! be unpacked, encoded, decoded, looked up and packed again, which takes twenty times as long as
@@ -14,8 +15,10 @@
 //! 3. The requester [adopts](crate::KeyCursor::adopt) the page, and counts its records as live.
 //!
 //! Invariant: a page means the same as one [`ChunkKey`] for each of its records, with one entry and
-//! no other live dots. So a store may offer a page only if none of its records has a sibling. And
-//! a requester that cannot adopt a page merges those keys instead, with the same result. That
+//! no other live dots. So a store may offer a page only if none of its records has a sibling. The
+//! page of an entire key also says that the key has [no other records](ChunkKey::rest_of_key).
+//!
+//! A requester that cannot adopt a page merges those keys instead, with the same result. That
 //! happens if both nodes have elements in the page's range, or if the table has watchers.
 
 use crate::clock::Dot;

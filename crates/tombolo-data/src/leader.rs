@@ -160,6 +160,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         let reply = shared_call::execute_parts(&mut transaction, call.argument, needs_memory);
         let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
+        // Without a refused write, a later part may have read siblings that need a conflict
+        // function.
+        transaction.check_decided().or(Err(Refusal::MemoryFull))?;
         let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
         Ok((reply, last))
     }

@@ -18,11 +18,14 @@
 //!
 //! - Each part is decided in its place. No part is sent again, so no later call overtakes it.
 //! - Watchers see the writes of each part, even if a later part overwrites them.
-//! - A part that fails is rolled back, and only its caller gets the error. If the leader's memory is
-//!   full, only the parts that need memory are refused.
+//! - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
+//!   is full, only the parts that need memory are refused.
 //! - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
 //! - The reply has at most [`TOLD_BYTES`] bytes, so a later leader can repeat all of it. For that,
 //!   only operations with small results [may be a part](SharedCall::accepts).
+//!
+//! Exception: eviction spares the keys that any part writes. So a full leader refuses a part if
+//! only the keys of other parts could be evicted for it.
 
 use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult, Edit, Expect};
@@ -78,7 +81,7 @@ impl SharedCall {
     pub fn accepts(operations: &[AtomicOp]) -> bool {
         let size = || postcard::experimental::serialized_size(operations);
         operations.len() <= MAX_PART_OPERATIONS
-            && operations.iter().all(has_small_result)
+            && operations.iter().all(is_small)
             && size().is_ok_and(|size| size <= MAX_PART_BYTES)
     }
 
@@ -131,16 +134,28 @@ impl SharedCall {
     }
 }
 
-/// Returns true if no result of `op` has more than 24 bytes. For example, a failed compare-and-set
-/// returns the stored value, and a sum of floating-point numbers may have 300 digits.
-fn has_small_result(op: &AtomicOp) -> bool {
-    let returns_values = matches!(
-        op.edit,
-        Edit::Pop(_) | Edit::MoveTo(_) | Edit::Deliver { .. } | Edit::Claim { .. }
-    );
-    let returns_float = matches!(op.edit, Edit::AddFloat(_) | Edit::AddToScore(..));
-    matches!(op.expect, Expect::Anything | Expect::NewKey | Expect::Present)
-        && !(op.tell_previous || returns_values || returns_float)
+/// Returns true if no result of `op` has more than 24 bytes, and its writes do not grow with the
+/// stored value. Otherwise `op` could use up the reply or the memory that all parts share.
+fn is_small(op: &AtomicOp) -> bool {
+    let is_small_edit = match op.edit {
+        // These return stored values.
+        Edit::Pop(_) | Edit::MoveTo(_) | Edit::Deliver { .. } | Edit::Claim { .. } => false,
+        // A floating-point number may have 300 digits.
+        Edit::AddFloat(_) | Edit::AddToScore(..) => false,
+        // These write a copy of the stored string.
+        Edit::Append(_) | Edit::Expire(_) => false,
+        Edit::Put { .. } | Edit::Delete | Edit::Add(_) => true,
+        Edit::PutField(..) | Edit::AddToField(..) | Edit::RemoveField(_) => true,
+        Edit::PutMember(_) | Edit::RemoveMember(_) => true,
+        Edit::PutScore(..) | Edit::RemoveScore(_) => true,
+        Edit::Push(..) | Edit::RemoveElement(_) => true,
+        Edit::AddEntry(_) | Edit::RemoveEntry(_) | Edit::TrimEntries(_) => true,
+        Edit::CreateGroup(_) | Edit::RemoveGroup(_) | Edit::Acknowledge(..) => true,
+    };
+    // Any other condition returns the stored string if it fails.
+    let is_small_condition =
+        matches!(op.expect, Expect::Anything | Expect::NewKey | Expect::Present);
+    is_small_edit && is_small_condition && !op.tell_previous
 }
 
 /// Does [`SharedCall::cancel_part`] for the encoded `argument`, if a call can have such a part.
@@ -181,7 +196,7 @@ pub(crate) fn execute_parts(
             continue;
         }
         let operations: Vec<AtomicOp> = postcard::from_bytes(part).or(Err(Refused::NoProcedure))?;
-        if operations.len() > MAX_PART_OPERATIONS || !operations.iter().all(has_small_result) {
+        if operations.len() > MAX_PART_OPERATIONS || !operations.iter().all(is_small) {
             return Err(Refused::NoProcedure);
         }
         let earlier_changes = transaction.mark_changes_final();

@@ -10,8 +10,9 @@
 //! shelf becomes hidden, and `a` starts a new shown one. Garbage collection empties the hidden
 //! shelf later.
 //!
-//! [`Large::replace`] makes every change. Nearly always the kind has one shelf, and the record
+//! [`Large::replace`] changes one record. Nearly always the kind has one shelf, and the record
 //! stays on it. Otherwise [`Large::distribute`] works out which shelves the versions belong on.
+//! [`Large::adopt`] adds an entire page.
 //!
 //! Invariant: a record has at most one row on the shelves that are not spare. If it has several
 //! versions, that row is derived from them, and the versions themselves lie on a spare shelf.

@@ -123,7 +123,7 @@ impl OpenCollection {
         !self.is_edited && self.collection.is_none()
     }
 
-    /// Returns true once [`OpenCollection::edit`] was called.
+    /// Returns true once the collection may have changed.
     #[inline]
     pub(crate) fn is_edited(&self) -> bool {
         self.is_edited
@@ -218,7 +218,7 @@ impl OpenCollection {
     }
 
     /// Adds all `records` of `page`, without packing them again. Returns false if the collection
-    /// has members in the page's range, or the records need more than a place among the members.
+    /// has members in the page's range, or if readers must not see one of the records.
     pub(crate) fn adopt(&mut self, page: &IncomingPage<'_>, records: &PageRecords) -> bool {
         if page.is_entire_key && self.collection.is_some() || !page.is_adoptable(records) {
             return false;
@@ -236,7 +236,9 @@ impl OpenCollection {
             Some(large) => large,
             None => self.enlarge(page.key),
         };
-        large.adopt(&page.pages, parts_of(records))
+        let is_adopted = large.adopt(&page.pages, parts_of(records));
+        self.parts().into_iter().for_each(|(record, _)| small::note_write(record));
+        is_adopted
     }
 
     /// Replaces the small collection by an equal large one, and takes that out.

@@ -605,7 +605,7 @@ fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &Edited) -> Result
 
 /// Counts a write as a use. Eviction would otherwise prefer the keys that are written often.
 #[inline(always)]
-fn note_write(record: &Record) {
+pub(super) fn note_write(record: &Record) {
     record.change_usage(|usage| usage.max(Usage::ONCE));
 }
 

@@ -314,8 +314,8 @@ impl Stored {
     }
 }
 
-/// Returns the leaf that begins at the first of `cursors`, which is that of the `shown` shelf, if no
-/// other shelf has a member before the leaf's end.
+/// Returns the leaf that begins at the first of `cursors`, which is that of the `shown` shelf, if
+/// no other shelf has a member before the leaf's end.
 fn next_leaf<'a>(
     key: &'a [u8],
     shown: &Shelf,

@@ -109,7 +109,7 @@ struct Put<'p, 'f> {
     bytes: usize,
     /// Bytes of the leaves that others keep, and that were replaced.
     copied: usize,
-    /// The new node that follows the node just changed, which its parent must adopt.
+    /// The new node that follows the node just changed, which its parent must insert.
     split: Option<Box<Child>>,
 }
 
@@ -583,8 +583,8 @@ impl LeafInsertion<'_> {
         insert_child(children, at + 1, *split)
     }
 
-    /// Makes two leaves of `old` and the new leaf, or of the two halves of `old`. Leaves the first in
-    /// the place of `old`, and returns the second.
+    /// Makes two leaves of `old` and the new leaf, or of the two halves of `old`. Leaves the first
+    /// in the place of `old`, and returns the second.
     fn beside(&mut self, old: &mut Record, spot: &Spot<'_>) -> Child {
         let page = Page::of(self.kind, old);
         let rank = page.rank(*spot);

@@ -5,7 +5,7 @@
 //! page passes two checks:
 //!
 //! - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
-//! - [`Page::is_editable`] verifies that this node could have built the page itself: the members are
+//! - [`Page::is_editable`] verifies what edits rely on: the members are
 //!   sorted, the tags and the header agree with them, and packing each row gives the same bytes.
 //!
 //! A page that passes only the first check is still usable: its records are merged one by one.
@@ -47,8 +47,8 @@ impl<'a> Page<'a> {
         Some(rows)
     }
 
-    /// Returns true if the page may be edited. `records` must yield the record of each row of this
-    /// [checked](Page::check) page. The page must also have one row for each record.
+    /// Returns true if the page may be edited, and no record has several rows. `records` must yield
+    /// the record of each row of this [checked](Page::check) page.
     pub(crate) fn is_editable<'r>(
         &self,
         records: &mut impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)>,
@@ -111,7 +111,7 @@ fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
     let flags = u32::try_from(flags).ok().filter(|flags| *flags < 2 * INCREMENTS)?;
     let has = |flag| flags & flag != 0;
     let length = match first & SEVERAL {
-        LONG => usize::try_from(try_take_number(&mut rest)?).ok()?,
+        LONG => try_take_number(&mut rest)?,
         SEVERAL => return None,
         short => short.into(),
     };
@@ -123,7 +123,7 @@ fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
         Kind::Of(Set) => ((1..=8).contains(&length).then_some(length)?, 0),
         _ => (length, 2),
     };
-    rest.split_off(..name_length)?;
+    rest.split_off(..usize::try_from(name_length).ok()?)?;
     skip_numbers(&mut rest, numbers)?;
     let may_have_increments = matches!(bases.kind, Kind::Of(Hash | SortedSet));
     if has(DERIVED) || has(AUTHOR) && !has(ORIGINAL) || has(INCREMENTS) && !may_have_increments {

@@ -114,7 +114,8 @@ impl KeyCursor for StoreCursor<'_> {
         }
         let number = *number.get_or_insert_with(|| store.open_number(key));
         let OpenKey { string, collection, .. } = &mut store.open.keys[number];
-        // The sender of an entire key lacks the string, which may have to go in the same step.
+        // The sender of an entire key has no string under it. If it has deleted this string, the
+        // sync must remove the string in the step that adds the records.
         !(page.is_entire_key && string.is_some())
             && collection.adopt(&IncomingPage::already_checked(page), records)
     }

@@ -46,6 +46,11 @@ const SHARD_BITS: u32 = 8;
 /// Number of slot groups that one step of a walk examines: about 300 keys.
 const STEP: u64 = 64;
 
+/// Limit of the bytes that the pages of one chunk take as single records. A row of three bytes
+/// becomes a record with a copy of the key, so the size of a frame does not bound that memory. A
+/// correct node stops filling a chunk at 32 KiB, and its last page unpacks to 6 MiB at most.
+const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
+
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Order {
@@ -135,9 +140,13 @@ impl ConcurrentStore {
     ///
     /// # Errors
     ///
-    /// If the message has a page that cannot be read.
+    /// If the message has a page that cannot be read, or more pages than any node puts into a
+    /// chunk.
     pub fn check_pages(message: &Message) -> Result<(), MalformedPage> {
         let Message::Sync { body: SyncBody::Chunk(chunk), .. } = message else { return Ok(()) };
+        if chunk.pages.iter().map(ChunkPage::size).sum::<usize>() > MAX_UNPACKED_CHUNK_BYTES {
+            return Err(MalformedPage);
+        }
         chunk.pages.iter().try_for_each(|page| IncomingPage::checked(page).map(drop))
     }
 

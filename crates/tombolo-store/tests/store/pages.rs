@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tombolo_core::{Aim, Answered, ChunkPage, Consistency, Cursor, Dot, Entry, Epochs, Finished};
 use tombolo_core::{Change, Incarnation, KeyCursor, Limits, Mark, Millis, Original, PageChoice};
+use tombolo_core::{Chunk, MalformedPage, Message, TableId};
 use tombolo_core::{PageRecords, Replayed, Stamp, Store, StoredPage, SyncBody, Table, TableConfig};
 use tombolo_data::Collection;
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet, Stream};
@@ -241,6 +242,18 @@ fn a_page_with_a_sibling_in_its_range_is_not_offered() {
     }
     assert_eq!(versions, 2);
     assert!((1_800..2_000).contains(&in_pages), "{in_pages}");
+}
+
+#[test]
+fn a_chunk_is_refused_if_its_pages_unpack_to_far_more_than_any_node_sends() {
+    let all = elements(Set, &(0..500).map(|number| (number, 30)).collect::<Vec<_>>());
+    let page = ChunkPage { key: [7; 1_000].into(), ..TestStore::with(&all).pages().0.remove(0) };
+    let check = |count| {
+        let chunk = Chunk { pages: vec![page.clone(); count], ..Chunk::default() };
+        let message = Message::Sync { table: TableId(1), session: 1, body: SyncBody::Chunk(chunk) };
+        ConcurrentStore::check_pages(&message)
+    };
+    assert_eq!([check(1), check(100)], [Ok(()), Err(MalformedPage)]);
 }
 
 /// Number of elements of the large list in the tests of tables.

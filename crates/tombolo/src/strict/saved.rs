@@ -110,7 +110,9 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
     let position = postcard::from_bytes(&read_block(from)?).or(Err(malformed()))?;
     let mut installed = table.begin_install();
     loop {
-        let Message::Sync { body, .. } = parse(&read_block(from)?)? else {
+        let message = parse(&read_block(from)?)?;
+        ConcurrentStore::check_pages(&message).or(Err(malformed()))?;
+        let Message::Sync { body, .. } = message else {
             return Err(malformed());
         };
         match body {
