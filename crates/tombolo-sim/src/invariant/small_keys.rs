@@ -70,8 +70,8 @@ fn find_torn<'l>(
 ) -> Option<[&'l Op; 2]> {
     let stays = |dot: &Dot| before.contains(dot) && after.contains(dot);
     let is_missing = |op: &&Op| {
-        op.value.is_some() && !after.contains(&op.dot) && !may_have_ended(world, log, op)
-            || op.replaces.iter().any(|dot| stays(dot) && !log.was_reclaimed(*dot))
+        op.value.is_some() && !after.contains(&op.dot) && !may_have_ended(world, log, op.dot)
+            || op.replaces.iter().any(|dot| stays(dot) && !may_have_expired(world, log, *dot))
     };
     let added = after.difference(before).filter_map(|dot| log.find(*dot));
     let deleting = before.difference(after).filter_map(|dot| sole_end(world, log, *dot));
@@ -136,14 +136,14 @@ fn first_of_transaction(log: &Log, mut dot: Dot) -> Dot {
 /// Returns the write that has replaced the value `dot`, if nothing else can have removed it.
 fn sole_end<'l>(world: &World, log: &'l Log, dot: Dot) -> Option<&'l Op> {
     let [by] = log.replacers(dot) else { return None };
-    let may_have_expired =
-        log.was_reclaimed(dot) || world.oracle.may_be_over(log.find(dot)?.expires);
-    log.find(*by).filter(|_| !may_have_expired)
+    log.find(*by).filter(|_| !may_have_expired(world, log, dot))
 }
 
-/// Tests if the value of `op` was replaced, or may have expired, on any process.
-fn may_have_ended(world: &World, log: &Log, op: &Op) -> bool {
-    !log.replacers(op.dot).is_empty()
-        || log.was_reclaimed(op.dot)
-        || world.oracle.may_be_over(op.expires)
+/// Tests if the value `dot` was replaced, or may have expired, on any process.
+fn may_have_ended(world: &World, log: &Log, dot: Dot) -> bool {
+    !log.replacers(dot).is_empty() || may_have_expired(world, log, dot)
+}
+
+fn may_have_expired(world: &World, log: &Log, dot: Dot) -> bool {
+    log.was_reclaimed(dot) || log.find(dot).is_some_and(|op| world.oracle.may_be_over(op.expires))
 }
