@@ -304,12 +304,26 @@ fn an_invalid_part_of_a_sync_is_refused() {
 }
 
 #[test]
+fn the_dots_of_a_small_key_are_limited_and_have_one_encoding() {
+    // A chunk with one record that has no entries. Each run begins with the dot 1 of the origin 0.
+    let chunk = |runs: &[&[u8]]| {
+        let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0\x01";
+        let encoded: Vec<_> = runs.iter().map(|run| [&[0; 8][..], &[1], run].concat()).collect();
+        [&head[..], &[runs.len() as u8], &encoded.concat(), &[0]].concat()
+    };
+    let longest = [&[0xff, 0x01][..], &[1; 255]].concat();
+    assert!(decode_frame(&chunk(&[&longest])).is_ok());
+    assert_eq!(refusal_of(&chunk(&[&longest, &[0]])).field, "rest of a key");
+    assert_eq!(refusal_of(&chunk(&[&[0], &[0]])).problem, Problem::Unknown(1));
+}
+
+#[test]
 fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
     // A chunk with one key and one entry. The entry's flags and what they announce come last,
-    // except for the number of requests.
+    // except for the flag of a small key and the number of requests.
     let chunk = |flags: &[u8]| {
         let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\x01";
-        [&head[..], &[0; 17], flags, &[0]].concat()
+        [&head[..], &[0; 17], flags, &[0, 0]].concat()
     };
     for good in [&[0][..], &[4], &[8, 1], &[12, 255]] {
         assert!(decode_frame(&chunk(good)).is_ok());
