@@ -17,9 +17,9 @@
 //! Invariant: if a key is small on both nodes, readers see all that one response changes in it, or
 //! nothing.
 //!
-//! There are two exceptions, neither of which readers notice. A range tombstone goes at the end,
-//! because its elements may still arrive. So does a TTL record that has expired on the responder,
-//! or whose key is in no chunk: it may have to hide an element that a third node is still sending.
+//! There are two exceptions. A range tombstone goes at the end, because its elements may still
+//! arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
+//! may have to hide an element that a third node is still sending.
 
 use super::removals::Dead;
 use crate::clock::{Dot, VersionVector};

@@ -8,9 +8,12 @@
 //! transaction has arrived, and rule 16 allows that. For the same reason a write counts as missing
 //! only if no other write can explain its absence.
 //!
-//! Two cases are exempt. One is a key that has been large on some node. The other is a transaction
-//! that some node has had in a form in which it cannot pass all of it on: beside `old`, or without
-//! having seen `old`.
+//! Three cases are exempt:
+//!
+//! - A key that has been large on some node.
+//! - A transaction that some node has had in a form in which it cannot pass all of it on: beside
+//!   `old`, without having seen `old`, or without `y` after the replay of a damaged snapshot.
+//! - The TTL record of a key that only loses records. A sync removes that after the elements.
 
 use super::View;
 use crate::oracle::{Exemptions, Log, Op};
@@ -68,10 +71,13 @@ fn find_torn<'l>(
     [before, after]: [&BTreeSet<Dot>; 2],
     large_keys: &BTreeSet<Box<[u8]>>,
 ) -> Option<[&'l Op; 2]> {
+    let only_removes = after.is_subset(before);
     let stays = |dot: &Dot| before.contains(dot) && after.contains(dot);
     let is_missing = |op: &&Op| {
+        let may_stay = only_removes && Subject::of(&op.key).aspect == Aspect::Lifetime;
+        let is_left = |dot: &Dot| stays(dot) && !may_stay && !may_have_expired(world, log, *dot);
         op.value.is_some() && !after.contains(&op.dot) && !may_have_ended(world, log, op.dot)
-            || op.replaces.iter().any(|dot| stays(dot) && !may_have_expired(world, log, *dot))
+            || op.replaces.iter().any(is_left)
     };
     let added = after.difference(before).filter_map(|dot| log.find(*dot));
     let deleting = before.difference(after).filter_map(|dot| sole_end(world, log, *dot));
@@ -99,7 +105,8 @@ fn large_keys(world: &World, log: &Log, live: &BTreeSet<Dot>) -> Vec<Box<[u8]>> 
 }
 
 /// Returns the first dots of the transactions that this process shows, but could pass on only in
-/// part: it still has a value that they have replaced, or has not seen that value.
+/// part: it lacks one of their values, still has a value that they have replaced, or has not seen
+/// that value.
 fn incomplete_transactions(view: &View<'_>) -> BTreeSet<Dot> {
     if view.process.look(view.table, |t| t.is_whole()) == Some(true) && view.log.lost.is_empty() {
         return BTreeSet::new();
@@ -108,8 +115,9 @@ fn incomplete_transactions(view: &View<'_>) -> BTreeSet<Dot> {
     let is_removed = |dot: &Dot| is_known(dot) == Some(true) && !view.is_live(*dot);
     let is_shown = |op: &Op| view.is_live(op.dot) || op.replaces.iter().any(is_removed);
     let is_unsettled = |dot: &Dot| view.is_live(*dot) || !view.seen.covers(*dot);
-    let replacing = view.log.iter().filter(|op| op.replaces.iter().any(is_unsettled));
-    let incomplete = replacing.filter(|op| writes_to_key(view.log, op).any(is_shown));
+    let is_lacking = |op: &Op| op.value.is_some() && is_known(&op.dot) != Some(true);
+    let unfit = view.log.iter().filter(|op| is_lacking(op) || op.replaces.iter().any(is_unsettled));
+    let incomplete = unfit.filter(|op| writes_to_key(view.log, op).any(is_shown));
     incomplete.map(|op| first_of_transaction(view.log, op.dot)).collect()
 }
 
