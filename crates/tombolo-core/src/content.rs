@@ -18,7 +18,9 @@ use crate::key_cursor::RecordKey;
 use crate::message::{OpRef, SyncEnd};
 use crate::page::{ChunkPage, PageRecords};
 use crate::renewals::{Overtaken, Renewals};
-use crate::replica::{Discarded, End, NeedsStaging, Reclaimer, Replica, Sweep, Written};
+use crate::replica::{
+    Discarded, End, NeedsStaging, PrebuiltPages, Reclaimer, Replica, Sweep, Written,
+};
 use crate::store::{BatchKind, Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -278,6 +280,18 @@ impl<S: Store> Content<S> {
         }
         self.replica.end_change();
         event.map(|event| self.replica.written(&event))
+    }
+
+    /// See [`Replica::write_pages`]. That refuses a table with watchers or leases, and new records
+    /// have no siblings and renew nothing. So no other part has to follow these writes.
+    pub fn write_pages<'r>(
+        &mut self,
+        now: Millis,
+        built: (PrebuiltPages, Incarnation),
+        records: impl Iterator<Item = (&'r [u8], &'r [u8])>,
+        wrote: impl FnMut(&OpRef<'_>),
+    ) -> usize {
+        self.replica.write_pages(now, built, records, wrote)
     }
 
     /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.

@@ -94,7 +94,7 @@ pub use atomic::{
 pub use lease_notes::{ForgottenMember, LeaseNotes};
 pub use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 pub use progress::Progress;
-pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, Reclaimed, Sweep, Written};
+pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, PrebuiltPages, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, BatchKind, Cursor, Replacement, SeeEntry, Store};
 pub use sync::{

@@ -90,6 +90,8 @@ pub struct PageRecords {
     records: Vec<UnpackedRecord>,
     /// The encoded key and the value of each record, one after the other.
     bytes: Vec<u8>,
+    /// See [`PageRecords::are_prebuilt`].
+    are_prebuilt: bool,
 }
 
 #[derive(Debug)]
@@ -102,6 +104,17 @@ struct UnpackedRecord {
 }
 
 impl PageRecords {
+    /// Returns an empty list for the records of [`PrebuiltPages`](crate::PrebuiltPages).
+    pub(crate) fn of_prebuilt_pages() -> PageRecords {
+        PageRecords { are_prebuilt: true, ..PageRecords::default() }
+    }
+
+    /// Returns true if the local store has packed the page from these records. It need not validate
+    /// the page then.
+    pub fn are_prebuilt(&self) -> bool {
+        self.are_prebuilt
+    }
+
     /// Removes all records.
     pub fn clear(&mut self) {
         self.records.clear();

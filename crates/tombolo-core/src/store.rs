@@ -184,6 +184,15 @@ pub trait Store {
         Err(MalformedPage)
     }
 
+    /// Gives the first row of a [prebuilt](crate::PrebuiltPages) page the dot and the timestamp of
+    /// `first`. The other rows keep their distances from the first. A store that adopts pages must
+    /// implement this.
+    fn rebase_page(_page: &mut ChunkPage, _first: &EntryRef<'_>)
+    where
+        Self: Sized,
+    {
+    }
+
     /// Does all steps of a walk at once. The time grows with the size of the store.
     fn walk_all(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
         let mut next = Some(Cursor::START);

@@ -6,10 +6,14 @@
 //! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done. If `a`
 //! has changed, the commit returns [`Refusal::Changed`], and the caller runs the script again.
 //!
+//! A transaction that ends with thousands of new members brings their pages along
+//! (`changes/put_run.rs`). The replay offers those to the core, and skips the members' changes if
+//! the core has adopted the pages.
+//!
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
 use crate::announcements;
-use crate::changes::{ChangeList, StagedChange};
+use crate::changes::{ChangeList, Kind, PutRun, RunPages, StagedChange};
 use crate::encoding::{PartKey, RESERVED, Role, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Evictor, Neighbours};
@@ -24,6 +28,7 @@ use crate::staged::Staged;
 use crate::subject::{Aspect, Subject};
 use crate::table_writer::{self, TableWriter};
 use crate::transaction::{Draft, Start, Transaction};
+use std::ptr;
 use std::sync::Arc;
 use tombolo_core::{
     BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef,
@@ -125,6 +130,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             rules,
             now: stamp.millis(),
             stamp,
+            epoch: self.table.write_epoch(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
@@ -172,7 +178,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
         let Draft { start, mut staged, meter: _until_written, .. } = draft;
-        let written = self.write_staged(&staged, start.now, request);
+        let pages = staged.changes.run.take_pages();
+        let written = self.write_staged(&staged, pages, start.now, request);
         // Entries can return to a stream only behind a sync that has broken off.
         if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
@@ -191,6 +198,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     fn write_staged(
         &mut self,
         staged: &Staged,
+        pages: Option<RunPages>,
         began: Millis,
         request: Option<Answered<'_>>,
     ) -> Result<Option<u64>, Refusal> {
@@ -206,6 +214,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
                 let role = PartKey::parse(record).map(|part| part.role);
                 (record, *kind, kind.change(role, value, *expires, requester))
             });
+        let as_staged = as_staged.chain(changes.run.iter().map(|(record, value)| {
+            (record, Kind::Put(None), Change::Put { value, expires: None, owner: Some(requester) })
+        }));
         let sized = as_staged.clone().map(|(record, _, change)| (record, change));
         self.make_room(sized, &|key| changes.has_key(key))?;
         let yielding = sparing::yielding(staged, self.records, now);
@@ -230,10 +241,14 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let times = [began, now];
         let batch = Some(BatchKind::of(writes, changes.bytes()));
         let is_lone_string = writes == 1 && changes.collections().len() == 0;
-        Ok(match announced {
-            None => self.replay(times, amended, batch.filter(|_| !is_lone_string), request),
-            Some(all) => self.replay(times, announcements::around(all, amended), batch, request),
-        })
+        // The pages have the puts as they were staged.
+        let is_amended = matches!(late, Some(Some(_))) || yielding.is_some();
+        let paged = pages.filter(|_| !is_amended).map(|pages| (&changes.run, pages));
+        let Some(all) = announced else {
+            let batch = batch.filter(|_| !is_lone_string);
+            return Ok(self.replay(times, amended, paged, batch, request));
+        };
+        Ok(self.replay(times, announcements::around(all, amended), paged, batch, request))
     }
 
     /// Returns the process that owns the values of a transaction, which matters in tables with
@@ -296,7 +311,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
         let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
         let prepared = self.prepare(strings);
-        Ok(prepared.map(|()| self.replay([self.now; 2], changes, None, None)))
+        Ok(prepared.map(|()| self.replay([self.now; 2], changes, None, None, None)))
     }
 
     /// Makes room for strings that [`Writer::put`] is about to write.
@@ -319,16 +334,20 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     ///
     /// In a `batch`, readers see all changes together. Otherwise they see each at once. The changes
     /// must then be strings, and only one for a `request`.
+    ///
+    /// `paged` is a run that is part of `changes`, with the pages of some of its puts.
     #[inline]
     fn replay<'c>(
         &mut self,
         [began, now]: [Millis; 2],
-        changes: impl Changes<'c>,
+        mut changes: impl Changes<'c>,
+        mut paged: Option<(&PutRun, RunPages)>,
         batch: Option<BatchKind>,
         request: Option<Answered<'_>>,
     ) -> Option<u64> {
         assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
         let before = self.table.last_written();
+        let owner = self.requester(request.map(|(request, _)| request));
         let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, buffers, cleaner, recent, evictor, .. } = keyspace;
         if let Some(kind) = batch {
@@ -337,7 +356,17 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
         let send = &mut |op: &OpRef<'_>| ops.add(op);
         let mut writer = TableWriter::new(table, buffers, [began, now], Some(send));
-        for (record, change) in changes {
+        while let Some((record, change)) = changes.next() {
+            // A record may be put twice, so only the address of its key tells which put this is.
+            let begins_here = |(run, pages): &mut (&PutRun, RunPages)| {
+                run.puts(pages.puts.clone()).next().is_some_and(|(first, _)| ptr::eq(first, record))
+            };
+            if let Some((run, RunPages { puts, built })) = paged.take_if(begins_here)
+                && let written @ 1.. = writer.write_pages(built, owner, run.puts(puts))
+            {
+                changes.by_ref().take(written - 1).for_each(drop);
+                continue;
+            }
             let written = match PartKey::parse(record).filter(|_| rules.has_collections) {
                 Some(part) => writer.write_part(part, change),
                 None => writer.write_string(record, change),

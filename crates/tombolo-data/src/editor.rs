@@ -237,6 +237,15 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(known.is_none())
     }
 
+    /// Does [`Editor::insert`] without looking the member up. So a member that exists already gets
+    /// the position of a new one.
+    pub(crate) fn append(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> Done {
+        let position = self.next_position(name);
+        self.put(name, &self.of.stored(position, value), expires)?;
+        self.last_read.ranks += 1;
+        Ok(())
+    }
+
     /// Writes the record of a member in place of the one with that name.
     ///
     /// A member that has this value already is written too. Otherwise a concurrent removal on

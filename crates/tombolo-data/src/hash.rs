@@ -43,6 +43,12 @@ impl HashMut<'_, '_> {
         self.0.insert(field, value, self.0.transaction.stored_expiry(expires))
     }
 
+    /// Sets a field without looking it up, which is faster when a hash is loaded. A field that
+    /// exists already may move to the end of the order in which a small hash lists its fields.
+    pub fn append(&mut self, field: &[u8], value: &[u8], expires: Option<SystemTime>) -> Done {
+        self.0.append(field, value, self.0.transaction.stored_expiry(expires))
+    }
+
     /// Removes a field. Returns true if it was there.
     pub fn remove(&mut self, field: &[u8]) -> Done<bool> {
         self.0.remove(field)

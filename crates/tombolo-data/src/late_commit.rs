@@ -58,7 +58,8 @@ impl<'c> LateKeys<'c> {
             }
             _ => false,
         };
-        let stored = changes.records().filter(is_stored).collect();
+        let of_run = changes.run.iter().map(|(record, _)| record);
+        let stored = changes.records().chain(of_run).filter(is_stored).collect();
         Some(LateKeys { keys, stored })
     }
 

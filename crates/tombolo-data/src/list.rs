@@ -23,7 +23,34 @@ pub enum End {
 /// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
 pub struct ListMut<'t, 'a>(Editor<'t, 'a>);
 
+/// The right end of a list; from [`Transaction::list_appender`]. Unlike [`ListMut::push`], this
+/// does not read the list again for each call.
+pub struct ListAppender<'t, 'a> {
+    editor: Editor<'t, 'a>,
+    /// The name of the last element.
+    last: Option<Bytes<'static>>,
+}
+
+impl ListAppender<'_, '_> {
+    /// Pushes an element. Fails as a write of the transaction does.
+    pub fn push(&mut self, element: &[u8]) -> Done {
+        self.last = Some(self.editor.push_beyond(self.last.as_deref(), End::Right, element)?);
+        Ok(())
+    }
+}
+
 impl<'a> Transaction<'a> {
+    /// Opens the list under `key`, to push many elements on the right one by one.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn list_appender<'t>(&'t mut self, key: &'t [u8]) -> Done<ListAppender<'t, 'a>> {
+        let mut editor = Editor::open(self, key, CollectionType::List)?;
+        let last = editor.outermost(End::Right)?.1.map(|element| Bytes::copied(element.name()));
+        Ok(ListAppender { editor, last })
+    }
+
     /// Opens the list under `key` for changes. A missing key is a list without elements.
     ///
     /// # Errors
@@ -127,15 +154,19 @@ impl Editor<'_, '_> {
         let (mut len, outermost) = self.outermost(end)?;
         let mut last = outermost.map(|element| Bytes::copied(element.name()));
         for element in elements {
-            let used = last.as_deref().and_then(Place::parse).map_or(0, |place| place.number);
-            let unique = self.transaction.unique_above(used.unsigned_abs());
-            let writer = self.transaction.start.writer;
-            let name = Place::pushed(last.as_deref(), writer, unique, end == End::Right);
-            debug_assert!(last.is_none_or(|last| (name > last) == (end == End::Right)));
-            self.put(&name, element.as_ref(), None)?;
-            last = Some(name);
+            last = Some(self.push_beyond(last.as_deref(), end, element.as_ref())?);
             len += 1;
         }
         Ok(len)
+    }
+
+    /// Pushes an element beyond `last`, the name of the element at that end. Returns its name.
+    #[inline(always)]
+    fn push_beyond(&mut self, last: Option<&[u8]>, end: End, value: &[u8]) -> Done<Bytes<'static>> {
+        let used = last.and_then(Place::parse).map_or(0, |place| place.number);
+        let unique = self.transaction.unique_above(used.unsigned_abs());
+        let name = Place::pushed(last, self.transaction.start.writer, unique, end == End::Right);
+        debug_assert!(last.is_none_or(|last| (*name > *last) == (end == End::Right)));
+        self.put(&name, value, None).map(|()| name)
     }
 }

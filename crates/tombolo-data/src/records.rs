@@ -8,7 +8,7 @@ use crate::time::ClockOffset;
 use crate::usage::Usage;
 use std::ops::{Bound, ControlFlow, Range};
 use std::{any::Any, borrow::Cow, sync::Arc, time::SystemTime};
-use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VisibleOwners};
+use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, VisibleOwners};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const ORDERED: usize = 512;
@@ -36,6 +36,21 @@ pub struct Sampled<'a> {
     pub expires: Option<Millis>,
     /// Approximate memory of the key, in bytes.
     pub bytes: usize,
+}
+
+/// Members that one transaction will write with consecutive dots, for [`Records::build_pages`].
+pub struct NewRows<'r, 'm> {
+    /// The key of the collection.
+    pub key: &'r [u8],
+    /// The type of the collection. It is not a counter.
+    pub of: CollectionType,
+    /// The process that will make the writes.
+    pub origin: Incarnation,
+    /// The mark of each write.
+    pub mark: Mark,
+    /// The name and the stored value of each member, ascending by [`CollectionType::page_order`]
+    /// and then by name. No name is repeated.
+    pub members: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
 }
 
 /// The records of one table, as readers see them.
@@ -100,6 +115,10 @@ pub trait Records {
     /// Returns a clone of `found` to edit, which shares its pages until they are edited. `found`
     /// must be a result of [`Records::collection`]. `None` gives a clone without records.
     fn clone_of(&self, found: Option<&dyn Collection>) -> Box<dyn KeyClone>;
+
+    /// Packs members into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
+    /// not read or change the table.
+    fn build_pages(&self, rows: NewRows<'_, '_>) -> Vec<ChunkPage>;
 
     /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
     /// table evicts by use.

@@ -237,16 +237,15 @@ impl<'a> Piece<'a> {
         match of {
             Type::Hash => {
                 let mut hash = transaction.hash_mut(key)?;
-                items
-                    .try_for_each(|it| hash.insert(&it.name, &it.value, time(it.expires)).map(drop))
+                items.try_for_each(|it| hash.append(&it.name, &it.value, time(it.expires)))
             }
             Type::Set => {
                 let mut set = transaction.set_mut(key)?;
-                items.try_for_each(|item| set.insert(&item.name).map(drop))
+                items.try_for_each(|item| set.append(&item.name))
             }
             Type::SortedSet => {
                 let mut set = transaction.sorted_set_mut(key)?;
-                items.try_for_each(|it| set.insert(&it.name, it.score().unwrap_or(0.0)).map(drop))
+                items.try_for_each(|it| set.set(&it.name, it.score().unwrap_or(0.0)))
             }
             Type::List => {
                 transaction.list_mut(key)?.push(End::Right, items.map(|it| &*it.value)).map(drop)

@@ -242,6 +242,7 @@ impl<'a> Transaction<'a> {
     fn index_written_keys(&mut self) {
         let has_collections = self.takes_collections();
         let Some(staged) = self.staged.as_mut().filter(|it| !it.changes.is_empty()) else { return };
+        staged.changes.index_run();
         let mut index = staged.written_keys.take().unwrap_or_default();
         let records = staged.changes.since(index.next_serial).map(|(record, _)| record);
         let keys = records.map(|it| if has_collections { Subject::of(it).key } else { it });

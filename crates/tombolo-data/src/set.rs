@@ -61,6 +61,15 @@ impl SetMut<'_, '_> {
         }
     }
 
+    /// Adds a member without looking it up, which is faster when a set is loaded. A member that
+    /// exists already may move to the end of the order in which a small set lists its members.
+    pub fn append(&mut self, member: &[u8]) -> Done<()> {
+        match &mut self.0 {
+            Open::Collection(editor) => editor.append(member, &[], None),
+            Open::Objects(transaction, key) => transaction.add_object(key, member).map(drop),
+        }
+    }
+
     /// Removes a member. Returns true if it was there.
     ///
     /// In a bag and inside [`Transaction::with_lease`], removes only the copy that the lease has

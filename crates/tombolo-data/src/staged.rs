@@ -96,6 +96,9 @@ impl Staged {
         clone_stored: impl FnOnce() -> Box<dyn KeyClone>,
     ) -> &mut ClonedKey {
         let Staged { changes, clones, .. } = self;
+        if changes.run.collection().is_some_and(|(of_run, _)| of_run == key) {
+            changes.index_run();
+        }
         let index = clones.get_index_of(key).unwrap_or_else(|| {
             // A script may open millions of keys without changing them.
             let is_unchanged = |(last, _): (&Bytes<'_>, _)| !changes.has_collection(last);
@@ -169,6 +172,9 @@ impl Staged {
     #[inline]
     pub(crate) fn finish(&mut self) {
         self.clones.clear();
+        if !self.changes.run.has_pages() {
+            self.changes.index_run();
+        }
         self.changes.compact();
     }
 

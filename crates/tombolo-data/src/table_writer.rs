@@ -15,7 +15,7 @@ use crate::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
 use crate::open_keys::OpenKeys;
 use crate::records::Collection;
 use tombolo_core::{Change, Dot, EntryRef, Millis, NeedsStaging, OpRef, Original, RecordKey};
-use tombolo_core::{Stamp, Store, Table};
+use tombolo_core::{Incarnation, PrebuiltPages, Stamp, Store, Table};
 
 /// Number of keys for which [`WriteBuffers`] keeps its memory after a transaction.
 const KEPT_KEYS: usize = 64;
@@ -111,6 +111,21 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
             }
             _ => self.write_as_it_is(part, change),
         }
+    }
+
+    /// Does [`Table::write_pages`], in a replay.
+    #[inline(never)]
+    pub(crate) fn write_pages<'r>(
+        &mut self,
+        built: PrebuiltPages,
+        owner: Incarnation,
+        records: impl Iterator<Item = (&'r [u8], &'r [u8])>,
+    ) -> usize {
+        if let Some(page) = built.pages.first().filter(|_| self.may_repeat_ttl) {
+            self.note(&page.key, ClosingWork::RepeatTtl);
+        }
+        let send = self.send.as_mut().expect("only a replay has pages");
+        self.table.write_pages(self.write_time, built, owner, records, send)
     }
 
     #[inline]

@@ -18,7 +18,7 @@ use crate::time::ClockOffset;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
 use std::{fmt, mem, sync::Arc, time::SystemTime};
-use tombolo_core::{Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Millis, Stamp};
+use tombolo_core::{Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Mark, Millis, Stamp};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
@@ -29,6 +29,8 @@ pub struct Start {
     pub(crate) now: Millis,
     /// The stamp that the table's next write would get.
     pub(crate) stamp: Stamp,
+    /// The configuration version that the table's next write would get.
+    pub(crate) epoch: u8,
     /// The id under which increments are summed and elements are placed.
     pub(crate) writer: Incarnation,
     /// The leader, for all this node knows. In a strict table it equals `writer`.
@@ -67,6 +69,7 @@ impl Start {
             rules,
             now,
             stamp: Stamp(0),
+            epoch: 0,
             writer,
             leader: writer,
             is_proposal: false,
@@ -168,11 +171,15 @@ impl Draft {
 impl<'a> Transaction<'a> {
     /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
     pub fn optimistic(records: &'a dyn Records, start: Start) -> Transaction<'a> {
-        Transaction {
-            reads: Some(Reads::default()),
-            version: records.version(),
-            ..Transaction::new(records, start)
+        let mut transaction = Transaction::new(records, start);
+        transaction.reads = Some(Reads::default());
+        transaction.version = records.version();
+        // The changes of a proposal and of a strict table are sent to other nodes as they are.
+        let commits_here = !start.is_proposal && !start.rules.is_strict;
+        if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
+            staged.changes.collect_runs();
         }
+        transaction
     }
 
     /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
@@ -238,6 +245,22 @@ impl<'a> Transaction<'a> {
             staged.announced = None;
             staged.changes.mark_final();
         }
+    }
+
+    /// Prepares the commit of an [optimistic](Self::optimistic) transaction whose last writes have
+    /// added thousands of members to one collection. Builds their pages now, so that the commit
+    /// holds the table's lock only to link them in. Does nothing for any other transaction.
+    ///
+    /// `requester` is the process that has asked for the writes. Call this right before
+    /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
+    /// of members in the pages.
+    #[doc(hidden)]
+    pub fn build_pages(&mut self, requester: Incarnation) -> usize {
+        let Start { writer, epoch, .. } = self.start;
+        let owner = (requester != writer).then_some(requester);
+        let mark = Mark { epoch, owner, ..Mark::default() };
+        let staged = self.staged.as_mut().filter(|staged| staged.is_spared.is_none());
+        staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
     }
 
     /// Ends the transaction.
@@ -362,7 +385,7 @@ impl<'a> Transaction<'a> {
         meter.overseer().inspect(|overseer| overseer.begin_removal());
         meter.check(copies(true));
         meter.overseer().inspect(|overseer| overseer.end_removal(0));
-        meter.check(copies(false));
+        meter.check(copies(false) + 2 * changes.run.bytes());
     }
 
     /// Hints that these keys are about to be used. For some dozens that takes little longer than
@@ -378,7 +401,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns the number of records that were written.
     pub fn written(&self) -> usize {
-        let staged = || self.changes().map_or(0, |changes| changes.records().len());
+        let staged = || self.changes().map_or(0, |it| it.records().len() + it.run.len());
         self.direct.as_ref().map_or_else(staged, Direct::written)
     }
 
@@ -493,6 +516,7 @@ impl<'a> Transaction<'a> {
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
             return false;
         }
+        self.staged.iter_mut().for_each(|staged| staged.changes.index_run());
         // The groups of a stream do not count for a key that is only watched.
         let is_written = |key| {
             let counts = |part: PartKey<'_>| {
@@ -616,6 +640,9 @@ impl<'a> Transaction<'a> {
             }
         }
         let look = look.expect("a read that needs staging passes nothing");
+        if let Some(staged) = self.staged.as_mut().filter(|it| it.changes.run.may_have(record)) {
+            staged.changes.index_run();
+        }
         if !self.revoked_leases().is_empty()
             && let Some(shown) = self.read_after_revocation(record)
         {

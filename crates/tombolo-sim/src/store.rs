@@ -277,6 +277,10 @@ impl Store for SimStore {
         }
     }
 
+    fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
+        ConcurrentStore::rebase_page(page, first);
+    }
+
     fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
         ConcurrentStore::unpack_page(page, records).map_err(|error| panic!("{error}: {page:?}"))
     }

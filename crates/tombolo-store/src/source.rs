@@ -1,13 +1,13 @@
 //! The store as the rules of the data types read it.
 
-use crate::collections::{BagRecords, BagView, ClonedCollection};
+use crate::collections::{BagRecords, BagView, ClonedCollection, build_pages};
 use crate::reader::Reader;
 use crate::record::Record;
 use crate::view::Shown;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tombolo_core::{Entry, EntryRef, Millis, VisibleOwners};
+use tombolo_core::{ChunkPage, Entry, EntryRef, Millis, VisibleOwners};
 use tombolo_data::Objects;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{self as data, Due, Sampled, TransactionError, Usage};
@@ -99,6 +99,10 @@ impl data::Records for Reader {
 
     fn clone_of(&self, found: Option<&dyn data::Collection>) -> Box<dyn data::KeyClone> {
         Box::new(found.map(ClonedCollection::of).unwrap_or_default())
+    }
+
+    fn build_pages(&self, rows: data::NewRows<'_, '_>) -> Vec<ChunkPage> {
+        build_pages(rows)
     }
 
     fn note_use(&self, found: &dyn data::Collection) {

@@ -15,9 +15,10 @@
 
 use super::Table;
 use crate::entry::Change;
+use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::OpRef;
-use crate::replica::{NeedsStaging, Written};
+use crate::replica::{NeedsStaging, PrebuiltPages, Written};
 use crate::store::{BatchKind, Store};
 use crate::time::Millis;
 
@@ -76,6 +77,30 @@ impl<S: Store> Table<S> {
         change: Change<'_>,
     ) -> Result<Option<Written<'_>>, NeedsStaging> {
         self.content.write(now, record, change)
+    }
+
+    /// Writes new records by adopting the `built` pages, in a batch that is not direct. `records`
+    /// has the encoded key and the value of each row, and `owner` owns the values. Calls `wrote`
+    /// with the op of each record.
+    ///
+    /// Returns the number of records that were written. The caller must pass the others to
+    /// [`Table::write_record`]. The writes end at the first page in whose range the collection has
+    /// members. Nothing is written if the table has watchers or leases.
+    pub fn write_pages<'r>(
+        &mut self,
+        now: Millis,
+        built: PrebuiltPages,
+        owner: Incarnation,
+        records: impl Iterator<Item = (&'r [u8], &'r [u8])>,
+        wrote: impl FnMut(&OpRef<'_>),
+    ) -> usize {
+        self.content.write_pages(now, (built, owner), records, wrote)
+    }
+
+    /// Returns the configuration version that local writes get in their [`Mark`](crate::Mark).
+    #[inline]
+    pub fn write_epoch(&self) -> u8 {
+        self.content.replica().epoch()
     }
 
     /// Returns the present state of the direct transaction.

@@ -13,12 +13,19 @@
 //! [supersedes](ChangeList::supersedes) it. That happens whenever the list has doubled, or reads
 //! have passed over as many changes as it has.
 //!
+//! A transaction that runs without the lock does not index a put of a member at once. It collects
+//! consecutive puts in a [`PutRun`], which is the end of the list. Any other change, a savepoint or
+//! a read of that collection first moves them to the indexed changes ([`ChangeList::index_run`]).
+//!
 //! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
 //! need a change that was dropped.
 
 pub(crate) mod encoded;
+mod put_run;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use put_run::{PutRun, RunPages};
 
 use crate::encoding::{Bytes, CollectionType, PartKey, Role, Sum};
 use foldhash::fast::FixedState;
@@ -40,6 +47,8 @@ const KEPT_CHANGES: usize = 64;
 
 /// The origin in the dot of a staged change, whose real dot is not known before the commit.
 const STAGED: Incarnation = Incarnation(0);
+
+const UNINDEXED: &str = "the run is indexed before its changes are read";
 
 /// A map by record or key. Its seed is not known to clients, so they cannot choose collisions.
 pub(crate) type KeyMap<T> = IndexMap<Bytes<'static>, T, FixedState>;
@@ -153,6 +162,12 @@ pub(crate) struct ListSavepoint {
 #[derive(Default)]
 pub(crate) struct ChangeList {
     changes: Vec<StagedChange>,
+    /// The changes after `changes`, which are not indexed yet.
+    ///
+    /// Invariant: they are after the `savepoint`, and `collections` has their key.
+    pub(crate) run: PutRun,
+    /// True if puts may join the `run`.
+    collects_runs: bool,
     /// The changed records, each with the index of its last change.
     records: KeyMap<Option<u32>>,
     /// The keys of the changed collections, each with the index of its last change.
@@ -187,19 +202,24 @@ impl ChangeList {
         self.keeps_copies = keeps_copies;
     }
 
+    /// Lets puts wait in the [run](PutRun). The list must not be encoded afterwards.
+    pub(crate) fn collect_runs(&mut self) {
+        self.collects_runs = true;
+    }
+
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.changes.is_empty() && self.run.is_empty()
     }
 
     /// Returns the number of changes.
     pub(crate) fn len(&self) -> usize {
-        self.changes.len()
+        self.changes.len() + self.run.len()
     }
 
     /// Returns the memory of the changes that have a value, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.run.bytes() + CHANGE_OVERHEAD * self.run.len()
     }
 
     /// Returns a number that is greater than the serial numbers of all changes so far.
@@ -219,17 +239,18 @@ impl ChangeList {
 
     /// Returns the changes from the serial number `first` on, each with the key of its record.
     pub(crate) fn since(&self, first: u64) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
+        debug_assert!(self.run.is_empty(), "{UNINDEXED}");
         let start = self.changes.partition_point(|change| change.serial < first);
         self.changes[start..].iter().map(|change| self.with_record(change))
     }
 
-    /// Returns all changes, each with the key of its record.
+    /// Returns all changes before the run, each with the key of its record.
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
         self.changes.iter().map(|change| self.with_record(change))
     }
 
-    /// Returns the keys of the changed records, each once.
+    /// Returns the keys of the records that were changed before the run, each once.
     pub(crate) fn records(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.records.keys().map(|record| &record[..])
     }
@@ -243,6 +264,7 @@ impl ChangeList {
     /// Returns the changes of `record`, the last one first.
     #[inline]
     pub(crate) fn of_record(&self, record: &[u8]) -> impl Iterator<Item = &StagedChange> {
+        debug_assert!(!self.run.may_have(record), "{UNINDEXED}");
         let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
         let last = self.records.get(record).and_then(|last| at(*last));
         let chain = successors(last, move |change| at(change.previous_of_record));
@@ -252,6 +274,7 @@ impl ChangeList {
     /// Returns the last change of `record`.
     #[inline]
     pub(crate) fn last(&self, record: &[u8]) -> Option<&StagedChange> {
+        debug_assert!(!self.run.may_have(record), "{UNINDEXED}");
         Some(&self.changes[(*self.records.get(record)?)? as usize])
     }
 
@@ -262,6 +285,7 @@ impl ChangeList {
         key: &[u8],
         first: u64,
     ) -> impl Iterator<Item = (PartKey<'_>, &StagedChange)> {
+        debug_assert!(self.run.collection().is_none_or(|(of_run, _)| of_run != key), "{UNINDEXED}");
         let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
         let last = self.collections.get(key).and_then(|last| at(*last));
         let chain = successors(last, move |change| at(change.previous_of_collection));
@@ -310,6 +334,49 @@ impl ChangeList {
 
     /// Appends a change of `record`, which belongs to the `collection` with that key, if any.
     pub(crate) fn push(
+        &mut self,
+        record: &[u8],
+        collection: Option<&[u8]>,
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) {
+        let may_wait = self.collects_runs && kind == Kind::Put(None) && expires.is_none();
+        if !(may_wait && self.run.may_have(record)) {
+            self.index_run();
+        }
+        if let Some(key) = collection.filter(|_| may_wait)
+            && self.run.try_push(record, value)
+        {
+            if self.run.len() == 1 {
+                index_in(&mut self.collections, key);
+            }
+            return;
+        }
+        self.index_run();
+        self.push_indexed(record, collection, kind, value, expires);
+    }
+
+    /// Moves the puts of the run to the indexed changes, and drops their pages.
+    #[inline]
+    pub(crate) fn index_run(&mut self) {
+        if !self.run.is_empty() {
+            self.index_puts();
+        }
+    }
+
+    #[inline(never)]
+    fn index_puts(&mut self) {
+        let mut run = std::mem::take(&mut self.run);
+        let key = run.collection().map(|(key, _)| key);
+        for (record, value) in run.iter() {
+            self.push_indexed(record, key, Kind::Put(None), value, None);
+        }
+        run.clear();
+        self.run = run;
+    }
+
+    fn push_indexed(
         &mut self,
         record: &[u8],
         collection: Option<&[u8]>,
@@ -472,12 +539,14 @@ impl ChangeList {
     /// Notes that the changes so far are never rolled back or altered, because they are in a Raft
     /// entry already, or belong to an earlier part of a [`SharedCall`](crate::SharedCall).
     pub(crate) fn mark_final(&mut self) {
+        self.index_run();
         self.final_changes = self.changes.len();
     }
 
     /// Sets a savepoint, and returns the previous one for [`ChangeList::end_attempt`].
     #[inline]
     pub(crate) fn begin_attempt(&mut self) -> ListSavepoint {
+        self.index_run();
         let savepoint = ListSavepoint {
             changes: self.changes.len(),
             records: self.records.len(),
@@ -507,9 +576,10 @@ impl ChangeList {
             self.final_changes <= savepoint.changes,
             "a final change is never rolled back"
         );
-        if self.changes.len() == savepoint.changes && self.patches.len() == savepoint.patches {
+        if self.len() == savepoint.changes && self.patches.len() == savepoint.patches {
             return false;
         }
+        self.run.clear();
         self.unlink_after(savepoint.changes);
         self.records.truncate(savepoint.records);
         self.collections.truncate(savepoint.collections);
@@ -532,6 +602,8 @@ impl ChangeList {
             return;
         }
         self.changes.clear();
+        self.run.clear();
+        self.collects_runs = false;
         self.records.clear();
         self.collections.clear();
         self.patches.clear();

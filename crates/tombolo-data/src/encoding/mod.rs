@@ -33,6 +33,8 @@ pub use reach::{Reach, Tally, TallySavepoint};
 pub use stream::{STREAM_ENTRY, stream_filing};
 pub use sum::{SUM_NAME, Sum, Total};
 
+use xxhash_rust::xxh3::xxh3_64;
+
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
 /// prefix.
 pub const RESERVED: [u8; 3] = [0xff, b'T', 0xff];
@@ -56,6 +58,16 @@ pub enum CollectionType {
     List,
     /// Entries in the order of their ids, and consumer groups.
     Stream,
+}
+
+impl CollectionType {
+    /// Returns the number by which pages sort the member `name`. Members with the same number are
+    /// sorted by their names. It is 0 in the types whose names have a meaningful order.
+    #[inline]
+    pub fn page_order(self, name: &[u8]) -> u64 {
+        use CollectionType::{Hash, Set, SortedSet};
+        if matches!(self, Hash | Set | SortedSet) { xxh3_64(name) } else { 0 }
+    }
 }
 
 /// Role of a record in its collection.

@@ -145,6 +145,26 @@ impl StreamMut<'_, '_> {
         id: NewId,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
     ) -> Done<StreamId> {
+        self.add_entry(id, fields, true)
+    }
+
+    /// Does [`StreamMut::add`] for one of many entries that are loaded. It saves the write of the
+    /// record that counts the entries, so the caller must end with [`StreamMut::set_last_id`].
+    pub fn append<'f>(
+        &mut self,
+        id: StreamId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> Done {
+        self.add_entry(NewId::Exact(id), fields, false).map(drop)
+    }
+
+    #[inline(always)]
+    fn add_entry<'f>(
+        &mut self,
+        id: NewId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+        writes_run: bool,
+    ) -> Done<StreamId> {
         let previous = self.head.last;
         let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
         let at = self.own_run();
@@ -165,17 +185,21 @@ impl StreamMut<'_, '_> {
         self.buffer = value;
         self.len = self.len.map(|len| len + 1);
         self.head.last = id;
-        let run = self.change_own_run(|run| {
-            run.first = if run.first == StreamId::MIN { id } else { run.first };
-            run.last = id;
-            run.batch = batch;
-            run.added = run.added.wrapping_add(1);
-        })?;
+        let run = &mut self.runs[at].1;
+        run.first = if run.first == StreamId::MIN { id } else { run.first };
+        run.last = id;
+        run.batch = batch;
+        run.added = run.added.wrapping_add(1);
+        let is_first = run.first == id;
+        let is_fold_due = (is_first || run.added.is_multiple_of(FOLD_EVERY)) && self.runs.len() > 1;
+        if writes_run || is_first || is_fold_due {
+            self.change_own_run(|_| ())?;
+        }
         // With holes, a group may be ahead only because the entries before its place are missing.
-        if run.first == id && self.head.epoch > 0 && !self.has_holes {
+        if is_first && self.head.epoch > 0 && !self.has_holes {
             self.hide_from_groups_ahead(id)?;
         }
-        if self.runs.len() > 1 && (run.first == id || run.added.is_multiple_of(FOLD_EVERY)) {
+        if is_fold_due {
             self.fold_runs()?;
         }
         Ok(id)
@@ -321,7 +345,8 @@ impl StreamMut<'_, '_> {
         entries_added: Option<u64>,
         max_deleted: Option<StreamId>,
     ) -> Done {
-        if self.stream()?.last().is_some_and(|entry| entry.id > last) {
+        // No entry is above the head, so the stream is read only if the last id is lowered.
+        if last < self.head.last && self.stream()?.last().is_some_and(|entry| entry.id > last) {
             return Err(TransactionError::IdTooLow);
         }
         let deleted = max_deleted.unwrap_or(self.head.deleted);

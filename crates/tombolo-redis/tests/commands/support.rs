@@ -171,14 +171,15 @@ impl Database {
         (result, last.is_some())
     }
 
-    /// Runs a staged transaction.
+    /// Runs a staged transaction, as the daemon runs a long command.
     pub fn transact<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> R {
         let meter = self.meter.clone();
         let mut outbox = NoPeers;
         let mut writer = self.writer(&mut outbox);
-        let mut transaction = writer.begin();
+        let mut transaction = Transaction::optimistic(writer.records, writer.start());
         meter.into_iter().for_each(|meter| transaction.set_meter(meter));
         let result = run(&mut transaction);
+        transaction.build_pages(ME);
         let last = writer.commit(transaction.finish(), Order::Table).unwrap();
         self.writes += usize::from(last.is_some());
         result

@@ -89,7 +89,7 @@ impl StoredPage for OutgoingPage<'_> {
 
     fn to_chunk_page(&self) -> ChunkPage {
         let PageBytes { anchor, of, lifetimes, members } = self.pages;
-        let numbers = [anchor.origin.0, anchor.seq, anchor.stamp.0].map(u64::to_le_bytes);
+        let numbers = encode_anchor(anchor);
         let head = [of as u8, u8::try_from(lifetimes.len()).expect("the head has this length")];
         let records = self.pages.lifetimes().rows() + self.pages.members().rows();
         ChunkPage {
@@ -99,6 +99,16 @@ impl StoredPage for OutgoingPage<'_> {
             bytes: [numbers.as_flattened(), &head, lifetimes, members].concat().into(),
         }
     }
+}
+
+fn encode_anchor(anchor: Anchor) -> [[u8; 8]; 3] {
+    [anchor.origin.0, anchor.seq, anchor.stamp.0].map(u64::to_le_bytes)
+}
+
+/// Does [`Store::rebase_page`](tombolo_core::Store::rebase_page).
+pub(crate) fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
+    let numbers = encode_anchor(Anchor::of(first));
+    page.bytes[..size_of_val(&numbers)].copy_from_slice(numbers.as_flattened());
 }
 
 /// A page from a peer or a file, whose rows can be read.
@@ -162,6 +172,11 @@ impl<'a> IncomingPage<'a> {
     /// Returns true if the page, which has these `records`, may become part of a collection: it can
     /// be edited, it has one TTL record at most, and all its other records are members.
     pub(super) fn is_adoptable(&self, records: &PageRecords) -> bool {
+        debug_assert!(!records.are_prebuilt() || self.is_valid_for(records));
+        records.are_prebuilt() || self.is_valid_for(records)
+    }
+
+    fn is_valid_for(&self, records: &PageRecords) -> bool {
         let lifetimes = self.pages.lifetimes();
         let mut parts = parts_of(records);
         lifetimes.rows() <= 1

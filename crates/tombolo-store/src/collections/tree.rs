@@ -31,7 +31,7 @@ use tombolo_data::encoding::Bytes;
 /// Members in the order of their hashes leave a third of that unused on average, and the overhead
 /// of a leaf counts for more. They also need the fewest steps to be found in a large leaf.
 #[inline]
-fn leaf_limit(kind: Kind) -> usize {
+pub(super) fn leaf_limit(kind: Kind) -> usize {
     (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
 }
 

@@ -45,6 +45,35 @@ impl Builder {
         builder
     }
 
+    /// Returns a page whose first member is the record of `change`, which has one version.
+    pub(crate) fn beginning_with(change: &Change<'_>, capacity: usize) -> Builder {
+        let anchor = Anchor::of(&change.versions[0]);
+        let mut builder = Builder::new(change.address.kind, anchor, change.address.base(&anchor));
+        builder.cells.reserve(capacity);
+        builder.try_push(change, usize::MAX);
+        builder
+    }
+
+    /// Appends the record of `change` as the last member. It must have one version. Returns false,
+    /// and changes nothing, if the page would be longer than `limit` bytes.
+    #[inline]
+    pub(crate) fn try_push(&mut self, change: &Change<'_>, limit: usize) -> bool {
+        let cells_before = self.cells.len();
+        let numbers_before = self.numbers.len();
+        self.push_rows(change, false);
+        let tag = &[change.address.spot.tag()][..self.kind.is_hashed().into()];
+        let directory = 2 * self.ends.len() + self.tags.len() + tag.len();
+        if 2 * HEADER + self.numbers.len() + self.cells.len() + directory > limit {
+            self.cells.truncate(cells_before);
+            self.numbers.truncate(numbers_before);
+            return false;
+        }
+        self.flags |= change.header_flags();
+        self.ends.push(self.cells.len());
+        self.tags.extend(tag);
+        true
+    }
+
     /// Returns a leaf with the members of `page` that have these ranks. There must be some.
     pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
         let mut builder = Builder::like(page);
@@ -126,6 +155,11 @@ impl Builder {
         self.ends.pop();
         let ends: Vec<_> = self.ends.iter().map(|end| short(start + end)).collect();
         store(&[header, &self.numbers, &self.cells, ends.as_flattened(), &self.tags])
+    }
+
+    /// Returns the anchor and the bytes of the page, which must have members.
+    pub(crate) fn into_bytes(self) -> (Anchor, Vec<u8>) {
+        (self.anchor, self.finish(|page| page.concat()))
     }
 
     /// Returns the page, which must have members, as the leaf of a tree.

@@ -370,6 +370,10 @@ impl Store for ConcurrentStore {
         self.walk_step(from, Some(&mut |page| offer(page)), see)
     }
 
+    fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
+        collections::rebase_page(page, first);
+    }
+
     fn unpack_page(page: &ChunkPage, records: &mut PageRecords) -> Result<(), MalformedPage> {
         IncomingPage::checked(page)?.unpack(records)
     }

@@ -13,6 +13,7 @@ mod fields;
 mod logged;
 mod ordered;
 mod pages;
+mod prebuilt;
 mod reader;
 mod views;
 mod writes;

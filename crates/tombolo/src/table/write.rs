@@ -987,7 +987,10 @@ impl RawTable {
         self.transactions().run_and_commit(
             Locking::AvoidForLongRun,
             |writer| cancelled().or_else(|| writer.early_result(request, call)),
-            |transaction| call.run(transaction, run),
+            |transaction| {
+                call.run(transaction, run)
+                    .inspect(|_| _ = transaction.build_pages(request.id.origin))
+            },
             |writer, draft, output| match output {
                 Ok(output) => {
                     let served =
