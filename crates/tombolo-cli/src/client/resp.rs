@@ -145,14 +145,20 @@ impl Batch {
     /// Appends a command.
     pub fn push<W: AsRef<[u8]>>(&mut self, words: impl IntoIterator<Item = W, IntoIter: Clone>) {
         let words = words.into_iter();
-        // Writing to a vector cannot fail.
-        let _ = write!(self.bytes, "*{}\r\n", words.clone().count());
+        self.push_length(b'*', words.clone().count());
         for word in words {
-            let _ = write!(self.bytes, "${}\r\n", word.as_ref().len());
+            self.push_length(b'$', word.as_ref().len());
             self.bytes.extend_from_slice(word.as_ref());
             self.bytes.extend_from_slice(b"\r\n");
         }
         self.count += 1;
+    }
+
+    /// Appends the line that begins an array or a bulk string.
+    fn push_length(&mut self, kind: u8, length: usize) {
+        self.bytes.push(kind);
+        self.bytes.extend_from_slice(itoa::Buffer::new().format(length).as_bytes());
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// Puts the commands between MULTI and EXEC.
@@ -240,7 +246,8 @@ impl Client {
         self.write(&Batch::of(command.iter().map(S::as_ref)))
     }
 
-    fn write(&mut self, batch: &Batch) -> io::Result<()> {
+    /// Sends commands. The caller must [read their replies](Client::replies) next.
+    pub(crate) fn write(&mut self, batch: &Batch) -> io::Result<()> {
         self.stream.get_mut().write_all(&batch.bytes)?;
         self.stream.get_mut().flush()
     }
@@ -277,6 +284,11 @@ impl Client {
     /// If the connection breaks or the time runs out.
     pub fn exchange(&mut self, batch: &Batch) -> io::Result<Vec<Reply>> {
         self.write(batch)?;
+        self.replies(batch)
+    }
+
+    /// Waits for the replies to commands that were sent.
+    pub(crate) fn replies(&mut self, batch: &Batch) -> io::Result<Vec<Reply>> {
         (0..batch.count).map(|_| Reply::read(&mut self.stream)).collect()
     }
 

@@ -18,7 +18,6 @@ mod replay;
 mod replies;
 mod source;
 mod spool;
-mod stream;
 mod survey;
 mod target;
 mod writer;

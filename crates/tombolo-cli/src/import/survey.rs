@@ -12,10 +12,8 @@ use super::key::{KEY_MEMORY, Key, is_numbered, memory_of, size_of};
 use crate::progress::{Reading, say};
 use crate::text::{bytes, grouped};
 
-type FileReader<'f> = Reader<BufReader<Reading<&'f File>>>;
-
 /// Begins to read an RDB file. The progress is shown as `doing`, until the reader is dropped.
-pub(super) fn open<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<FileReader<'f>> {
+pub(super) fn open<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<Reader<'f>> {
     file.rewind()?;
     let input = Reading::start(doing, file, Some(file.metadata()?.len()));
     Ok(Reader::open(BufReader::with_capacity(1 << 18, input))?)
@@ -97,7 +95,7 @@ impl Survey {
         Ok(survey)
     }
 
-    fn check_value(&mut self, key: Key, reader: &mut FileReader<'_>) -> anyhow::Result<()> {
+    fn check_value(&mut self, key: Key, reader: &mut Reader<'_>) -> anyhow::Result<()> {
         let mut size = key.name.len();
         let mut memory = KEY_MEMORY + key.name.len();
         let mut refusal = None;

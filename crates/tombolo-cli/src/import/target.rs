@@ -35,6 +35,13 @@ pub(super) struct Target {
     clock: Option<(u64, Instant)>,
 }
 
+/// Commands whose replies were not read yet.
+pub(super) struct Sent {
+    pub(super) database: u64,
+    /// The connection on which the replies will come, or the reply that has refused the database.
+    outcome: anyhow::Result<Result<Client, Reply>>,
+}
+
 impl Target {
     /// Connects to the first of the nodes that answers.
     pub(super) fn open(addresses: &str) -> anyhow::Result<Target> {
@@ -50,10 +57,43 @@ impl Target {
         Ok(Target { addresses, clients: HashMap::new(), clock: None })
     }
 
-    /// Sends commands once. After an error, any of them may have been executed, and the next
-    /// request goes to the next node.
-    fn attempt(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
-        let replies = self.exchange(database, batch).and_then(|replies| {
+    /// Sends commands once, and does not wait. The caller must pass the result to
+    /// [`Target::complete`] before it sends anything else.
+    pub(super) fn send(&mut self, database: u64, batch: &Batch) -> Sent {
+        let outcome = self.connection(database).and_then(|connection| match connection {
+            Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
+            refusal => Ok(refusal),
+        });
+        Sent { database, outcome }
+    }
+
+    /// Returns the connection to a database, or else the reply that refuses the database.
+    fn connection(&mut self, database: u64) -> anyhow::Result<Result<Client, Reply>> {
+        if let Some(client) = self.clients.remove(&database) {
+            return Ok(Ok(client));
+        }
+        let mut client = Client::to_node(&self.addresses[0], ANSWERS_WITHIN)?;
+        // Each connection begins in database 0.
+        if database != 0
+            && let refusal @ Reply::Error(_) = client.call(&["SELECT", &database.to_string()])?
+        {
+            return Ok(Err(refusal));
+        }
+        Ok(Ok(client))
+    }
+
+    /// Waits for the replies to `batch`. After an error, any of its commands may have been
+    /// executed, and the next request goes to the next node.
+    fn receive(&mut self, sent: Sent, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        let replies = sent.outcome.and_then(|connection| {
+            let replies = match connection {
+                Err(refusal) => vec![refusal; batch.count()],
+                Ok(mut client) => {
+                    let replies = client.replies(batch)?;
+                    self.clients.insert(sent.database, client);
+                    replies
+                }
+            };
             let is_passing = |error: &&str| PASSING.iter().any(|it| error.starts_with(it));
             if let Some(error) = replies.iter().filter_map(Reply::error).find(is_passing) {
                 bail!("{error}");
@@ -69,37 +109,25 @@ impl Target {
         replies
     }
 
-    fn exchange(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
-        let mut client = match self.clients.remove(&database) {
-            Some(client) => client,
-            None => {
-                let mut client = Client::to_node(&self.addresses[0], ANSWERS_WITHIN)?;
-                // Each connection begins in database 0.
-                if database != 0
-                    && let refusal @ Reply::Error(_) =
-                        client.call(&["SELECT", &database.to_string()])?
-                {
-                    return Ok(vec![refusal; batch.count()]);
-                }
-                client
-            }
-        };
-        let replies = client.exchange(batch)?;
-        self.clients.insert(database, client);
-        Ok(replies)
-    }
-
     /// Sends commands that must not be executed twice. Returns `None` if their outcome is unknown.
     pub(super) fn once(&mut self, database: u64, batch: &Batch) -> Option<Vec<Reply>> {
-        self.attempt(database, batch).ok()
+        let sent = self.send(database, batch);
+        self.receive(sent, batch).ok()
     }
 
     /// Sends commands that may be executed twice, until each has a result or a lasting error.
     pub(super) fn insist(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+        let sent = self.send(database, batch);
+        self.complete(sent, batch)
+    }
+
+    /// Does the rest of [`Target::insist`] for commands that were sent once.
+    pub(super) fn complete(&mut self, mut sent: Sent, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
         let began = Instant::now();
+        let database = sent.database;
         loop {
-            match self.attempt(database, batch) {
-                Err(_) if began.elapsed() < PATIENCE => {}
+            match self.receive(sent, batch) {
+                Err(_) if began.elapsed() < PATIENCE => sent = self.send(database, batch),
                 replies => {
                     return replies.context("requests to the cluster have failed for five minutes");
                 }

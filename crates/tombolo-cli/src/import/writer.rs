@@ -1,49 +1,81 @@
-//! Writing whole values, in transactions of bounded size that may be executed twice.
+//! Writes entire values, in requests of bounded size that may be executed twice.
+//!
+//! Strings go in `MSET` commands, and a small collection goes in one `RESTORE`. A *request* is a
+//! pipeline of such commands. While the node executes one request, the import prepares the next.
+//!
+//! A large collection goes in [pieces](Splitter). For example, a list of 20,000 elements takes
+//! `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
+//!
+//! If a node fails, any commands of its request may have been executed, and the entire request is
+//! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
+//! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
+//! A stream refuses entries that it has already, and that error is ignored.
+//!
+//! Invariant: a request is sent only after the previous one has succeeded, and a piece that is
+//! appended is a request of its own. So a piece never takes effect before an earlier piece.
 
 use std::mem::take;
 
 use anyhow::bail;
 use tombolo_redis::protocol::Command;
-use tombolo_redis::rdb::Item;
+use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 
 use super::key::{Key, Visit};
-use super::stream::Stream;
-use super::target::Target;
+use super::target::{Sent, Target};
 use crate::client::{Batch, Reply};
 
-/// Bytes of a transaction from which on it is sent.
-const FULL: usize = 128 << 10;
-/// Words of a transaction from which on it is sent. A command may have as many: a second one for
-/// the same key would make the node copy what the first has written.
-const MOST_WORDS: usize = 8192;
-/// Errors of XADD and XGROUP CREATE in a transaction that is executed for the second time.
-const DONE_BEFORE: [&str; 2] = ["ERR The ID specified in XADD is equal or smaller", "BUSYGROUP"];
+/// Bytes of a request from which on it is sent.
+const MAX_REQUEST_BYTES: usize = 256 << 10;
+/// Number of commands from which on a request is sent. Their replies must fit into the buffers of
+/// the sockets.
+const MAX_REQUEST_COMMANDS: usize = 1_024;
+/// Number of strings in one `MSET`. So few keep it a short command, which a node runs in place.
+const MAX_MSET_KEYS: usize = 128;
+/// Length of the longest value that joins an `MSET`, in bytes.
+const MAX_MSET_VALUE: usize = 1_024;
 
 /// Writes keys, in their order. The last ones wait for [`Writer::flush`].
 pub(super) struct Writer<'a> {
     target: &'a mut Target,
+    /// The database of `request` and of `strings`.
     database: u64,
-    batch: Batch,
-    /// The key of each command in the batch.
-    names: Command,
-    words: usize,
+    request: Request,
+    /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
+    strings: Command,
+    /// The request that the node is executing.
+    in_flight: Option<(Sent, Request)>,
+    splitter: Splitter,
 }
 
-/// The members of a collection that are not yet in the batch.
+/// Commands that are sent together.
 #[derive(Default)]
-struct Members {
-    /// The command that adds them, and the key.
-    command: Command,
-    /// The expiries of their fields.
-    expiries: Vec<(Vec<u8>, u64)>,
-    /// The number of earlier elements, if the collection is a list.
-    pushed: usize,
-    is_begun: bool,
+struct Request {
+    batch: Batch,
+    /// The key of each command, or its first key.
+    names: Command,
+}
+
+impl Request {
+    fn push<'w>(
+        &mut self,
+        name: &[u8],
+        words: impl IntoIterator<Item = &'w [u8], IntoIter: Clone>,
+    ) {
+        self.batch.push(words);
+        self.names.push(name);
+    }
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(target: &'a mut Target) -> Writer<'a> {
-        Writer { target, database: 0, batch: Batch::default(), names: Command::default(), words: 0 }
+        Writer {
+            target,
+            database: 0,
+            request: Request::default(),
+            strings: Command::default(),
+            in_flight: None,
+            splitter: Splitter::default(),
+        }
     }
 
     /// Replaces a key by the items that `items` visits. Without any, the key is deleted.
@@ -53,35 +85,29 @@ impl<'a> Writer<'a> {
         expires: Option<u64>,
         items: impl FnOnce(Visit<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let expires = expires.map(|at| at.to_string());
-        let mut members = Members::default();
-        let mut stream = None;
-        let mut is_string = false;
-        items(&mut |item| match item {
-            Item::String(value) => {
-                is_string = true;
-                let mut words = vec![&b"SET"[..], &key.name, value];
-                words.extend(expires.iter().flat_map(|at| [&b"PXAT"[..], at.as_bytes()]));
-                self.send(key, &words)
+        let mut expires = expires.map(|at| at.max(1).to_string());
+        let mut has_items = false;
+        items(&mut |item| {
+            has_items = true;
+            if let Item::String(value) = item {
+                return self.put_string(key, value, expires.take());
             }
-            Item::Stream(item) => {
-                stream.get_or_insert_with(Stream::default).add(item);
-                Ok(())
+            self.splitter.add(item);
+            while let Some(piece) = self.splitter.next_piece() {
+                self.put_piece(key, &piece, b"0")?;
             }
-            Item::Element(value) => self.add(key, &mut members, "RPUSH", &[value]),
-            Item::Member(name) => self.add(key, &mut members, "SADD", &[name]),
-            Item::Scored(name, score) => {
-                self.add(key, &mut members, "ZADD", &[format!("{score:?}").as_bytes(), name])
-            }
-            Item::Field(name, value, expires) => {
-                members.expiries.extend(expires.map(|at| (name.to_vec(), at)));
-                self.add(key, &mut members, "HSET", &[name, value])
-            }
+            Ok(())
         })?;
-        match stream {
-            _ if is_string => return Ok(()),
-            Some(stream) => self.put_stream(key, &stream)?,
-            None => self.send_members(key, &mut members)?,
+        if !has_items {
+            return self.delete(key);
+        }
+        self.splitter.finish();
+        let mut next = self.splitter.next_piece();
+        while let Some(piece) = next {
+            next = self.splitter.next_piece();
+            // Setting the expiry reads the key, so the node could not adopt pages of this piece.
+            let own_expiry = expires.take_if(|_| piece.is_small && next.is_none());
+            self.put_piece(key, &piece, own_expiry.as_deref().unwrap_or("0").as_bytes())?;
         }
         expires.map_or(Ok(()), |at| self.send(key, &[b"PEXPIREAT", &key.name, at.as_bytes()]))
     }
@@ -90,104 +116,106 @@ impl<'a> Writer<'a> {
         if key.is_reserved() { Ok(()) } else { self.send(key, &[b"DEL", &key.name]) }
     }
 
-    fn put_stream(&mut self, key: &Key, stream: &Stream) -> anyhow::Result<()> {
-        if let Some(dump) = stream.dump() {
-            return self.send(key, &[b"RESTORE", &key.name, b"0", &dump, b"REPLACE"]);
-        }
-        self.send(key, &[b"DEL", &key.name])?;
-        stream.write(&key.name, &mut |words| self.send(key, words))?;
-        // Repeating an XCLAIM behind the XDEL of its entry would undo it.
-        self.flush()?;
-        stream.finish(&key.name, &mut |words| self.send(key, words))
-    }
-
-    fn add(
+    fn put_string(
         &mut self,
         key: &Key,
-        members: &mut Members,
-        name: &str,
-        words: &[&[u8]],
+        value: &[u8],
+        expires: Option<String>,
     ) -> anyhow::Result<()> {
-        let command = &mut members.command;
-        if command.size() == 0 {
-            command.push(name.as_bytes());
-            command.push(&key.name);
+        if let Some(at) = expires {
+            return self.send(key, &[b"SET", &key.name, value, b"PXAT", at.as_bytes()]);
         }
-        words.iter().for_each(|word| command.push(word));
-        let is_full = command.size() >= FULL || command.args().len() >= MOST_WORDS;
-        if is_full { self.send_members(key, members) } else { Ok(()) }
+        if value.len() > MAX_MSET_VALUE {
+            return self.send(key, &[b"SET", &key.name, value]);
+        }
+        if key.database != self.database || self.strings.args().len() > 2 * MAX_MSET_KEYS {
+            self.make_room(key, 0)?;
+        }
+        if self.strings.size() == 0 {
+            self.strings.push(b"MSET");
+        }
+        self.strings.push(&key.name);
+        self.strings.push(value);
+        Ok(())
     }
 
-    fn send_members(&mut self, key: &Key, members: &mut Members) -> anyhow::Result<()> {
-        let command = take(&mut members.command);
-        let words: Vec<&[u8]> = command.args().from(0).collect();
-        // No transaction ends within this function, so that each begins with DEL or LTRIM.
-        self.make_room(key, command.size())?;
-        if !members.is_begun {
-            self.push(key, &[b"DEL", &key.name]);
-        } else if members.pushed > 0 && self.batch.count() == 0 {
-            // This undoes an earlier execution of the same transaction.
-            let last = (members.pushed - 1).to_string();
-            self.push(key, &[b"LTRIM", &key.name, b"0", last.as_bytes()]);
+    /// Restores a piece. `expires` is a time in milliseconds since the Unix epoch, or 0.
+    fn put_piece(&mut self, key: &Key, piece: &Piece, expires: &[u8]) -> anyhow::Result<()> {
+        let mode = if piece.is_first { "REPLACE" } else { "APPEND" };
+        let restore = [b"RESTORE", &*key.name, expires, &piece.dump, mode.as_bytes(), b"ABSTTL"];
+        if piece.is_first {
+            return self.send(key, &restore);
         }
-        members.is_begun = true;
-        let [name, _, added @ ..] = &words[..] else { return Ok(()) };
-        self.push(key, &words);
-        if *name == b"RPUSH" {
-            members.pushed += added.len();
+        self.send_request()?;
+        match piece.earlier_elements {
+            None => self.request.push(&key.name, restore),
+            Some(count) => {
+                let last = (count - 1).to_string();
+                self.request.push(&key.name, [&b"MULTI"[..]]);
+                self.request.push(&key.name, [b"LTRIM", &*key.name, b"0", last.as_bytes()]);
+                self.request.push(&key.name, restore);
+                self.request.push(&key.name, [&b"EXEC"[..]]);
+            }
         }
-        for (field, at) in members.expiries.drain(..) {
-            let at = at.to_string();
-            self.push(key, &[b"HPEXPIREAT", &key.name, at.as_bytes(), b"FIELDS", b"1", &field]);
-        }
-        Ok(())
+        self.send_request()
     }
 
     /// Sends a command on a key.
     pub(super) fn send(&mut self, key: &Key, words: &[&[u8]]) -> anyhow::Result<()> {
         self.make_room(key, words.iter().map(|word| word.len()).sum())?;
-        self.push(key, words);
+        self.request.push(&key.name, words.iter().copied());
         Ok(())
     }
 
+    /// Prepares the request for a command on `key` that has `size` bytes.
     fn make_room(&mut self, key: &Key, size: usize) -> anyhow::Result<()> {
-        let is_full = self.batch.size() + size > FULL || self.words >= MOST_WORDS;
-        if is_full || key.database != self.database {
-            self.flush()?;
+        self.end_mset();
+        let batch = &self.request.batch;
+        if batch.size() + size > MAX_REQUEST_BYTES
+            || batch.count() >= MAX_REQUEST_COMMANDS
+            || key.database != self.database
+        {
+            self.send_request()?;
         }
         self.database = key.database;
         Ok(())
     }
 
-    fn push(&mut self, key: &Key, words: &[&[u8]]) {
-        self.batch.push(words);
-        self.names.push(&key.name);
-        self.words += words.len();
+    fn end_mset(&mut self) {
+        if self.strings.size() > 0 {
+            self.request.push(self.strings.args().at(1), self.strings.args().from(0));
+            self.strings.clear();
+        }
+    }
+
+    /// Sends the commands that wait, once the previous request has succeeded.
+    fn send_request(&mut self) -> anyhow::Result<()> {
+        self.end_mset();
+        if self.request.batch.count() == 0 {
+            return Ok(());
+        }
+        self.complete_request()?;
+        let request = take(&mut self.request);
+        self.in_flight = Some((self.target.send(self.database, &request.batch), request));
+        Ok(())
+    }
+
+    /// Waits until the request in flight has succeeded, if there is one.
+    fn complete_request(&mut self) -> anyhow::Result<()> {
+        let Some((sent, request)) = self.in_flight.take() else { return Ok(()) };
+        let database = sent.database;
+        let replies = self.target.complete(sent, &request.batch)?;
+        for (error, name) in replies.iter().map(Reply::error).zip(request.names.args().from(0)) {
+            if let Some(error) = error.filter(|error| !error.starts_with(APPENDED_BEFORE)) {
+                bail!("Tombolo refuses {}: {error}", Key::new(database, name));
+            }
+        }
+        Ok(())
     }
 
     /// Writes all that waits.
     pub(super) fn flush(&mut self) -> anyhow::Result<()> {
-        let batch = take(&mut self.batch);
-        let names = take(&mut self.names);
-        self.words = 0;
-        let replies = match batch.count() {
-            0 => return Ok(()),
-            // A node copies a transaction several times, which matters for the largest values.
-            1 => self.target.insist(self.database, &batch)?,
-            _ => self.target.insist(self.database, &batch.into_transaction())?.split_off(1),
-        };
-        let results = match replies.last() {
-            Some(Reply::Array(results)) if replies.len() > 1 => results,
-            _ => &replies,
-        };
-        let errors = results.iter().enumerate().filter_map(|(at, it)| Some((at, it.error()?)));
-        for (at, error) in errors {
-            if !DONE_BEFORE.iter().any(|it| error.starts_with(it)) {
-                // An error of EXEC itself is reported for the first key.
-                let name = names.args().get(at).unwrap_or(names.args().at(0));
-                bail!("Tombolo refuses {}: {error}", Key::new(self.database, name));
-            }
-        }
-        Ok(())
+        self.send_request()?;
+        self.complete_request()
     }
 }

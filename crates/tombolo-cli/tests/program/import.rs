@@ -261,6 +261,25 @@ fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
 }
 
 #[test]
+fn large_collections_arrive_in_pieces_through_a_follower() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let nodes = trio(&[]);
+    let script = "for i=1,9000 do redis.call('rpush','list',i) redis.call('sadd','set','m'..i) \
+                  redis.call('xadd','log',i,'f',i) end \
+                  for i=1,300 do redis.call('set','s'..i,i) end";
+    connect(&redis.address).call(&["EVAL", script, "0"]).unwrap();
+    redis.run("XGROUP CREATE log all 0; XREADGROUP GROUP all ada COUNT 9 STREAMS log >");
+    redis.run("XDEL log 5; PEXPIREAT list 4000000000000");
+    let file = redis.save();
+    import(&file, &nodes[2], &[], 0);
+    assert_equal(&redis, &nodes[2]);
+    wait_until("all nodes have the data", || {
+        content(&nodes[1].resp()) == content(&nodes[2].resp())
+    });
+    assert!(import(&file, &nodes[0], &["--compare"], 0).contains("equal: 303 keys"));
+}
+
+#[test]
 fn a_dry_run_tells_the_memory_that_the_data_will_take() {
     let Some(redis) = Redis::start(&[]) else { return };
     let node = node(&[]);

@@ -44,7 +44,7 @@ pub(super) fn read_value<E: From<ReadError>>(
     see: See<'_, E>,
 ) -> Result<(), E> {
     match type_of(form, input.version).expect("the caller has checked the form") {
-        Type::String => see(Item::String(&input.string()?)),
+        Type::String => see(Item::String(&input.element()?)),
         Type::List => read_list(form, input, see),
         Type::Set => read_set(form, input, see),
         Type::SortedSet => read_sorted_set(form, input, see),
@@ -60,14 +60,14 @@ fn read_list<E: From<ReadError>>(
 ) -> Result<(), E> {
     let mut see = |element: &[u8]| see(Item::Element(element));
     match form {
-        form::LIST => input.many(|input| see(&input.string()?)),
+        form::LIST => input.many(|input| see(&input.element()?)),
         form::LIST_ZIPLIST => read_packed(input, Packing::Ziplist, |[it]| Some(see(it))),
         form::LIST_OF_ZIPLISTS => {
             input.many(|input| read_packed(input, Packing::Ziplist, |[it]| Some(see(it))))
         }
         // A part of the list is one long element, or a listpack with several.
         _ => input.many(|input| match input.length()? {
-            1 => see(&input.string()?),
+            1 => see(&input.element()?),
             2 => read_packed(input, Packing::Listpack, |[it]| Some(see(it))),
             _ => Err(input.damaged().into()),
         }),
@@ -80,7 +80,7 @@ fn read_set<E: From<ReadError>>(
     see: See<'_, E>,
 ) -> Result<(), E> {
     let packing = match form {
-        form::SET => return input.many(|input| see(Item::Member(&input.string()?))),
+        form::SET => return input.many(|input| see(Item::Member(&input.element()?))),
         form::SET_INTSET => Packing::Intset,
         _ => Packing::Listpack,
     };
@@ -97,7 +97,7 @@ fn read_sorted_set<E: From<ReadError>>(
         form::SORTED_SET_LISTPACK => Packing::Listpack,
         _ => {
             return input
-                .many(|input| see(Item::Scored(&input.string()?, read_score(form, input)?)));
+                .many(|input| see(Item::Scored(&input.element()?, read_score(form, input)?)));
         }
     };
     read_packed(input, packing, |[name, score]| Some(see(Item::Scored(name, parse_float(score)?))))
@@ -139,8 +139,9 @@ fn read_hash<E: From<ReadError>>(
             });
         }
         form::HASH_WITH_PLAIN_EXPIRY if input.version >= version::VALKEY_9 => {
-            return input
-                .many(|input| see(Item::Field(&input.string()?, &input.string()?, input.time()?)));
+            return input.many(|input| {
+                see(Item::Field(&input.element()?, &input.element()?, input.time()?))
+            });
         }
         form::HASH_WITH_EXPIRY | form::HASH_WITH_PLAIN_EXPIRY => {
             // Expiries are stored relative to the first, plus one. 0 stands for none.
@@ -153,10 +154,13 @@ fn read_hash<E: From<ReadError>>(
                         Some(input.valid(first.checked_add(after - 1).filter(|at| *at <= LATEST))?)
                     }
                 };
-                see(Item::Field(&input.string()?, &input.string()?, expires))
+                see(Item::Field(&input.element()?, &input.element()?, expires))
             });
         }
-        _ => return input.many(|input| see(Item::Field(&input.string()?, &input.string()?, None))),
+        _ => {
+            return input
+                .many(|input| see(Item::Field(&input.element()?, &input.element()?, None)));
+        }
     };
     read_packed(input, packing, |[name, value]| Some(see(Item::Field(name, value, None))))
 }
@@ -170,7 +174,7 @@ fn read_packed<const N: usize, E: From<ReadError>>(
 ) -> Result<(), E> {
     let bytes = input.string()?;
     let mut packed = input.valid(Packed::new(packing, &bytes))?;
-    let mut group = [const { Element::Borrowed(&[]) }; N];
+    let mut group = [const { Element::new() }; N];
     while !packed.is_at_end() {
         for element in &mut group {
             *element = input.valid(packed.element())?;

@@ -108,7 +108,7 @@ fn open<'a>(dump: &'a [u8], meter: Option<&'a Meter>) -> Result<Input<'a, &'a [u
         .and_then(|(checked, _)| checked.split_last_chunk())
         .ok_or_else(|| Failure::other("ERR DUMP payload version or checksum are wrong"))?;
     let version = u16::from_le_bytes(*version);
-    Ok(Input { source, version, position: 0, sum: None, largest: MAX_RECORD as u64, meter })
+    Ok(Input { source, version, position: 0, largest: MAX_RECORD as u64, meter })
 }
 
 /// Returns the dump of a value. `None` if it is missing.
@@ -149,7 +149,7 @@ pub fn encode_libraries<'a>(sources: impl Iterator<Item = &'a [u8]>) -> Vec<u8> 
 }
 
 /// Appends the version and the checksum.
-fn finish(mut out: Vec<u8>, version: u16) -> Vec<u8> {
+pub(super) fn finish(mut out: Vec<u8>, version: u16) -> Vec<u8> {
     out.extend(version.to_le_bytes());
     out.extend(CHECKSUM.checksum(&out).to_le_bytes());
     out

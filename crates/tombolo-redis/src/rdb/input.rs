@@ -2,12 +2,13 @@
 
 use std::io::{self, Read};
 
-use tombolo_data::Meter;
-
-use super::format::Sum;
+use tombolo_data::{Bytes, Meter};
 
 /// Bytes that are allocated for a string before they have arrived.
 const IN_ADVANCE: u64 = 1 << 20;
+
+/// Length of the longest string that is read without an allocation.
+const MAX_SHORT_STRING: usize = 38;
 
 /// Reason why a file cannot be read. `at` is the number of bytes that were read.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +38,6 @@ pub(super) struct Input<'m, R> {
     pub(super) version: u16,
     /// Number of bytes that were read.
     pub(super) position: u64,
-    pub(super) sum: Option<Sum>,
     /// Length of the longest string that is accepted.
     pub(super) largest: u64,
     pub(super) meter: Option<&'m Meter>,
@@ -60,6 +60,7 @@ impl<R: Read> Input<'_, R> {
     }
 
     /// Returns the result of a check, which is `None` for damage.
+    #[inline(always)]
     pub(super) fn valid<T>(&self, checked: Option<T>) -> Result<T, ReadError> {
         checked.ok_or_else(|| self.damaged())
     }
@@ -71,24 +72,24 @@ impl<R: Read> Input<'_, R> {
         self.valid(is_allowed.then_some(()))
     }
 
+    #[inline(always)]
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), ReadError> {
         self.source.read_exact(bytes).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => ReadError::Truncated { at: self.position },
             _ => ReadError::Io(error),
         })?;
         self.position += bytes.len() as u64;
-        if let Some(sum) = &mut self.sum {
-            sum.update(bytes);
-        }
         Ok(())
     }
 
+    #[inline(always)]
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
         let mut bytes = [0; N];
         self.fill(&mut bytes)?;
         Ok(bytes)
     }
 
+    #[inline(always)]
     pub(super) fn byte(&mut self) -> Result<u8, ReadError> {
         self.array().map(|[byte]| byte)
     }
@@ -134,7 +135,25 @@ impl<R: Read> Input<'_, R> {
     }
 
     pub(super) fn string(&mut self) -> Result<Vec<u8>, ReadError> {
-        let number = match self.prefix()? {
+        let prefix = self.prefix()?;
+        self.string_after(prefix)
+    }
+
+    /// Does [`Input::string`] for a string that is not kept, and is probably short.
+    #[inline]
+    pub(super) fn element(&mut self) -> Result<Bytes<'static>, ReadError> {
+        match self.prefix()? {
+            Prefix::Length(length) if length <= MAX_SHORT_STRING as u64 => {
+                let bytes = &mut [0; MAX_SHORT_STRING][..length as usize];
+                self.fill(bytes)?;
+                Ok(Bytes::copied(bytes))
+            }
+            prefix => self.string_after(prefix).map(Bytes::from),
+        }
+    }
+
+    fn string_after(&mut self, prefix: Prefix) -> Result<Vec<u8>, ReadError> {
+        let number = match prefix {
             Prefix::Length(length) => return self.bytes(length),
             Prefix::Special(0) => i32::from(i8::from_le_bytes(self.array()?)),
             Prefix::Special(1) => i32::from(i16::from_le_bytes(self.array()?)),
@@ -158,6 +177,7 @@ impl<R: Read> Input<'_, R> {
         self.valid(unpack(&packed, size as usize))
     }
 
+    #[inline(always)]
     fn prefix(&mut self) -> Result<Prefix, ReadError> {
         let first = self.byte()?;
         let low = u64::from(first & 0x3f);
@@ -175,7 +195,7 @@ impl<R: Read> Input<'_, R> {
 
 /// Unpacks a string that was compressed by LZF: runs of new bytes, and references to earlier ones.
 fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(length.min(IN_ADVANCE as usize));
     while let Some(&control) = packed.split_off_first() {
         let control = usize::from(control);
         if control < 0x20 {
@@ -188,8 +208,11 @@ fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
             }
             let back = (control & 0x1f) << 8 | usize::from(*packed.split_off_first()?);
             let from = out.len().checked_sub(back + 1)?;
-            // Copy byte by byte, because a back-reference may overlap the bytes that it produces.
-            (from..from + count + 2).for_each(|at| out.push(out[at]));
+            // A back-reference may overlap the bytes that it produces, and so repeat them.
+            let end = out.len() + count + 2;
+            while out.len() < end {
+                out.extend_from_within(from..out.len().min(from + end - out.len()));
+            }
         }
         // A few bytes can expand enormously, so stop as soon as the announced length is exceeded.
         if out.len() > length {

@@ -70,6 +70,7 @@ impl Listpack {
         }
     }
 
+    #[inline(always)]
     fn push(&mut self, prefix: &[u8], content: &[u8]) {
         self.bytes.extend_from_slice(prefix);
         self.bytes.extend_from_slice(content);

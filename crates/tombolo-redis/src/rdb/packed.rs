@@ -1,12 +1,18 @@
 //! Small collections, which Redis keeps and dumps as one string.
 
-use std::borrow::Cow;
+use tombolo_data::Bytes;
 
 use super::format::PACKED_END as END;
 use crate::protocol::parse_i64;
 
 /// The bytes of an element. Those of a number are its digits.
-pub(super) type Element<'a> = Cow<'a, [u8]>;
+pub(super) type Element<'a> = Bytes<'a>;
+
+/// An element in the form in which it is stored.
+enum Stored<'a> {
+    Number(i64),
+    Text(&'a [u8]),
+}
 
 /// The form of a small collection.
 #[derive(Clone, Copy)]
@@ -56,11 +62,20 @@ impl<'a> Packed<'a> {
     }
 
     /// Reads the next element. `None` if it is damaged or missing.
+    #[inline(always)]
     pub(super) fn element(&mut self) -> Option<Element<'a>> {
+        Some(match self.stored()? {
+            Stored::Number(number) => Bytes::digits(number),
+            Stored::Text(text) => text.into(),
+        })
+    }
+
+    #[inline(always)]
+    fn stored(&mut self) -> Option<Stored<'a>> {
         match self.packing {
             Packing::Listpack => listpack_element(&mut self.rest),
             Packing::Ziplist => ziplist_element(&mut self.rest),
-            Packing::Intset => integer(&mut self.rest, self.width).map(text),
+            Packing::Intset => integer(&mut self.rest, self.width).map(Stored::Number),
             Packing::Zipmap => {
                 let element = zipmap_element(&mut self.rest, self.is_value);
                 self.is_value = !self.is_value;
@@ -70,21 +85,26 @@ impl<'a> Packed<'a> {
     }
 
     /// Reads the next element, which must be a number.
+    #[inline]
     pub(super) fn number(&mut self) -> Option<i64> {
-        parse_i64(&self.element()?)
+        match self.stored()? {
+            Stored::Number(number) => Some(number),
+            Stored::Text(text) => parse_i64(text),
+        }
     }
 }
 
-fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
+#[inline]
+fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
     let before = rest.len();
     let first = *rest.split_off_first()?;
     let element = match first {
-        0..0x80 => text(first.into()),
+        0..0x80 => Stored::Number(first.into()),
         0x80..0xc0 => bytes(rest, (first & 0x3f).into())?,
         0xc0..0xe0 => {
             // The number has 13 bits, and the highest is its sign.
             let number = with_next(first & 0x1f, rest)? as i64;
-            text(if number < 0x1000 { number } else { number - 0x2000 })
+            Stored::Number(if number < 0x1000 { number } else { number - 0x2000 })
         }
         0xe0..0xf0 => {
             let length = with_next(first & 0x0f, rest)?;
@@ -94,10 +114,10 @@ fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
             let length = u32::from_le_bytes(*take(rest)?);
             bytes(rest, length as usize)?
         }
-        0xf1 => text(integer(rest, 2)?),
-        0xf2 => text(integer(rest, 3)?),
-        0xf3 => text(integer(rest, 4)?),
-        0xf4 => text(integer(rest, 8)?),
+        0xf1 => Stored::Number(integer(rest, 2)?),
+        0xf2 => Stored::Number(integer(rest, 3)?),
+        0xf3 => Stored::Number(integer(rest, 4)?),
+        0xf4 => Stored::Number(integer(rest, 8)?),
         _ => return None,
     };
     // Skip the element's trailing size, which serves readers that iterate backwards.
@@ -108,7 +128,7 @@ fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
     Some(element)
 }
 
-fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
+fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Stored<'a>> {
     // Skip the previous element's size, which serves readers that iterate backwards.
     match *rest.split_off_first()? {
         END => return None,
@@ -126,18 +146,18 @@ fn ziplist_element<'a>(rest: &mut &'a [u8]) -> Option<Element<'a>> {
             let length = u32::from_be_bytes(*take(rest)?);
             bytes(rest, length as usize)?
         }
-        0xc0 => text(integer(rest, 2)?),
-        0xd0 => text(integer(rest, 4)?),
-        0xe0 => text(integer(rest, 8)?),
-        0xf0 => text(integer(rest, 3)?),
-        0xfe => text(integer(rest, 1)?),
+        0xc0 => Stored::Number(integer(rest, 2)?),
+        0xd0 => Stored::Number(integer(rest, 4)?),
+        0xe0 => Stored::Number(integer(rest, 8)?),
+        0xf0 => Stored::Number(integer(rest, 3)?),
+        0xfe => Stored::Number(integer(rest, 1)?),
         // The low bits of the first byte hold a number from 0 to 12, plus one.
-        0xf1..=0xfd => text(i64::from(first & 0x0f) - 1),
+        0xf1..=0xfd => Stored::Number(i64::from(first & 0x0f) - 1),
         _ => return None,
     })
 }
 
-fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Element<'a>> {
+fn zipmap_element<'a>(rest: &mut &'a [u8], is_value: bool) -> Option<Stored<'a>> {
     let length = match *rest.split_off_first()? {
         END => return None,
         0xfe => u32::from_le_bytes(*take(rest)?) as usize,
@@ -154,12 +174,8 @@ fn take<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8; N]> {
     rest.split_off(..N)?.try_into().ok()
 }
 
-fn text(number: i64) -> Element<'static> {
-    Cow::Owned(itoa::Buffer::new().format(number).into())
-}
-
-fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Option<Element<'a>> {
-    rest.split_off(..length).map(Cow::Borrowed)
+fn bytes<'a>(rest: &mut &'a [u8], length: usize) -> Option<Stored<'a>> {
+    rest.split_off(..length).map(Stored::Text)
 }
 
 /// A number whose high bits are `high`, and whose low ones are the next byte.

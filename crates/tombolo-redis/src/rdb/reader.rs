@@ -4,9 +4,10 @@ use std::fmt;
 use std::io::BufRead;
 
 use super::decode::{read_value, type_of};
-use super::format::{CHECKSUM, opcode, version};
+use super::file_source::FileSource;
+use super::format::{opcode, version};
 use super::input::{Input, ReadError};
-use super::item::{Item, Type};
+use super::item::{Item, See, Type};
 use super::skip::{skip_module, skip_tagged, skip_value};
 use crate::protocol::parse_i64;
 
@@ -67,8 +68,8 @@ impl fmt::Display for Unsupported {
 ///
 /// It holds one string of the file at a time, and the pending entries of one consumer group. Damage
 /// may show only at the end, so read a file twice if nothing of a damaged one may be used.
-pub struct Reader<R> {
-    input: Input<'static, R>,
+pub struct Reader<'r> {
+    input: Input<'static, FileSource<'r>>,
     database: u64,
     /// The expiry of the next key.
     expires: Option<u64>,
@@ -85,16 +86,15 @@ pub struct Reader<R> {
     has_ended: bool,
 }
 
-impl<R: BufRead> Reader<R> {
+impl<'r> Reader<'r> {
     /// Reads the header. No version is refused: unknown encodings are.
     ///
     /// # Errors
     ///
     /// [`ReadError::NotRdb`] or [`ReadError::Io`].
-    pub fn open(source: R) -> Result<Reader<R>, ReadError> {
-        let sum = Some(CHECKSUM.digest());
-        let mut input =
-            Input { source, version: 0, position: 0, sum, largest: LARGEST, meter: None };
+    pub fn open(file: impl BufRead + 'r) -> Result<Reader<'r>, ReadError> {
+        let source = FileSource::new(Box::new(file));
+        let mut input = Input { source, version: 0, position: 0, largest: LARGEST, meter: None };
         let header: [u8; 9] = match input.array() {
             Err(ReadError::Truncated { .. }) => return Err(ReadError::NotRdb),
             read => read?,
@@ -141,10 +141,21 @@ impl<R: BufRead> Reader<R> {
         &mut self,
         mut see: impl FnMut(Item<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if let Some(form) = self.unread.take() {
-            read_value(form, &mut self.input, &mut see)?;
-        }
-        Ok(())
+        let mut failed = None;
+        let read = self.read_items(&mut |item| {
+            see(item).map_err(|error| {
+                failed = Some(error);
+                None
+            })
+        });
+        read.map_err(|error| error.map(E::from).or(failed).expect("`see` has failed"))
+    }
+
+    /// Does [`Reader::items`] without a type parameter, so that the decoder is compiled only in
+    /// this crate. The error `None` is that of `see`.
+    #[inline(never)]
+    fn read_items(&mut self, see: See<'_, Option<ReadError>>) -> Result<(), Option<ReadError>> {
+        self.unread.take().map_or(Ok(()), |form| read_value(form, &mut self.input, see))
     }
 
     /// Returns the next entry, or `None` once the checksum was found right. Items that were not
@@ -241,14 +252,15 @@ impl<R: BufRead> Reader<R> {
 
     fn end(&mut self) -> Result<(), ReadError> {
         if self.input.version >= version::CHECKSUM {
-            let computed = self.input.sum.take().map(|sum| sum.finalize());
+            let computed = self.input.source.settle();
             let stored = u64::from_le_bytes(self.input.array()?);
             // A server with `rdbchecksum no` writes 0.
             self.has_checksum = stored != 0;
-            if self.has_checksum && computed != Some(stored) {
+            if self.has_checksum && computed != stored {
                 return Err(ReadError::Checksum);
             }
         }
+        self.input.source.settle();
         self.has_ended = true;
         Ok(())
     }

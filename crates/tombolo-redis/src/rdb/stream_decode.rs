@@ -20,6 +20,9 @@ pub(super) const SAME_NAMES: i64 = 2;
 /// Maximum number of fields in an entry. Each takes some fifty times the memory of its encoding.
 const FIELDS: i64 = 1 << 20;
 
+/// Number of names and values up to which an entry is passed on without an allocation.
+const FEW_WORDS: usize = 8;
+
 /// The entries that were read.
 #[derive(Default)]
 struct Entries {
@@ -92,7 +95,9 @@ fn read_node<E: From<ReadError>>(
     // Skip the numbers of live and of deleted entries.
     input.valid(node.number().and(node.number()))?;
     let count = read_count(input, &mut node)?;
-    let names = read_elements(input, &mut node, count)?;
+    let mut names = Vec::new();
+    let mut stored = Vec::new();
+    read_elements(input, &mut node, count, &mut names)?;
     input.valid(node.number().filter(|end| *end == 0))?;
     while !node.is_at_end() {
         let flags = input.valid(node.number())?;
@@ -102,18 +107,27 @@ fn read_node<E: From<ReadError>>(
         let id = StreamId { ms, seq };
         let has_same_names = flags & SAME_NAMES != 0;
         let count = if has_same_names { names.len() } else { 2 * read_count(input, &mut node)? };
-        let stored = read_elements(input, &mut node, count)?;
+        read_elements(input, &mut node, count, &mut stored)?;
         // Skip the number of the entry's elements, which serves readers that iterate backwards.
         input.valid(node.number())?;
         if flags & DELETED != 0 {
             continue;
         }
         input.valid((id > entries.last && count > 0).then_some(()))?;
-        let fields: Vec<&[u8]> = match has_same_names {
-            true => names.iter().zip(&stored).flat_map(|(name, it)| [&**name, &**it]).collect(),
-            false => stored.iter().map(|element| &**element).collect(),
+        let word = |at: usize| match has_same_names {
+            true if at.is_multiple_of(2) => &*names[at / 2],
+            true => &*stored[at / 2],
+            false => &*stored[at],
         };
-        see(Item::Stream(StreamItem::Entry { id, fields: &fields }))?;
+        let words = if has_same_names { 2 * count } else { count };
+        let mut few = [&[][..]; FEW_WORDS];
+        let mut many = Vec::new();
+        let fields = few.get_mut(..words).unwrap_or_else(|| {
+            many.resize(words, &[][..]);
+            &mut many
+        });
+        fields.iter_mut().enumerate().for_each(|(at, field)| *field = word(at));
+        see(Item::Stream(StreamItem::Entry { id, fields }))?;
         if entries.count == 0 {
             entries.first = id;
         }
@@ -132,13 +146,20 @@ fn read_count(input: &Input<'_, impl Read>, node: &mut Packed<'_>) -> Result<usi
     }
 }
 
+/// Replaces the content of `elements` by the next `count` elements of `node`.
+#[inline]
 fn read_elements<'a>(
     input: &Input<'_, impl Read>,
     node: &mut Packed<'a>,
     count: usize,
-) -> Result<Vec<Element<'a>>, ReadError> {
+    elements: &mut Vec<Element<'a>>,
+) -> Result<(), ReadError> {
     input.charge(count * size_of::<Element<'_>>())?;
-    input.valid((0..count).map(|_| node.element()).collect())
+    elements.clear();
+    for _ in 0..count {
+        elements.push(input.valid(node.element())?);
+    }
+    Ok(())
 }
 
 /// Reads the pending entries of a group, and then its consumers, which name theirs.

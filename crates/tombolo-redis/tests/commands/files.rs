@@ -131,6 +131,7 @@ fn the_reader_skips_unread_values_and_stops_behind_the_checksum() {
     let mut file = Reader::open(&mut rest).unwrap();
     assert_eq!(std::iter::from_fn(|| file.next_entry().unwrap()).count(), 11);
     assert_eq!(file.position(), mixed().len() as u64);
+    drop(file);
     assert_eq!(rest, b"next");
 }
 

@@ -12,6 +12,7 @@ mod keys;
 mod metering;
 mod offsets;
 mod order;
+mod pieces;
 mod removals;
 mod restoring;
 mod rights;

@@ -67,6 +67,7 @@ fn read(client: &mut Client, mark: &str) -> Result<Content, ReadError> {
         }
     }
     assert!(file.has_checksum());
+    drop(file);
     let mut rest = String::new();
     stream.read_to_string(&mut rest).unwrap();
     assert_eq!(rest, mark);

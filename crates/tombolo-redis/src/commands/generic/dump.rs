@@ -1,9 +1,13 @@
 //! DUMP and RESTORE: values in the format of Redis's data files, to move them between servers.
+//!
+//! RESTORE reads nothing back from the collection that it writes. So a long run of it can build the
+//! collection's pages without the table's lock. Its option APPEND, which Redis lacks, lets
+//! `tombolo import` send a large collection in pieces (`rdb/splitter.rs`).
 
 use std::time::SystemTime;
 
 use tombolo_data::{
-    Consumer, End, HashMut, ListMut, NewId, Pending, SetMut, SortedSetMut, StreamMut, Transaction,
+    Consumer, HashMut, ListAppender, Pending, SetMut, SortedSetMut, StreamMut, Transaction,
 };
 
 use crate::{
@@ -12,6 +16,10 @@ use crate::{
     rdb::{self, Item, StreamItem},
     spec::{Done, Route},
 };
+
+/// Length of a collection's dump from which on RESTORE skips its short run, in bytes. That run
+/// would probably be undone after some milliseconds.
+const MIN_LONG_DUMP: usize = 32 << 10;
 
 pub(super) fn dump(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let dump = at.whole_value(args.at(1), |value| rdb::dump(&value));
@@ -29,24 +37,43 @@ pub(super) fn restore_route(args: Args<'_>) -> Route {
 pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = Options::parse(args)?;
     let key = args.at(1);
+    let dump = args.at(3);
     // Check the key before decoding the payload, which may take long.
-    if !options.replace && at.exists(key) {
+    if !options.replace && !options.append && at.exists(key) {
         return Err(Failure::other("BUSYKEY Target key name already exists."));
     }
     let expires = options.expiry(args.at(2), at.now())?;
-    at.delete_stored(key)?;
-    write(at, key, args.at(3))?;
+    let of = rdb::type_of_dump(dump);
+    let is_long = dump.len() >= MIN_LONG_DUMP && of != Some(rdb::Type::String);
+    if let Some(meter) = at.meter().filter(|meter| is_long && !meter.is_proportional()) {
+        meter.exhaust();
+        at.charge(0, 0)?;
+    }
+    if !options.append {
+        at.delete_stored(key)?;
+    }
+    write(at, key, dump, options.append)?;
     if expires.is_some() {
         at.set_expiry(key, expires)?;
     }
-    at.announce(b'n', "new", key);
-    at.announce(b'g', "restore", key);
+    match of.filter(|_| options.append) {
+        Some(rdb::Type::List) => at.announce(b'l', "rpush", key),
+        Some(rdb::Type::Set) => at.announce(b's', "sadd", key),
+        Some(rdb::Type::SortedSet) => at.announce(b'z', "zadd", key),
+        Some(rdb::Type::Hash) => at.announce(b'h', "hset", key),
+        Some(rdb::Type::Stream) => at.announce(b't', "xadd", key),
+        Some(rdb::Type::String) | None => {
+            at.announce(b'n', "new", key);
+            at.announce(b'g', "restore", key);
+        }
+    }
     reply.ok();
     Ok(())
 }
 
-/// Decodes a dump straight into the transaction, whose meter ends one with too many members.
-fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
+/// Decodes a dump straight into the transaction, whose meter ends one with too many members. Unless
+/// the command `appends`, the key must be missing.
+fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8], appends: bool) -> Done {
     let now = millis(at.now());
     // The collection is opened only once, because reading it again would copy it.
     let meter = at.meter().cloned();
@@ -55,26 +82,25 @@ fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
     rdb::decode(dump, meter.as_ref(), |item| {
         if let Some(at) = unopened.take() {
             open = Some(match item {
+                Item::String(_) if appends => {
+                    return Err(Failure::other("ERR APPEND needs the dump of a collection"));
+                }
                 Item::String(value) => return Ok(at.put(key, value, None)?),
                 Item::Field(..) => Open::Hash(at.hash_mut(key)?),
                 Item::Member(_) => Open::Set(at.set_mut(key)?),
                 Item::Scored(..) => Open::SortedSet(at.sorted_set_mut(key)?),
-                Item::Element(_) => Open::List(at.list_mut(key)?),
+                Item::Element(_) => Open::List(at.list_appender(key)?),
                 Item::Stream(_) => Open::Stream(at.stream_mut(key)?),
             });
         }
         match (open.as_mut(), item) {
             (_, Item::Field(_, _, Some(expires))) if expires <= now => {}
             (Some(Open::Hash(hash)), Item::Field(name, value, expires)) => {
-                _ = hash.insert(name, value, expires.map(moment))?
+                hash.append(name, value, expires.map(moment))?;
             }
-            (Some(Open::Set(set)), Item::Member(name)) => _ = set.insert(name)?,
-            (Some(Open::SortedSet(set)), Item::Scored(name, score)) => {
-                _ = set.insert(name, score)?
-            }
-            (Some(Open::List(list)), Item::Element(value)) => {
-                _ = list.push(End::Right, [value].into_iter())?
-            }
+            (Some(Open::Set(set)), Item::Member(name)) => set.append(name)?,
+            (Some(Open::SortedSet(set)), Item::Scored(name, score)) => set.set(name, score)?,
+            (Some(Open::List(list)), Item::Element(value)) => list.push(value)?,
             (Some(Open::Stream(stream)), Item::Stream(item)) => write_to_stream(stream, item)?,
             _ => unreachable!("all items of a dump are of one kind"),
         }
@@ -84,16 +110,14 @@ fn write(at: &mut Transaction<'_>, key: &[u8], dump: &[u8]) -> Done {
 
 fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done {
     match item {
-        StreamItem::Entry { id, fields } => {
-            stream.add(NewId::Exact(id), fields.iter().copied())?;
-        }
+        // The head follows the entries of every dump.
+        StreamItem::Entry { id, fields } => stream.append(id, fields.iter().copied())?,
         StreamItem::Head { last, max_deleted, added } => {
             stream.set_last_id(last, Some(added), Some(max_deleted))?;
         }
+        // The decoder refuses a dump that repeats a group. One that exists is being appended to.
         StreamItem::Group { name, last_delivered, read } => {
-            if !stream.create_group(name, last_delivered, read)? {
-                return Err(Failure::other("ERR Bad data format"));
-            }
+            stream.create_group(name, last_delivered, read)?;
         }
         // This one only stands for the released entries.
         StreamItem::Consumer { name: [], seen: 0, .. } => {}
@@ -118,13 +142,14 @@ enum Open<'t, 'a> {
     Hash(HashMut<'t, 'a>),
     Set(SetMut<'t, 'a>),
     SortedSet(SortedSetMut<'t, 'a>),
-    List(ListMut<'t, 'a>),
+    List(ListAppender<'t, 'a>),
     Stream(StreamMut<'t, 'a>),
 }
 
 #[derive(Default)]
 struct Options {
     replace: bool,
+    append: bool,
     /// True if the TTL argument is an absolute time (ABSTTL) and not a duration.
     is_moment: bool,
 }
@@ -150,7 +175,8 @@ impl Options {
                 range.contains(&number).then_some(()).ok_or(Failure::Other(refusal))
             };
             match word.to_ascii_lowercase().as_slice() {
-                b"replace" => options.replace = true,
+                b"replace" if !options.append => options.replace = true,
+                b"append" if !options.replace => options.append = true,
                 b"absttl" => options.is_moment = true,
                 // IDLETIME and FREQ are validated but ignored: a restored key always counts as just
                 // used.

@@ -49,7 +49,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("dump", 2, READ, ONE, "key", "Serializes a value in the RDB format of Redis.",
         Data(dump::dump)),
     row("restore", -4, WRITE, ONE,
-        "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
+        "key ttl serialized-value [REPLACE|APPEND] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
         "Creates a key from what DUMP returned.", Data(dump::restore))
         .routed_by(dump::restore_route)
         .listed_in(&[Category::Keyspace, Category::Dangerous]),
