@@ -16,7 +16,7 @@ import time
 
 import redis
 
-from nodes import Nodes, wait_for
+from nodes import Nodes, processor_time, wait_for
 from shop import Shop
 
 BASE = int(os.environ.get("PORTS", "8600"))
@@ -35,12 +35,6 @@ WAITING = 5
 # The client does the same work in every round, so its processor time shows the machine's speed.
 CLIENT = (TIME, "client")
 COLOURS = {"n1": "#d55e00", "n3": "#0072b2", "client": "#888"}
-
-
-def processor_time(process):
-    """Returns the seconds that all threads of a process have run, also those that have ended."""
-    # Linux derives the id of this clock from the process id, as clock_getcpuclockid(3) does.
-    return time.clock_gettime(~process.pid << 3 | 2)
 
 
 def rounds_of(part, count):

@@ -13,6 +13,12 @@ def server_name(program):
     return f"{product}-{version.removeprefix('v=')}"
 
 
+def processor_time(process):
+    """Returns the seconds that all threads of a process have run, also those that have ended."""
+    # Linux derives the id of this clock from the process id, as clock_getcpuclockid(3) does.
+    return time.clock_gettime(~process.pid << 3 | 2)
+
+
 def wait_for(holds, what, seconds=60):
     """Waits until `holds()` is true. Returns the time waited, in seconds."""
     start = time.monotonic()
