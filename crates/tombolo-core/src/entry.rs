@@ -189,6 +189,9 @@ pub enum Change<'a> {
     /// Frees a record of a collection that has expired. A node that has kept the collection alive
     /// keeps the record, and gives it back (rule 18). Of concurrent lifetimes it deletes those that
     /// have lost, and leaves the winner for a later reclaim.
+    ///
+    /// The renewal of a string carries its value. So a string is simply deleted, but without
+    /// overtaking a concurrent renewal.
     Reclaim {
         /// The time at which the collection expired.
         deadline: Millis,

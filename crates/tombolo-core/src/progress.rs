@@ -127,6 +127,16 @@ impl Peers {
             || self.get(dot.origin).is_some_and(|progress| progress.has_applied(dot.seq))
     }
 
+    /// Returns true if the write `dot` may have come as an op, and not in a sync.
+    pub fn may_have_sent_as_op(&self, dot: Dot) -> bool {
+        self.iter().any(|(peer, progress)| {
+            let of_origin =
+                if peer == dot.origin { Some(progress) } else { progress.relayed.get(&dot.origin) };
+            let arrivals = of_origin.and_then(|progress| progress.arrivals.as_ref());
+            arrivals.is_some_and(|arrivals| arrivals.first <= dot.seq)
+        })
+    }
+
     /// Sets the peers that no writer waits for.
     pub fn set_doubted(&mut self, peers: BTreeSet<Incarnation>) {
         self.doubted = peers;
@@ -203,6 +213,8 @@ pub struct Progress {
 /// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
 #[derive(Clone, Debug)]
 struct Arrivals {
+    /// The start of the link's first interval. Unlike `from`, it stays when ops are dropped.
+    first: u64,
     from: u64,
     to: u64,
     /// True if the interval reaches back to the start of the link, or to `seen`. Otherwise ops were
@@ -279,6 +291,7 @@ impl Progress {
         match &mut self.arrivals {
             None => {
                 self.arrivals = Some(Arrivals {
+                    first: seq.saturating_add(1),
                     from: seq.saturating_add(1),
                     to: seq,
                     unbroken: true,
@@ -295,7 +308,8 @@ impl Progress {
         let Some(arrivals) = &mut self.arrivals else {
             // No `Attach` precedes ops that are passed on. Treating all earlier ops as dropped is
             // always safe.
-            self.arrivals = Some(Arrivals { from: seq, to: seq, unbroken: false, ack: 0 });
+            self.arrivals =
+                Some(Arrivals { first: seq, from: seq, to: seq, unbroken: false, ack: 0 });
             return true;
         };
         let dropped = arrivals.skip_to(seq.saturating_sub(1));

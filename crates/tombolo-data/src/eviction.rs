@@ -1,15 +1,26 @@
 //! Eviction: tables with an eviction policy delete keys when the memory is nearly full.
 //!
-//! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
-//! that executes a write makes room for it, in the written table or in its [`Neighbours`].
+//! The node that executes a write makes room for it, in the written table or in its [`Neighbours`].
+//! An eviction is a write, so it reaches every node. A key without a TTL is simply deleted.
+//!
+//! A key with a TTL expires early instead. Suppose that a user's requests go to node B during a
+//! network partition, and that each extends the TTL of her session. To the full node A the session
+//! looks unused, so A evicts it first. A delete would win over B's TTL updates, and the heal would
+//! log the user out. So A only reclaims the fields, and deletes the TTL record that it has. Every
+//! node with that record frees the fields too. B has a newer one, keeps the fields, and gives them
+//! back (replication rule 18, "expired collections").
+//!
+//! A collection is not evicted while a sync has brought only a part of it, because the rest would
+//! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
 
-use crate::encoding::PartKey;
+use crate::changes::Kind;
+use crate::encoding::{Lifetime, PartKey};
 use crate::error::TransactionError;
-use crate::records::{Collection, PLACES, Records, Sampled};
-use crate::transaction::Transaction;
+use crate::records::{Collection, PLACES, Part, Records, Sampled};
+use crate::transaction::{Start, Transaction};
 use crate::usage::Usage;
 use std::{ops::Range, sync::Arc, vec::IntoIter};
-use tombolo_core::{Evict, Millis, TableId, VersionVector};
+use tombolo_core::{Dot, Evict, Millis, Store, Table, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
@@ -37,6 +48,10 @@ const HALF_LIFE: u64 = 60_000;
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MOST: usize = 10_000;
 
+/// Size of the largest collection that expires early. That takes a write for each element, whereas
+/// one write deletes a collection of any size.
+const MAX_RECLAIMED_ELEMENTS: usize = 256;
+
 /// Bytes that a record takes beside its key and value.
 pub(crate) const OVERHEAD: usize = 48;
 
@@ -57,15 +72,18 @@ pub struct Victim {
     key: Box<[u8]>,
     /// The level of use when the key was chosen.
     usage: Usage,
+    /// True if the key had a TTL then.
+    expires: bool,
     pub(crate) bytes: usize,
 }
 
 impl Victim {
-    /// Deletes the key, unless it was used or has lost its expiry since it was chosen. Returns true
-    /// if it was deleted.
+    /// Removes the key, unless it was used or has lost its expiry since it was chosen. Returns true
+    /// if it was removed.
     pub(crate) fn evict(
         &self,
         transaction: &mut Transaction<'_>,
+        replication: &dyn ReplicationState,
     ) -> Result<bool, TransactionError> {
         if !transaction.stage() {
             return Err(TransactionError::Halted);
@@ -76,19 +94,109 @@ impl Victim {
         let is_eligible = policy != Evict::NoEviction
             && (!policy.only_expiring()
                 || transaction.value(&self.key, |value| value.expires().is_some()));
+        // A sync may have begun to bring the key since it was chosen.
+        if !is_eligible || is_used || replication.is_cut_by_sync(&self.key) {
+            return Ok(false);
+        }
+        let is_evicted = self.expires && self.expire_early(transaction, replication)?
+            || self.delete(transaction)?;
+        if is_evicted {
+            transaction.announce(b'e', "evicted", &self.key);
+        }
+        Ok(is_evicted)
+    }
+
+    /// Frees a key with a TTL so that a concurrent TTL update brings it back, as after an expiry.
+    /// Returns false, and writes nothing, if the key must be deleted instead.
+    fn expire_early(
+        &self,
+        transaction: &mut Transaction<'_>,
+        replication: &dyn ReplicationState,
+    ) -> Result<bool, TransactionError> {
+        let Start { rules, now, .. } = transaction.start;
+        if !rules.has_collections || rules.is_strict {
+            return Ok(false);
+        }
+        let string = transaction.record(&self.key, |entry| entry.map(|entry| entry.expires));
+        let found = match (string, transaction.collection(&self.key)) {
+            (Some(Some(_)), None) => {
+                return transaction.write(&self.key, Kind::Delete, &[], Some(now)).map(|()| true);
+            }
+            (None, Some(found)) => found,
+            _ => return Ok(false),
+        };
+        // An element of another leader may be on its way, and needs the TTL record.
+        let has_one_writer = rules.is_ordered && !rules.is_zonal;
+        // A key returns entirely or not at all, so the other nodes must have every element.
+        let can_return = |element: Part<'_>| {
+            let entry = element.entry();
+            replication.is_stable(entry.dot)
+                && !entry.value.is_some_and(|value| element.key().is_sealed(value))
+        };
+        let is_reclaimable = (has_one_writer || replication.is_partitioned())
+            && found.lifetime().and_then(Lifetime::expires).is_some_and(|at| now < at)
+            && (1..=MAX_RECLAIMED_ELEMENTS).contains(&found.count())
+            && found.remains().next().is_none()
+            && found.entries().all(can_return);
+        if !is_reclaimable {
+            return Ok(false);
+        }
+        // The TTL record goes first: a node that still had it would keep the elements.
+        transaction.delete_part(PartKey::lifetime(&self.key))?;
+        found.entries().try_for_each(|element| transaction.free_part(element.key(), Some(now)))?;
+        Ok(true)
+    }
+
+    /// Deletes the key as `DEL` does. Returns false if it is missing.
+    fn delete(&self, transaction: &mut Transaction<'_>) -> Result<bool, TransactionError> {
         // Upkeep frees no emptied lifetime while the table is catching up.
         let found = transaction.records.is_catching_up().then(|| transaction.collection(&self.key));
         let is_plain = |found: &Arc<dyn Collection>| found.remains().next().is_none();
         let has_lifetime =
             found.flatten().filter(is_plain).is_some_and(|it| it.lifetime().is_some());
-        let is_evicted = is_eligible && !is_used && transaction.delete_stored(&self.key)?;
-        if is_evicted && has_lifetime {
+        let is_deleted = transaction.delete_stored(&self.key)?;
+        if is_deleted && has_lifetime {
             transaction.delete_part(PartKey::lifetime(&self.key))?;
         }
-        if is_evicted {
-            transaction.announce(b'e', "evicted", &self.key);
-        }
-        Ok(is_evicted)
+        Ok(is_deleted)
+    }
+}
+
+/// What an eviction must know about the replication of the table in which it evicts.
+pub(crate) trait ReplicationState {
+    /// Returns true if every node of the cluster has the write `dot`.
+    fn is_stable(&self, dot: Dot) -> bool;
+
+    /// Returns true if a node is down, or if the merge after a network partition is not over.
+    fn is_partitioned(&self) -> bool;
+
+    /// Returns true if the last chunk of a sync has ended with a record of `key`.
+    fn is_cut_by_sync(&self, key: &[u8]) -> bool;
+
+    /// Returns true if an op has written to the collection under `key` ahead of a running sync,
+    /// which may still have to bring the collection's older elements.
+    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool;
+}
+
+impl<S: Store> ReplicationState for Table<S> {
+    fn is_stable(&self, dot: Dot) -> bool {
+        dot.seq <= self.stable(dot.origin)
+    }
+
+    fn is_partitioned(&self) -> bool {
+        self.lacks_members() || self.is_catching_up()
+    }
+
+    fn is_cut_by_sync(&self, key: &[u8]) -> bool {
+        let mut parts = self.last_synced_records().filter_map(PartKey::parse);
+        self.progress().next().is_some() && parts.any(|part| part.key == key)
+    }
+
+    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
+        let is_ahead = |element: Part<'_>| self.may_have_overtaken_sync(element.entry().dot);
+        self.is_catching_up()
+            && self.progress().next().is_some()
+            && records.collection(key, now).is_some_and(|found| found.entries().any(is_ahead))
     }
 }
 
@@ -110,9 +218,6 @@ pub(crate) struct Evictor {
     chosen: IntoIter<Candidate>,
     /// Victims in other tables, which the caller evicts once it has released this table's lock.
     pub(crate) displaced: Vec<(TableId, Victim)>,
-    /// While a sync is open: `seen`. A collection with later writes may have arrived only in part,
-    /// and its rest would stay behind.
-    pub(crate) merged: Option<VersionVector>,
     /// Place at which the next search begins. It goes round all tables at once.
     hand: u64,
     /// True if LFU halves the uses in this round of the hand.
@@ -142,6 +247,7 @@ impl Evictor {
     pub(crate) fn evict(
         &mut self,
         transaction: &mut Transaction<'_>,
+        replication: &dyn ReplicationState,
         neighbours: Option<&dyn Neighbours>,
         bytes: usize,
         is_spared: &dyn Fn(&[u8]) -> bool,
@@ -155,11 +261,11 @@ impl Evictor {
         let mut may_search = true;
         for _ in 0..MOST {
             if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
-                evicted.searched = self.search(transaction, neighbours.unwrap_or(&()));
+                evicted.searched = self.search(transaction, replication, neighbours.unwrap_or(&()));
             }
             let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
             match table {
-                None if !is_spared(&victim.key) && victim.evict(transaction)? => {
+                None if !is_spared(&victim.key) && victim.evict(transaction, replication)? => {
                     debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
                     evicted.keys += 1;
                     freed += victim.bytes;
@@ -197,7 +303,12 @@ impl Evictor {
     /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
     /// key is visited once in a round of the hand, so levels of different tables can be compared.
     /// Returns the number of places that it has searched.
-    fn search(&mut self, transaction: &Transaction<'_>, neighbours: &dyn Neighbours) -> u64 {
+    fn search(
+        &mut self,
+        transaction: &Transaction<'_>,
+        replication: &dyn ReplicationState,
+        neighbours: &dyn Neighbours,
+    ) -> u64 {
         let now = transaction.start.now;
         let tables = |see: &mut SeeTable<'_>| {
             let policy = transaction.start.rules.evict;
@@ -219,11 +330,17 @@ impl Evictor {
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
                 places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
-                    let is_whole =
-                        |_: &_| table.is_some() || !self.is_arriving(records, sampled.key, now);
+                    let is_whole = |_: &_| {
+                        table.is_some() || !replication.is_ahead_of_sync(records, sampled.key, now)
+                    };
                     let Some(rank) = rank(policy, &sampled).filter(is_whole) else { return };
-                    let Sampled { key, usage, bytes, .. } = sampled;
-                    let victim = Victim { key: key.into(), usage: age(usage), bytes };
+                    let Sampled { key, usage, bytes, expires, .. } = sampled;
+                    let victim = Victim {
+                        key: key.into(),
+                        usage: age(usage),
+                        expires: expires.is_some(),
+                        bytes,
+                    };
                     found.push(Candidate { table, policy, rank, victim });
                 });
             });
@@ -237,12 +354,6 @@ impl Evictor {
         }
         self.chosen = best_quarter(found).into_iter();
         PLACES - left
-    }
-
-    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
-        let Some(merged) = &self.merged else { return false };
-        let found = records.collection(key, now);
-        found.is_some_and(|found| found.entries().any(|part| !merged.covers(part.entry().dot)))
     }
 
     /// Returns the level of use that a key has after a visit.

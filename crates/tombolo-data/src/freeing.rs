@@ -12,6 +12,9 @@ use tombolo_core::{Evict, Millis};
 /// Maximum number of transactions that evict for one write.
 const ROUNDS: usize = 1_024;
 
+/// Bytes of garbage that are searched for between two transactions that evict.
+const GARBAGE_PER_ROUND: usize = 128 * OVERHEAD;
+
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
     pub(crate) fn evict_for(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
@@ -67,7 +70,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             }
         }
         let mut transaction = self.begin_upkeep();
-        let keys = victims.iter().filter(|it| it.evict(&mut transaction) == Ok(true)).count();
+        let evictions = victims.iter().map(|victim| victim.evict(&mut transaction, self.table));
+        let keys = evictions.filter(|is_evicted| *is_evicted == Ok(true)).count();
         self.commit_eviction(transaction.finish());
         self.keyspace.evicted += keys as u64;
     }
@@ -97,8 +101,6 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
     /// go before any key. Returns false if there was nothing to free.
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        let is_merging = self.table.is_catching_up() && self.table.progress().next().is_some();
-        self.keyspace.evictor.merged = is_merging.then(|| self.table.seen());
         let mut freed = 0;
         let mut displaced = 0;
         let mut evicted = 0;
@@ -110,7 +112,11 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         for _ in 0..ROUNDS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.room().excess(bytes));
             let stored = self.records.bytes();
-            if missing > 0 && self.free_leftovers(missing, spared) {
+            // The search for garbage grows with the bytes that it is to find, while a round evicts
+            // only a few dozen keys. So only a write that may be refused searches far, and once.
+            let is_thorough = bytes > 0 && evicted == 0;
+            let sought = if is_thorough { missing } else { missing.min(GARBAGE_PER_ROUND) };
+            if missing > 0 && self.free_leftovers(sought, spared) {
                 freed += stored.saturating_sub(self.records.bytes());
                 has_freed = true;
                 continue;
@@ -131,7 +137,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             let mut transaction = self.begin_upkeep();
             // Other tables share the node's limit, but not this table's own.
             let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
-            let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);
+            let evictor = &mut self.keyspace.evictor;
+            let step = evictor.evict(&mut transaction, self.table, neighbours, missing, spared);
             let step = step.unwrap_or_default();
             self.commit_eviction(transaction.finish());
             freed += held.saturating_sub(self.held());

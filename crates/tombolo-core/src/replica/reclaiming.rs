@@ -74,7 +74,7 @@ impl<S: Store> Replica<S> {
         showing.is_some_and(|(lifetime, birth)| by.is_covered(entry, lifetime, birth))
     }
 
-    fn is_of_collection(&self, key: &[u8]) -> bool {
+    pub(super) fn is_of_collection(&self, key: &[u8]) -> bool {
         self.store.may_hide_others(key)
             || self.store.lifetime_of(key).is_some()
             || self.store.clear_markers().contains(key)

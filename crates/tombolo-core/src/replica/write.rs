@@ -264,7 +264,9 @@ impl<S: Store> Replica<S> {
             _ => None,
         };
         let dot = self.next_dot();
-        let reclaims = self.reclaims();
+        let reclaims = matches!(change, Change::Reclaim { .. })
+            && self.reclaims()
+            && self.is_of_collection(record.encoded);
         let Replica { store, delta, clock, owners, precedence, is_bag, .. } = self;
         let keeps_copies = *is_bag && owners.are_watched();
         let mut writer = key_writer::open(store, delta, record);

@@ -5,7 +5,7 @@ use super::join::{self, Join, SyncReport};
 use super::overriding::{ExclusiveWrite, Overriding};
 use super::preview::{Preview, Previewing};
 use super::removals::{Dead, Removals};
-use super::survey::{MemoryUse, Need, Survey};
+use super::survey::{self, MemoryUse, Need, Survey};
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, digest_part};
 use crate::content::Content;
@@ -17,11 +17,15 @@ use crate::replica::Written;
 use crate::stability::Stability;
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Number of origins up to which a request names all of them.
 const ORIGINS_NAMED: usize = 256;
+
+/// Number of responses, running or broken off, whose [`PartialKeys`] are remembered.
+const MAX_REMEMBERED_RESPONSES: usize = 64;
 
 /// The aim of a sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -116,9 +120,39 @@ pub struct Syncs {
     offers: BTreeSet<Incarnation>,
     /// The peers whose last response had a member that was not taken back.
     refused: BTreeSet<Incarnation>,
+    /// By the session number of each response that is still arriving, or has broken off.
+    partial_keys: BTreeMap<u64, PartialKeys>,
     last_session: u64,
     damage: Damage,
     overriding: Overriding,
+}
+
+/// The collections of which one response may have brought only a part.
+///
+/// The responder walks one key after the other. Each step of that walk sends a chunk with the pages
+/// that it has met, and then chunks with the other records. So a collection is incomplete only if
+/// the last chunk of records has ended with it, or one of the last two chunks of pages had a part.
+#[derive(Default)]
+struct PartialKeys {
+    of_records: Option<Box<[u8]>>,
+    of_pages: [Vec<Box<[u8]>>; 2],
+}
+
+impl PartialKeys {
+    fn follow<S: Store>(&mut self, chunk: &Chunk) {
+        if chunk.pages.is_empty() {
+            let last = chunk.keys.last().map(|last| S::locate(&last.key));
+            self.of_records = last.filter(|last| last.part.is_some()).map(|last| last.key.into());
+            return;
+        }
+        let parts = chunk.pages.iter().filter(|page| !page.is_entire_key);
+        self.of_pages.swap(0, 1);
+        self.of_pages[1] = parts.map(|page| page.key.clone()).collect();
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        self.of_pages.iter().flatten().chain(&self.of_records).any(|partial| **partial == *key)
+    }
 }
 
 /// A sync that was requested, and is not complete.
@@ -267,6 +301,12 @@ impl Syncs {
         self.open.is_empty() && self.offers.is_empty()
     }
 
+    /// Returns true if a response, running or broken off, may have brought only a part of the
+    /// collection `key`.
+    pub fn may_have_cut(&self, key: &[u8]) -> bool {
+        self.partial_keys.values().any(|keys| keys.contains(key))
+    }
+
     /// The number of the last session.
     pub fn last_session(&self) -> u64 {
         self.last_session
@@ -396,6 +436,33 @@ impl Syncs {
         join.growth.expected(later)
     }
 
+    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
+    /// anything to prune. A table that can evict then skips the survey, which would transfer the
+    /// response twice. The table is catching up after `true`, so that no piece waits.
+    pub fn skip_survey<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+    ) -> bool {
+        let open = self.open.get(&peer).filter(|open| open.session == session);
+        let Some(Open { sink: Sink::Join(join), progress, seen: Some(seen), .. }) = open else {
+            return false;
+        };
+        let later = progress.expected.saturating_sub(progress.received + chunk.entries());
+        let replica = content.replica();
+        // `check_room` adds the chunk to the join's own estimate.
+        let mut growth = join.growth;
+        let skips = chunk.entries() > 0
+            && !growth.allows(replica, (chunk, later), (seen, &join.reclaimed), memory, false)
+            && survey::has_little_to_prune(replica, seen);
+        if skips {
+            content.replica_mut().run_ahead(join.horizon().iter());
+        }
+        skips
+    }
+
     /// Makes the complete survey of `peer` remove the records that are dead there.
     pub fn prune<S: Store>(&mut self, content: &mut Content<S>, peer: Incarnation) {
         if let Some(Open { sink: Sink::Survey(survey), removals: Some(removals), .. }) =
@@ -425,6 +492,12 @@ impl Syncs {
         // The chunk was read after the capture, and may miss events that died since.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
+        if matches!(open.sink, Sink::Join(_)) && chunk.entries() > 0 {
+            self.partial_keys.entry(session).or_default().follow::<S>(chunk);
+            if self.partial_keys.len() > MAX_REMEMBERED_RESPONSES {
+                self.partial_keys.pop_first();
+            }
+        }
         let mut exclusive = Vec::new();
         let merged = match &mut open.sink {
             Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
@@ -581,6 +654,10 @@ impl Syncs {
                     join.merge_rest(content, Some((seen, end)));
                     join::claim(content, peers, seen, end);
                     join.restore_grants(content, (seen, end), usize::MAX);
+                }
+                self.partial_keys.remove(&open.session);
+                if content.replica().is_whole() && self.open.is_empty() {
+                    self.partial_keys.clear();
                 }
                 // This very sync may have removed the lifetime that hid the member.
                 if !join.has_refused {

@@ -12,6 +12,7 @@ use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::replica::{Reclaimer, Replica};
 use crate::store::{Replacement, Store};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -43,6 +44,16 @@ impl MemoryUse {
 
     fn is_small(self, bytes: u64) -> bool {
         bytes <= SMALL.min(self.limit / 128)
+    }
+
+    /// Returns true if `bytes` more stay within the limit itself, so that no key needs to go.
+    pub(crate) fn has_room_for(self, bytes: u64) -> bool {
+        bytes <= self.room(0)
+    }
+
+    /// Returns true if a join that evicts must do so now. Writes begin to evict at the same level.
+    pub(crate) fn is_short(self) -> bool {
+        self.used >= self.limit - self.limit / 32
     }
 
     /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
@@ -89,7 +100,7 @@ impl Growth {
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
         let of_records =
-            growth(replica, &chunk.keys, seen, &stays, &mut |_, bytes| structure += bytes);
+            growth(replica, (&chunk.keys, &|_| false), seen, &stays, &mut |_, bytes| structure += bytes);
         let of_chunk = of_records + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
@@ -105,6 +116,16 @@ impl Growth {
     pub(super) fn expected(&self, count: u64) -> u64 {
         (self.bytes.max(0) as u64 / self.entries.max(1)).saturating_mul(count)
     }
+}
+
+/// Returns true if a survey could prune only a small part of the table: a responder that has `seen`
+/// knows at most a 16th of the records, and so cannot have deleted more.
+pub(super) fn has_little_to_prune<S: Store>(replica: &Replica<S>, seen: &VersionVector) -> bool {
+    let origins = replica.origins();
+    let all: u64 = origins.iter().map(|origin| origins.live_count(origin)).sum();
+    let unknown = origins.iter().map(|origin| origins.live_above(origin, seen.reach(origin)).len());
+    let unknown_count: u64 = unknown.sum();
+    unknown_count > 0 && all - unknown_count <= all / 16
 }
 
 /// The result of a survey.
@@ -138,6 +159,8 @@ pub(super) struct Survey {
     present: Option<Dots>,
     /// All writes that the response may reflect.
     horizon: VersionVector,
+    /// The last TTL record of the response so far.
+    last_ttl_record: Option<Box<[u8]>>,
     has_merged: bool,
     pass: Pass,
 }
@@ -179,8 +202,11 @@ impl Survey {
     ) {
         self.present.get_or_insert_with(|| replica.origins().all_live());
         let mut of_structures = 0;
+        let refused = keys.iter().filter(|found| self.is_refused(replica, found));
+        let refused: BTreeSet<&[u8]> = refused.map(|found| &*found.key).collect();
+        let is_refused = |found: &ChunkKey| refused.contains(&*found.key);
         let stays = |dot: Dot| dot.is_in(&self.reclaimed);
-        let of_records = growth(replica, keys, seen, &stays, &mut |key, bytes| {
+        let of_records = growth(replica, (keys, &is_refused), seen, &stays, &mut |key, bytes| {
             if bytes > 0 {
                 self.structures.entry(xxh3_64(key)).or_insert_with(|| {
                     of_structures += bytes;
@@ -202,6 +228,24 @@ impl Survey {
                 self.spared.entry(dot.origin).or_default().insert(dot.seq);
             }
         }
+    }
+
+    /// Returns true if the join would not restore `found`, the next record of the response, because
+    /// no TTL record keeps it alive. A peer sends all collections that this node has evicted, until
+    /// the peer has learned that their TTL records are deleted.
+    fn is_refused<S: Store>(&mut self, replica: &Replica<S>, found: &ChunkKey) -> bool {
+        let store = replica.store();
+        if store.may_hide_others(&found.key) {
+            self.last_ttl_record = Some(found.key.clone());
+            return false;
+        }
+        let is_missing = |ttl_record: Box<[u8]>| {
+            let mut is_stored = false;
+            store.entries(&ttl_record, &mut |_| is_stored = true);
+            !is_stored && self.last_ttl_record != Some(ttl_record)
+        };
+        found.entries.iter().all(|entry| replica.reclaimed().contains(entry.dot))
+            && store.lifetime_of(&found.key).is_some_and(is_missing)
     }
 
     pub(super) fn is_pruning(&self) -> bool {
@@ -307,10 +351,10 @@ fn prunable<'a, S: Store>(
 }
 
 /// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not
-/// replaced.
+/// replaced, and a key that `is_refused` adds nothing.
 fn growth<S: Store>(
     replica: &Replica<S>,
-    keys: &[ChunkKey],
+    (keys, is_refused): (&[ChunkKey], &dyn Fn(&ChunkKey) -> bool),
     seen: &VersionVector,
     stays: &dyn Fn(Dot) -> bool,
     structure: &mut dyn FnMut(&[u8], i64),
@@ -320,7 +364,8 @@ fn growth<S: Store>(
     let mut changes = Vec::new();
     for (records, removals) in &runs {
         let first = changes.len();
-        changes.extend(records.iter().filter_map(|found| change_by(replica, found, seen, stays)));
+        let merged = records.iter().filter(|found| !is_refused(found));
+        changes.extend(merged.filter_map(|found| change_by(replica, found, seen, stays)));
         for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
             if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
                 changes.push(Replacement { key: &dead.key, gone: vec![dead.dot], new: vec![] });

@@ -2,6 +2,7 @@
 //! peers.
 
 use super::Table;
+use crate::clock::Dot;
 use crate::content::Kept;
 use crate::id::Incarnation;
 use crate::message::{Ask, Begin, Chunk, SyncBody, SyncEnd};
@@ -50,6 +51,17 @@ impl<S: Store> Table<S> {
     /// The open syncs that change the table, with their progress.
     pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
         self.syncs.progress()
+    }
+
+    /// Returns true if a sync may have brought only a part of the collection `key`.
+    pub fn may_be_cut_by_sync(&self, key: &[u8]) -> bool {
+        self.syncs.may_have_cut(key)
+    }
+
+    /// Returns true if the write `dot` may have overtaken a sync, which then still has to bring the
+    /// older records of its key.
+    pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
+        dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
     }
 
     /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
@@ -117,6 +129,17 @@ impl<S: Store> Table<S> {
         is_admitted: bool,
     ) -> u64 {
         self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted)
+    }
+
+    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
+    /// anything to prune. The join should then evict at once, so the table must be able to.
+    pub(crate) fn skip_survey(
+        &mut self,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+    ) -> bool {
+        self.syncs.skip_survey(&mut self.content, (peer, session), chunk, memory)
     }
 
     /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,

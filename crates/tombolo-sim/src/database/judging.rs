@@ -413,6 +413,7 @@ impl World {
         }
         // An eviction may delete a sum instead of resetting it, so that it can return.
         self.note_freed(dots);
+        self.end_evicted_renewals(dots);
         self.record_commit(now, before, &evicted, dots);
         Ok(())
     }

@@ -41,6 +41,14 @@ impl World {
         }
     }
 
+    /// Forgets the renewals whose TTL records the eviction `dots` has deleted. The evicting node
+    /// had these renewals. Only a concurrent one must bring the key back.
+    pub(super) fn end_evicted_renewals(&mut self, dots: &[Dot]) {
+        let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
+        let ended: BTreeSet<Dot> = replaced.copied().collect();
+        self.clients.renewals.retain(|renewal| !ended.contains(&renewal.dot));
+    }
+
     /// Records the members that the writes `dots` of a process have reclaimed, while it lacked a
     /// write of their key. That write may have kept them alive.
     pub(crate) fn note_reclaimed(&mut self, process: usize, dots: &[Dot]) {

@@ -218,3 +218,100 @@ fn an_evicted_count_begins_anew_with_an_increment_that_was_on_its_way() {
         scenario(2, &script);
     }
 }
+
+/// Plays `during` a network partition of a store whose nodes have the session `k0`, which `create`
+/// writes. Then plays `after` the heal.
+fn with_a_session(create: &str, during: &str, after: &str) {
+    for consistency in ["ordered", "eventual"] {
+        let script = format!(
+            "database consistency={consistency} evict=volatile-lru
+             start all \n wait 60 \n link all \n wait 60
+             send 0 {create} ; PEXPIREAT k0 +90000 \n wait 60
+             cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+             {during}
+             heal 0 1 \n link 0 1 \n wait 200
+             {after} \n whole"
+        );
+        scenario(2, &script);
+    }
+}
+
+const SESSIONS: [&str; 7] = [
+    "HSET k0 a 1 b 2",
+    "HSET k0 a 1 ; HINCRBY k0 b 2",
+    "SADD k0 a b",
+    "ZADD k0 1 a 2 b",
+    "RPUSH k0 a b",
+    "INCRBY k0 5",
+    "SET k0 a",
+];
+
+/// Makes `node` evict the session.
+fn evict_on(node: usize) -> String {
+    format!("short {node} \n send {node} SET k1 a \n read {node} EXISTS k0 = 0")
+}
+
+#[test]
+fn a_session_that_one_side_evicts_survives_if_the_other_side_extends_it() {
+    for create in SESSIONS {
+        for (full, other) in [(0, 1), (1, 0)] {
+            let during = format!("{} \n send {other} PEXPIREAT k0 +95000", evict_on(full));
+            with_a_session(create, &during, "read 0 EXISTS k0 = 1 \n read 1 EXISTS k0 = 1");
+        }
+    }
+}
+
+#[test]
+fn an_evicted_session_is_complete_if_the_other_side_writes_to_it() {
+    let during = format!("{} \n send 1 HSET k0 c 3", evict_on(0));
+    with_a_session(SESSIONS[0], &during, "read 0 HLEN k0 = 3 \n read 1 HLEN k0 = 3");
+}
+
+#[test]
+fn an_evicted_session_that_nobody_extends_stays_evicted() {
+    for create in SESSIONS {
+        with_a_session(create, &evict_on(0), "records 0 1 \n records 1 1");
+    }
+}
+
+#[test]
+fn an_evicted_session_does_not_return_without_the_fields_that_only_its_side_had() {
+    let during = format!("send 0 HSET k0 a 3 \n {} \n send 1 PEXPIREAT k0 +95000", evict_on(0));
+    with_a_session(SESSIONS[0], &during, "read 0 EXISTS k0 = 0 \n read 1 EXISTS k0 = 0");
+}
+
+#[test]
+fn evicted_sessions_that_the_peer_still_has_do_not_block_the_merge() {
+    across_a_split(
+        "evict=volatile-lru",
+        "send 0 HSET k0 a $ ; PEXPIREAT k0 +90000",
+        "short 0 \n send 0 SET k1 $ \n read 0 EXISTS k0 = 0 \n limit 0 1500 \n limit 1 1500",
+        "joined 0 1 \n records 1 1",
+    );
+}
+
+/// Node 1 has room for the new key only after it has removed the deleted one.
+#[test]
+fn a_merge_whose_result_fits_evicts_nothing() {
+    let script = "database consistency=ordered evict=allkeys-lru
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SET k0 $ ; SET k1 $ \n wait 60
+         cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         send 0 DEL k0 ; SET k2 $ ; SET k3 a \n send 1 SET k1 $
+         limit 1 2200 \n heal 0 1 \n link 0 1 \n wait 200
+         read 1 EXISTS k1 k2 k3 = 3 \n whole";
+    scenario(2, &script.replace('$', &"v".repeat(1_000)));
+}
+
+/// Node 1 has only one small key of its own. It used to spare every collection of the response.
+#[test]
+fn a_merge_evicts_collections_that_it_has_brought() {
+    let value = "v".repeat(500);
+    let hashes = ["k0", "k1", "k2"].map(|key| format!("HSET {key} a {value}")).join(" ; ");
+    across_a_split(
+        "evict=allkeys-lru",
+        "",
+        &format!("send 0 {hashes} \n send 1 SET k3 a \n limit 1 1140"),
+        "joined 0 1 \n joined 1 0",
+    );
+}

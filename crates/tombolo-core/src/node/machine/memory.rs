@@ -16,13 +16,15 @@ impl<T: Tables> Node<T> {
     pub(super) fn on_surveyed(&mut self, now: Millis, peer: Incarnation, id: TableId, need: Need) {
         let memory = self.replication.memory_for(&self.cx, id);
         let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
+        let has_room = memory.is_none_or(|memory| memory.has_room_for(need.bytes));
         let stalls = match self.replication[id].admission(peer).filter(|_| !need.has_merged) {
             Some(Admission::Pruned { stalls }) => stalls + 1,
             Some(_) => 1,
             None => 0,
         };
         // If the peer has all that is here, it has made the room already, or the limits differ.
-        let cache = need.has_own_records.then(|| self.cache_for(id, missing)).flatten();
+        let must_evict = need.has_own_records && !has_room;
+        let cache = must_evict.then(|| self.cache_for(id, missing)).flatten();
         let is_open = |cache: &TableId| self.cx.catalog[*cache].writable;
         let is_held = self.holds.has(peer, id);
         let admission = match cache.filter(is_open) {

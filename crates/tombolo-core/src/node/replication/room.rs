@@ -76,6 +76,7 @@ impl Replication {
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,
     ) {
+        self.admit_without_survey(cx, (from, table, session), chunk);
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
@@ -93,12 +94,28 @@ impl Replication {
         cx.effects.override_writes(table, exclusive);
         catching_up::release_ops(cx, table);
         if let Some(Admission::Evicting(table)) = admission
-            && memory.is_some_and(|memory| memory.used >= memory.limit - memory.limit / 8)
+            && cx.catalog.host().memory().is_some_and(MemoryUse::is_short)
         {
-            // Twice as much as has come, so that the memory falls again. The last eighth is left
-            // for the gaps that eviction tears into the heap.
+            // Twice as much as has come, so that the memory falls again.
             let bytes = 2 * chunk.size();
             cx.effects.push(Effect::Evict { table, bytes });
+        }
+    }
+
+    /// Lets an open table that can evict do so from `chunk` on, if its join does not fit and has
+    /// hardly anything to prune.
+    fn admit_without_survey(
+        &mut self,
+        cx: &Context<impl Tables>,
+        (from, table, session): (Incarnation, TableId, u64),
+        chunk: &Chunk,
+    ) {
+        let may_evict = self[table].admission(from).is_none()
+            && cx.catalog[table].writable
+            && cx.catalog.host().evictable(table) > 0;
+        let Some(memory) = may_evict.then(|| self.memory_for(cx, table)).flatten() else { return };
+        if cx.catalog.with(table, |it| it.skip_survey((from, session), chunk, memory)) {
+            self.of(table).admitted.insert(from, Admission::Evicting(table));
         }
     }
 
