@@ -189,7 +189,7 @@ impl<S: Store> ReplicationState for Table<S> {
 
     fn is_cut_by_sync(&self, key: &[u8]) -> bool {
         let mut parts = self.last_synced_records().filter_map(PartKey::parse);
-        self.progress().next().is_some() && parts.any(|part| part.key == key)
+        parts.any(|part| part.key == key) && self.progress().next().is_some()
     }
 
     fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
@@ -330,10 +330,12 @@ impl Evictor {
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
                 places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
-                    let is_whole = |_: &_| {
-                        table.is_some() || !replication.is_ahead_of_sync(records, sampled.key, now)
+                    let is_complete = |_: &_| {
+                        table.is_some()
+                            || !replication.is_cut_by_sync(sampled.key)
+                                && !replication.is_ahead_of_sync(records, sampled.key, now)
                     };
-                    let Some(rank) = rank(policy, &sampled).filter(is_whole) else { return };
+                    let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
                     let Sampled { key, usage, bytes, expires, .. } = sampled;
                     let victim = Victim {
                         key: key.into(),
