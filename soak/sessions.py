@@ -35,6 +35,8 @@ LEFT, RIGHT = 0, 2
 # The nodes that get the requests of a batch of sessions during the partition, in turn.
 USERS = [(LEFT,), (RIGHT,), (LEFT,), (RIGHT,), (LEFT, RIGHT), (LEFT,), (RIGHT,), ()]
 BATCH = 250
+# Connections to each side. A single one would be limited by the latency of its requests.
+CLIENTS = 8
 FIELDS = {f"field{number}": "v" * 100 for number in range(6)} | {"visits": "0"}
 PAGE = "p" * 600
 MIB = 2**20
@@ -75,7 +77,8 @@ class Batch:
         self.visits = b"".join(encode("HSET", key, "visits", 1) for key in self.keys)
         # For each node, the time at which its last renewal was sent.
         self.renewed = {}
-        self.is_late = False
+        # The phase in which a renewal first came too late.
+        self.late_in = None
         # For each session that a renewal did not find, the phase in which that happened first.
         self.missed = {}
 
@@ -90,7 +93,8 @@ class Batch:
         # In the partition and the heal, a node may not know of the other side's renewals.
         known = [at for by, at in self.renewed.items() if by == node or phase == "end"]
         previous = max(known, default=sent)
-        self.is_late |= time.monotonic() - previous >= self.ttl
+        if time.monotonic() - previous >= self.ttl:
+            self.late_in = self.late_in or phase
         self.renewed[node] = sent
         for key, reply in zip(self.keys, replies):
             if reply != b":1":
@@ -112,12 +116,12 @@ class Store:
         self.is_over = threading.Event()
         self.longest_wait = 0
 
-    def serve(self, node):
-        """Renews each session of this node's users three times in a TTL."""
+    def serve(self, node, client):
+        """Renews this client's share of the sessions of a node's users, three times in a TTL."""
         connection = Connection(self.nodes.ports[node])
-        batches = [it for it in self.batches if node in (it.users or [LEFT])]
+        batches = [it for it in self.batches if node in (it.users or [LEFT])][client::CLIENTS]
         due = time.monotonic()
-        while not self.is_over.is_set():
+        while batches and not self.is_over.is_set():
             for batch in batches:
                 due = max(due + self.options.ttl / 3 / len(batches), time.monotonic() - 1)
                 time.sleep(max(0, due - time.monotonic()))
@@ -157,8 +161,8 @@ def outcome(batch, key, fields, ttl):
         return "expired" if fields == 0 else "NOT EXPIRED"
     if fields == len(FIELDS) and key not in batch.missed:
         return "complete" if ttl > 0 else "WITHOUT TTL"
-    if batch.is_late:
-        return "late"
+    if batch.late_in:
+        return f"late ({batch.late_in})"
     if batch.missed.get(key) in ("before", "partition") and fields in (0, len(FIELDS)):
         return "evicted by its own side"
     users = "+".join(f"n{node + 1}" for node in batch.users)
@@ -234,9 +238,10 @@ def run(nodes, groups, options):
         redis.Redis(port=port, protocol=2).config_set("maxmemory", limit)
         group.set_limit(container)
     print(f"max-memory is {limit / MIB:.0f} MiB, of {container / MIB:.0f} MiB", flush=True)
-    with concurrent.futures.ThreadPoolExecutor(4) as pool:
-        jobs = [pool.submit(job, node)
-                for job in (store.serve, store.cache_pages) for node in (LEFT, RIGHT)]
+    with concurrent.futures.ThreadPoolExecutor(2 * CLIENTS + 2) as pool:
+        jobs = [pool.submit(store.cache_pages, node) for node in (LEFT, RIGHT)]
+        jobs += [pool.submit(store.serve, node, client)
+                 for node in (LEFT, RIGHT) for client in range(CLIENTS)]
         try:
             play(nodes, store, options)
         finally:
@@ -279,7 +284,8 @@ def main():
         print(f"{name}:", ", ".join(f"{count} {what}" for what, count in sorted(found.items())))
     if any(what[0].isupper() for found in outcomes for what in found):
         raise SystemExit("FAILED")
-    if outcomes[0]["late"] > options.sessions / 10:
+    late = sum(count for what, count in outcomes[0].items() if what.startswith("late"))
+    if late > options.sessions / 10:
         raise SystemExit("no verdict: the clients were too slow; try a longer --ttl")
     if outcomes[0]["evicted by its own side"] > options.sessions * options.pages:
         raise SystemExit("FAILED: more sessions were evicted than the pages can explain")
