@@ -170,7 +170,7 @@ pub(crate) trait ReplicationState {
     /// Returns true if a node is down, or if the merge after a network partition is not over.
     fn is_partitioned(&self) -> bool;
 
-    /// Returns true if the last chunk of a sync has ended with a record of `key`.
+    /// Returns true if a sync may have brought only a part of the collection `key`.
     fn is_cut_by_sync(&self, key: &[u8]) -> bool;
 
     /// Returns true if an op has written to the collection under `key` ahead of a running sync,
@@ -188,8 +188,7 @@ impl<S: Store> ReplicationState for Table<S> {
     }
 
     fn is_cut_by_sync(&self, key: &[u8]) -> bool {
-        let mut parts = self.last_synced_records().filter_map(PartKey::parse);
-        parts.any(|part| part.key == key) && self.progress().next().is_some()
+        self.may_be_cut_by_sync(key) && self.progress().next().is_some()
     }
 
     fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {

@@ -100,7 +100,9 @@ impl Growth {
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
         let of_records =
-            growth(replica, (&chunk.keys, &|_| false), seen, &stays, &mut |_, bytes| structure += bytes);
+            growth(replica, &chunk.keys, &BTreeSet::new(), seen, &stays, &mut |_, bytes| {
+                structure += bytes
+            });
         let of_chunk = of_records + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
@@ -204,9 +206,8 @@ impl Survey {
         let mut of_structures = 0;
         let refused = keys.iter().filter(|found| self.is_refused(replica, found));
         let refused: BTreeSet<&[u8]> = refused.map(|found| &*found.key).collect();
-        let is_refused = |found: &ChunkKey| refused.contains(&*found.key);
         let stays = |dot: Dot| dot.is_in(&self.reclaimed);
-        let of_records = growth(replica, (keys, &is_refused), seen, &stays, &mut |key, bytes| {
+        let of_records = growth(replica, keys, &refused, seen, &stays, &mut |key, bytes| {
             if bytes > 0 {
                 self.structures.entry(xxh3_64(key)).or_insert_with(|| {
                     of_structures += bytes;
@@ -351,10 +352,11 @@ fn prunable<'a, S: Store>(
 }
 
 /// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not
-/// replaced, and a key that `is_refused` adds nothing.
+/// replaced, and the `refused` keys add nothing.
 fn growth<S: Store>(
     replica: &Replica<S>,
-    (keys, is_refused): (&[ChunkKey], &dyn Fn(&ChunkKey) -> bool),
+    keys: &[ChunkKey],
+    refused: &BTreeSet<&[u8]>,
     seen: &VersionVector,
     stays: &dyn Fn(Dot) -> bool,
     structure: &mut dyn FnMut(&[u8], i64),
@@ -364,7 +366,7 @@ fn growth<S: Store>(
     let mut changes = Vec::new();
     for (records, removals) in &runs {
         let first = changes.len();
-        let merged = records.iter().filter(|found| !is_refused(found));
+        let merged = records.iter().filter(|found| !refused.contains(&*found.key));
         changes.extend(merged.filter_map(|found| change_by(replica, found, seen, stays)));
         for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
             if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
