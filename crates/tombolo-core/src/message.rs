@@ -26,7 +26,7 @@ use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
 use crate::lease_notes::LeaseNotes;
 use crate::members::Member;
-use crate::page::{ChunkPage, MalformedPage, PageRecords};
+use crate::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
 use crate::route::Following;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
@@ -445,19 +445,28 @@ impl Chunk {
         let mut records = PageRecords::default();
         for page in core::mem::take(&mut chunk.pages) {
             S::unpack_page(&page, &mut records)?;
-            records.append_to(&page, &mut chunk.keys);
+            chunk.keys.extend(ChunkKey::all_of_page(&page, &records));
         }
         Ok(Cow::Owned(chunk))
     }
 }
 
-/// Estimate of the bytes that a record takes in a chunk beside its key and its values.
-pub(crate) const RECORD_OVERHEAD: usize = 64;
-
 impl ChunkKey {
     /// Returns a record that says nothing about the other records of its key.
     pub fn new(key: Box<[u8]>, others: Vec<Dot>, entries: Vec<Entry>) -> ChunkKey {
         ChunkKey { key, others, entries, rest_of_key: None }
+    }
+
+    /// Returns the keys that mean the same as `page`, which has these `records`.
+    pub(crate) fn all_of_page(page: &ChunkPage, records: &PageRecords) -> Vec<ChunkKey> {
+        let keys = records
+            .iter()
+            .map(|(key, entry)| ChunkKey::new(key.into(), Vec::new(), [entry.to_entry()].into()));
+        let mut keys: Vec<ChunkKey> = keys.collect();
+        if let Some(last) = keys.last_mut().filter(|_| page.is_entire_key) {
+            last.rest_of_key = Some(Vec::new());
+        }
+        keys
     }
 
     /// The bytes of the key and its values, and an estimate for the rest.

@@ -14,18 +14,21 @@
 //! 2. The requester's store [unpacks](crate::Store::unpack_page) the page into [`PageRecords`].
 //! 3. The requester [adopts](crate::KeyCursor::adopt) the page, and counts its records as live.
 //!
-//! Invariant: a page means the same as one [`ChunkKey`] for each of its records, with one entry and
-//! no other live dots. So a store may offer a page only if none of its records has a sibling. The
-//! page of an entire key also says that the key has [no other records](ChunkKey::rest_of_key).
+//! Invariant: a page means the same as one [`ChunkKey`](crate::ChunkKey) for each of its records,
+//! with one entry and no other live dots. So a store may offer a page only if none of its records
+//! has a sibling. The page of an entire key also says that the key has [no other
+//! records](crate::ChunkKey::rest_of_key).
 //!
 //! A requester that cannot adopt a page merges those keys instead, with the same result. That
 //! happens if both nodes have elements in the page's range, or if the table has watchers.
 
 use crate::clock::Dot;
 use crate::entry::EntryRef;
-use crate::message::{ChunkKey, RECORD_OVERHEAD};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+
+/// Estimate of the bytes that a record takes in a chunk beside its key and its values.
+pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// A page of a collection, as a sync or a snapshot carries it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,7 +44,8 @@ pub struct ChunkPage {
 }
 
 impl ChunkPage {
-    /// Returns about the sum of [`ChunkKey::size`] for the records of the page.
+    /// Returns about the sum of [`ChunkKey::size`](crate::ChunkKey::size) for the records of the
+    /// page.
     pub fn size(&self) -> usize {
         self.bytes.len() + usize::from(self.records) * (self.key.len() + RECORD_OVERHEAD)
     }
@@ -143,17 +147,6 @@ impl PageRecords {
                 EntryRef { value: entry.value.map(|_| &self.bytes[key_end..value_end]), ..*entry },
             )
         })
-    }
-
-    /// Appends the keys of a chunk that mean the same as `page`, which has these records.
-    pub(crate) fn append_to(&self, page: &ChunkPage, keys: &mut Vec<ChunkKey>) {
-        let new = |(key, entry): (&[u8], EntryRef<'_>)| {
-            ChunkKey::new(key.into(), Vec::new(), [entry.to_entry()].into())
-        };
-        keys.extend(self.iter().map(new));
-        if let Some(last) = keys.last_mut().filter(|_| page.is_entire_key) {
-            last.rest_of_key = Some(Vec::new());
-        }
     }
 
     /// Returns true if no two records have the same dot. Only a faulty peer sends such a page.

@@ -54,6 +54,8 @@ const ARROWS: [(&str, &[&str]); 21] = [
         "tombolo-fuzz",
         &[
             "tombolo-core",
+            "tombolo-data",
+            "tombolo-store",
             "tombolo-wire",
             "tombolo-redis",
             "tombolo-discovery",

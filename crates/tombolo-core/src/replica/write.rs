@@ -264,9 +264,7 @@ impl<S: Store> Replica<S> {
             _ => None,
         };
         let dot = self.next_dot();
-        let reclaims = matches!(change, Change::Reclaim { .. })
-            && self.reclaims()
-            && self.is_of_collection(record.encoded);
+        let reclaims = self.is_reclaim(change, record.encoded);
         let Replica { store, delta, clock, owners, precedence, is_bag, .. } = self;
         let keeps_copies = *is_bag && owners.are_watched();
         let mut writer = key_writer::open(store, delta, record);
@@ -319,6 +317,11 @@ impl<S: Store> Replica<S> {
         let stored = precedence.to_keep(event);
         writer.replace(stored);
         Some(Edit { event, is_stored: stored.is_some(), kept })
+    }
+
+    /// Returns true if `change` leaves the record `key` restorable. Otherwise it acts as a delete.
+    fn is_reclaim(&self, change: Change<'_>, key: &[u8]) -> bool {
+        matches!(change, Change::Reclaim { .. }) && self.reclaims() && self.is_of_collection(key)
     }
 
     /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `mark` supplies the

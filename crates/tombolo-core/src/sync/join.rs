@@ -318,9 +318,7 @@ impl Join {
                 self.report.brought += u64::from(page.records);
                 self.has_merged = true;
             } else {
-                let mut keys = Vec::new();
-                records.append_to(page, &mut keys);
-                self.merge_keys(content, &keys, seen);
+                self.merge_keys(content, &ChunkKey::all_of_page(page, &records), seen);
             }
         }
         Ok(())

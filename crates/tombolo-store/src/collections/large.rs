@@ -18,9 +18,9 @@
 //! versions, that row is derived from them, and the versions themselves lie on a spare shelf.
 
 use super::cleared::Cleared;
+use super::page_bytes::PageBytes;
 use super::rows::Rows;
 use super::shelf::{Shelf, State};
-use super::transfer::PageBytes;
 use super::tree::Tree;
 use crate::page::{Address, Anchor, Kind, RowRef};
 use crate::record::Gone;

@@ -15,6 +15,7 @@ mod large;
 mod member;
 mod members;
 mod open;
+mod page_bytes;
 mod prebuilt;
 mod rows;
 mod shelf;

@@ -5,7 +5,8 @@
 //! consecutive numbers as placeholders, and the commit replaces each anchor without touching a row.
 //! The core then adopts the pages like those of a sync (`tombolo_core::PrebuiltPages`).
 
-use super::transfer::{OutgoingPage, PageBytes};
+use super::page_bytes::PageBytes;
+use super::transfer::OutgoingPage;
 use super::tree::leaf_limit;
 use crate::page::{Address, Builder, Change, Kind};
 use std::slice;

@@ -9,8 +9,8 @@
 //! member out of the summary, and then adds the new one. [`Shelf::adopt`] adds an entire page.
 
 use super::member::{self, has_increments, index_order, score_of_order, share};
+use super::page_bytes::PageBytes;
 use super::rows::Rows;
-use super::transfer::PageBytes;
 use super::tree::Tree;
 use crate::page::{Address, Anchor, Change, Kind, Old, Page, RowRef, Spot};
 use tombolo_core::{EntryRef, Millis};

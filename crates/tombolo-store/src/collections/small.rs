@@ -19,9 +19,9 @@
 
 use super::cleared::Cleared;
 use super::large::{Large, is_member, keep};
+use super::page_bytes::PageBytes;
 use super::rows::Rows;
 use super::shelf::State;
-use super::transfer::PageBytes;
 use crate::page::{self, Address, Anchor, Change, Kind, Old, Page, Placement, RowRef};
 use crate::page::{for_type, members_in};
 use crate::record::{Gone, Record};

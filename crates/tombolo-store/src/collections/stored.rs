@@ -6,10 +6,11 @@
 use super::cleared::Cleared;
 use super::large::Large;
 use super::open::OpenCollection;
+use super::page_bytes::PageBytes;
 use super::rows::{Cursor, Rows};
 use super::shelf::{Shelf, State};
 use super::small::Small;
-use super::transfer::{OutgoingPage, PageBytes};
+use super::transfer::OutgoingPage;
 use crate::backoff::retry;
 use crate::heap::Compaction;
 use crate::page::{Address, Change, Kind, Page};

@@ -13,11 +13,12 @@
 //! | members | | the page of the members |
 
 use super::large::is_member;
+use super::page_bytes::PageBytes;
 use super::small::TYPES;
 use crate::page::{Anchor, Kind, Page};
 use tombolo_core::{ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords};
 use tombolo_core::{Stamp, StoredPage};
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::PartKey;
 
 // Unpacking repeats the key for each record. These limits bound the memory that this takes. A page
 // beyond them is sent as single records.
@@ -31,25 +32,6 @@ pub(crate) struct OutgoingPage<'a> {
     pub(super) pages: PageBytes<'a>,
     /// The number of members of a large collection. `None` if `pages` are a small collection.
     pub(super) members_of_large: Option<usize>,
-}
-
-/// A page of members, and the page of the TTL record if that has the same anchor.
-#[derive(Clone, Copy)]
-pub(super) struct PageBytes<'a> {
-    pub(super) anchor: Anchor,
-    pub(super) of: CollectionType,
-    pub(super) lifetimes: &'a [u8],
-    pub(super) members: &'a [u8],
-}
-
-impl PageBytes<'_> {
-    pub(super) fn lifetimes(&self) -> Page<'_> {
-        Page::new(Kind::Lifetime, &self.anchor, self.lifetimes)
-    }
-
-    pub(super) fn members(&self) -> Page<'_> {
-        Page::new(Kind::Of(self.of), &self.anchor, self.members)
-    }
 }
 
 impl OutgoingPage<'_> {

@@ -182,7 +182,7 @@ proptest! {
     }
 
     #[test]
-    fn an_empty_store_adopts_every_page_of_a_collection_without_a_ttl(mut all in collections(1_500)) {
+    fn an_empty_store_adopts_all_pages_of_a_key_without_a_ttl(mut all in collections(1_500)) {
         all.remove(&PartKey::lifetime(KEY).to_bytes());
         let sender = TestStore::with(&all);
         let (pages, others) = sender.pages();
@@ -211,7 +211,8 @@ proptest! {
             }
             let page = ChunkPage { bytes: bytes.into(), ..page.clone() };
             if ConcurrentStore::unpack_page(&page, &mut records).is_ok() {
-                let [mut receiver, mut expected] = [(); 2].map(|()| TestStore::with(&Entries::new()));
+                let mut receiver = TestStore::with(&Entries::new());
+                let mut expected = TestStore::with(&Entries::new());
                 receiver.add_page(&page, &records);
                 expected.add_records(&records);
                 receiver.assert_equal_and_empty_it(&expected);
