@@ -254,7 +254,6 @@ impl<'a> Transaction<'a> {
     /// `requester` is the process that has asked for the writes. Call this right before
     /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
     /// of members in the pages.
-    #[doc(hidden)]
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
         let Start { writer, epoch, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
