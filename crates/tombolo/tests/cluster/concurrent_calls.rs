@@ -263,11 +263,11 @@ async fn waiting_calls_fail_when_their_node_stops_and_the_node_is_freed() {
     cluster[1].set_procedure("unused", move |_, _| vec![0; Arc::strong_count(&owned_by_node)]);
     let first = send_first_request(&table);
     let shared = (0..40).map(|key| start_call(table.insert_new(&key.to_string(), ""))).collect();
-    let batched = start_call(table.insert("k", ""));
+    let insert = start_call(table.insert("k", ""));
     cluster.crash(1).await;
     assert!(matches!(first.result().await, Err(WriteError::Uncertain { .. })));
     assert!(results(shared).await.iter().all(|it| it.as_ref().is_err_and(WriteError::is_undone)));
-    assert_eq!(batched.result().await, Err(WriteError::Stopped));
+    assert!(matches!(insert.result().await, Err(WriteError::Timeout(late)) if late.ended));
     drop(table);
     until("the node is freed", || is_alive.strong_count() == 0).await;
 }
