@@ -194,6 +194,8 @@ impl Config {
             database: true,
             calm,
             short_of_memory,
+            // Only a walk over the shipping store sends pages.
+            shipped_walks: faults.shipped_walks || rng.clone().below(1_000).is_multiple_of(4),
             // A cache is usually full.
             sync_limit: cache_limit.or(faults.sync_limit),
             waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),

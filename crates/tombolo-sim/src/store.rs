@@ -22,7 +22,7 @@ pub struct SimStore {
     walks_shipped: bool,
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
-    /// The situations that direct transactions have reached, and that are not counted yet.
+    /// The situations that the store has reached, and that are not counted yet.
     pub(crate) sights: Vec<Sight>,
     /// Number of changes so far.
     pub(crate) changes: u64,

@@ -159,6 +159,8 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     if hidden > 0 {
         world.sight(Sight::Hidden);
     }
+    let of_store = world.procs[process].look(table, |t| std::mem::take(&mut t.store_mut().sights));
+    of_store.into_iter().flatten().for_each(|sight| world.sight(sight));
     // Record the new state last, because the checks above compare with the state at the
     // previous check.
     dead_for_ever::remember(world, process, table, lives);
