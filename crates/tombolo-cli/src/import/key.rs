@@ -12,6 +12,13 @@ use crate::text::{bytes, shortened};
 /// Room in the record of a member for all but its key, its name and its value, in bytes.
 const OVERHEAD: usize = 64;
 
+/// Upper bound of the bytes that the dump of a stream with one item has beside the item's strings.
+/// A dump is one argument of `RESTORE`, so it has the same limit as a record.
+const STREAM_OVERHEAD: usize = 192;
+
+/// Upper bound of the bytes that a dump adds to each name and each value of a stream entry.
+const STREAM_STRING_OVERHEAD: usize = 9;
+
 /// Bytes of memory that a node needs for a key, beside its name and its items.
 pub(super) const KEY_MEMORY: usize = 80;
 
@@ -50,7 +57,14 @@ impl Key {
         if matches!(item, Item::Field(_, _, Some(at)) if at >= 1 << 46) {
             return Some("a field that expires after the year 4199".to_owned());
         }
-        let overhead = if matches!(item, Item::String(_)) { 0 } else { OVERHEAD };
+        let overhead = match item {
+            Item::String(_) => 0,
+            Item::Stream(StreamItem::Entry { fields, .. }) => {
+                STREAM_OVERHEAD + STREAM_STRING_OVERHEAD * fields.len()
+            }
+            Item::Stream(_) => STREAM_OVERHEAD,
+            _ => OVERHEAD,
+        };
         let size = self.name.len() + size_of(item) + overhead;
         let limit = || bytes(MAX_RECORD as u64);
         (size > MAX_RECORD).then(|| format!("a value of {size} bytes; the limit is {}", limit()))

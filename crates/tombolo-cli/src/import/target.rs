@@ -1,10 +1,11 @@
 //! The cluster that is written to, as one of its clients sees it.
 
 use std::collections::HashMap;
+use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
@@ -40,6 +41,13 @@ pub(super) struct Sent {
     pub(super) database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
     outcome: anyhow::Result<Result<Client, Reply>>,
+}
+
+/// The replies to commands that were sent until they got a result or a lasting error.
+pub(super) struct Completed {
+    pub(super) replies: Vec<Reply>,
+    /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
+    pub(super) was_resent: bool,
 }
 
 impl Target {
@@ -100,6 +108,7 @@ impl Target {
             }
             Ok(replies)
         });
+        let replies = replies.map_err(explain_disconnection);
         if let Err(error) = &replies {
             say(format!("a request to node {} failed; retrying: {error}", self.addresses[0]));
             self.clients.clear();
@@ -118,20 +127,25 @@ impl Target {
     /// Sends commands that may be executed twice, until each has a result or a lasting error.
     pub(super) fn insist(&mut self, database: u64, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
         let sent = self.send(database, batch);
-        self.complete(sent, batch)
+        Ok(self.complete(sent, batch)?.replies)
     }
 
     /// Does the rest of [`Target::insist`] for commands that were sent once.
-    pub(super) fn complete(&mut self, mut sent: Sent, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
+    pub(super) fn complete(&mut self, mut sent: Sent, batch: &Batch) -> anyhow::Result<Completed> {
         let began = Instant::now();
         let database = sent.database;
+        let mut was_resent = false;
         loop {
             match self.receive(sent, batch) {
+                Ok(replies) => return Ok(Completed { replies, was_resent }),
                 Err(_) if began.elapsed() < PATIENCE => sent = self.send(database, batch),
-                replies => {
-                    return replies.context("requests to the cluster have failed for five minutes");
+                Err(error) => {
+                    return Err(
+                        error.context("requests to the cluster have failed for five minutes")
+                    );
                 }
             }
+            was_resent = true;
         }
     }
 
@@ -174,5 +188,19 @@ impl Target {
     /// The sources of the cluster's libraries of functions.
     pub(super) fn libraries(&mut self) -> anyhow::Result<Vec<Vec<u8>>> {
         Ok(replies::libraries(&self.call(0, &["FUNCTION", "LIST", "WITHCODE"])?))
+    }
+}
+
+/// Adds advice to the error if the node has closed the connection. A node disconnects a client
+/// that uses too much memory, and only its log says why.
+fn explain_disconnection(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().map(io::Error::kind) {
+        Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
+            anyhow!(
+                "{error:#}. If this repeats, look at the node's log: a value may be too large for \
+                 the node's memory limit (--max-memory)"
+            )
+        }
+        _ => error,
     }
 }

@@ -9,19 +9,24 @@
 //! If a node fails, any commands of its request may have been executed, and the entire request is
 //! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
 //! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
-//! A stream refuses entries that it has already, and that error is ignored.
+//! A stream refuses entries that it has already, and that error is ignored if the request was
+//! sent again.
+//!
+//! No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
+//! stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
+//! `a`. The import detects both, by the stream's error and by the list's length, and fails.
 //!
 //! Invariant: a request is sent only after the previous one has succeeded, and a piece that is
 //! appended is a request of its own. So a piece never takes effect before an earlier piece.
 
 use std::mem::take;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use tombolo_redis::protocol::Command;
 use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 
 use super::key::{Key, Visit};
-use super::target::{Sent, Target};
+use super::target::{Completed, Sent, Target};
 use crate::client::{Batch, Reply};
 
 /// Bytes of a request from which on it is sent.
@@ -53,6 +58,8 @@ struct Request {
     batch: Batch,
     /// The key of each command, or its first key.
     names: Command,
+    /// If the request appends a piece to a list: the length that the list must have before.
+    list_length: Option<usize>,
 }
 
 impl Request {
@@ -64,6 +71,35 @@ impl Request {
         self.batch.push(words);
         self.names.push(name);
     }
+
+    /// Fails if a command was refused, or if another client has changed a key between its pieces.
+    fn check(&self, database: u64, completed: &Completed) -> anyhow::Result<()> {
+        let Completed { replies, was_resent } = completed;
+        for (reply, name) in replies.iter().zip(self.names.args().from(0)) {
+            match reply.error() {
+                None => {}
+                Some(error) if !error.starts_with(APPENDED_BEFORE) => {
+                    bail!("Tombolo refuses {}: {error}", Key::new(database, name));
+                }
+                Some(_) if *was_resent => {}
+                Some(_) => return Err(concurrent_write(&Key::new(database, name))),
+            }
+        }
+        let Some(expected) = self.list_length.map(|length| length as i64) else { return Ok(()) };
+        // The last reply is that of `EXEC`, and begins with the reply to `LLEN`.
+        match replies.last().and_then(|exec| exec.elements().first()) {
+            Some(&Reply::Integer(length)) if length == expected => Ok(()),
+            Some(&Reply::Integer(length)) if length > expected && *was_resent => Ok(()),
+            _ => Err(concurrent_write(&Key::new(database, self.names.args().at(0)))),
+        }
+    }
+}
+
+fn concurrent_write(key: &Key) -> anyhow::Error {
+    anyhow!(
+        "{key} has changed in Tombolo while it was being imported, and may be incomplete. Probably \
+         another client writes to it. Stop all clients that write to Tombolo"
+    )
 }
 
 impl<'a> Writer<'a> {
@@ -87,6 +123,7 @@ impl<'a> Writer<'a> {
     ) -> anyhow::Result<()> {
         let mut expires = expires.map(|at| at.max(1).to_string());
         let mut has_items = false;
+        self.splitter.begin(&key.name);
         items(&mut |item| {
             has_items = true;
             if let Item::String(value) = item {
@@ -128,8 +165,12 @@ impl<'a> Writer<'a> {
         if value.len() > MAX_MSET_VALUE {
             return self.send(key, &[b"SET", &key.name, value]);
         }
-        if key.database != self.database || self.strings.args().len() > 2 * MAX_MSET_KEYS {
-            self.make_room(key, 0)?;
+        let size = key.name.len() + value.len();
+        if key.database != self.database
+            || self.strings.args().len() > 2 * MAX_MSET_KEYS
+            || self.strings.size() + size > MAX_REQUEST_BYTES
+        {
+            self.make_room(key, size)?;
         }
         if self.strings.size() == 0 {
             self.strings.push(b"MSET");
@@ -151,7 +192,10 @@ impl<'a> Writer<'a> {
             None => self.request.push(&key.name, restore),
             Some(count) => {
                 let last = (count - 1).to_string();
+                self.request.list_length = Some(count);
                 self.request.push(&key.name, [&b"MULTI"[..]]);
+                self.request.push(&key.name, [b"LLEN", &*key.name]);
+                // The first attempt needs the `LTRIM` too: it may take effect after the second one.
                 self.request.push(&key.name, [b"LTRIM", &*key.name, b"0", last.as_bytes()]);
                 self.request.push(&key.name, restore);
                 self.request.push(&key.name, [&b"EXEC"[..]]);
@@ -204,13 +248,8 @@ impl<'a> Writer<'a> {
     fn complete_request(&mut self) -> anyhow::Result<()> {
         let Some((sent, request)) = self.in_flight.take() else { return Ok(()) };
         let database = sent.database;
-        let replies = self.target.complete(sent, &request.batch)?;
-        for (error, name) in replies.iter().map(Reply::error).zip(request.names.args().from(0)) {
-            if let Some(error) = error.filter(|error| !error.starts_with(APPENDED_BEFORE)) {
-                bail!("Tombolo refuses {}: {error}", Key::new(database, name));
-            }
-        }
-        Ok(())
+        let completed = self.target.complete(sent, &request.batch)?;
+        request.check(database, &completed)
     }
 
     /// Writes all that waits.

@@ -1,6 +1,8 @@
 //! `tombolo import`, from a real Redis. `soak/moving` does the same at volume, with other servers.
 
 use std::collections::BTreeMap;
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -277,6 +279,64 @@ fn large_collections_arrive_in_pieces_through_a_follower() {
         content(&nodes[1].resp()) == content(&nodes[2].resp())
     });
     assert!(import(&file, &nodes[0], &["--compare"], 0).contains("equal: 303 keys"));
+}
+
+/// Starts a proxy for `node`, and returns its address. Before the proxy forwards the first
+/// `RESTORE ... APPEND` of a connection, it sends the command `write` as another client.
+fn proxy_that_writes(node: String, write: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let forward = move |mut client: TcpStream, node: String| -> io::Result<u64> {
+        let mut server = TcpStream::connect(&node)?;
+        let mut from_server = server.try_clone()?;
+        let mut to_client = client.try_clone()?;
+        thread::spawn(move || io::copy(&mut from_server, &mut to_client));
+        let mut received = Vec::new();
+        let mut buffer = vec![0; 64 << 10];
+        while let length @ 1.. = client.read(&mut buffer)? {
+            received.extend_from_slice(&buffer[..length]);
+            if received.windows(6).any(|word| word == b"APPEND") {
+                run(&node, write);
+                server.write_all(&buffer[..length])?;
+                break;
+            }
+            server.write_all(&buffer[..length])?;
+        }
+        io::copy(&mut client, &mut server)
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let node = node.clone();
+            thread::spawn(move || forward(client, node));
+        }
+    });
+    address
+}
+
+#[test]
+fn the_import_fails_if_another_client_writes_between_the_pieces_of_a_stream_or_a_list() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let node = node(&[]);
+    for (fill, write) in [("'xadd','k',i,'f',i", "XADD k * a b"), ("'rpush','k',i", "RPUSH k a")] {
+        redis.run("FLUSHALL");
+        let script = format!("for i=1,9000 do redis.call({fill}) end");
+        connect(&redis.address).call(&["EVAL", &script, "0"]).unwrap();
+        let proxy = proxy_that_writes(node.resp(), write);
+        let mut import = start(&redis.save(), &proxy, &["--flush"]);
+        assert_eq!(import.wait().code(), Some(1), "{write}");
+        let said = import.output();
+        assert!(said.contains("key \"k\" has changed") && said.contains("--flush"), "{said}");
+    }
+}
+
+#[test]
+fn strings_with_long_keys_fit_into_a_node_with_little_memory() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let node = node(&["--max-memory", "32MiB"]);
+    let script = "for i=1,130 do redis.call('set',i..string.rep('k',50000),1) end";
+    connect(&redis.address).call(&["EVAL", script, "0"]).unwrap();
+    import(&redis.save(), &node, &[], 0);
+    assert_eq!(run(&node.resp(), "DBSIZE"), Reply::Integer(130));
 }
 
 #[test]

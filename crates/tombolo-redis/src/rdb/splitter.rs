@@ -8,8 +8,9 @@
 //! elements of a list and the entries of a stream come in that order. The members of a large hash,
 //! set or sorted set are collected and sorted first.
 //!
-//! The caller passes each item to [`Splitter::add`], calls [`Splitter::finish`] at the end of the
-//! value, and takes the [pieces](Splitter::next_piece) after each of these calls.
+//! The caller passes the key to [`Splitter::begin`] and each item to [`Splitter::add`], and calls
+//! [`Splitter::finish`] at the end of the value. It takes the [pieces](Splitter::next_piece) after
+//! each call of `add` and of `finish`.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -28,8 +29,14 @@ use super::stream_encode::{Counts, StreamEncoder};
 /// needs less than the 8 MiB that even a full node leaves to its clients.
 const MAX_PIECE_ITEMS: usize = 8_192;
 
-/// Bytes at which a piece is full.
+/// Maximum size of a piece, in bytes. An item that is larger gets a piece of its own.
+///
+/// The size includes the key once for each item, because a node repeats the key in the record of
+/// each item. For example, 8,192 integers under a key of 1,000 bytes need 8 MB.
 const MAX_PIECE_BYTES: usize = 512 << 10;
+
+/// Upper bound of the bytes that the encoding of a list adds to an element.
+const ELEMENT_OVERHEAD: usize = 5;
 
 /// Number of items up to which a piece is small. The members of a small collection keep their
 /// order, because clients can see it.
@@ -58,6 +65,8 @@ pub struct Piece {
 /// Turns the items of one collection after the other into pieces.
 #[derive(Default)]
 pub struct Splitter {
+    /// Length of the collection's key, in bytes.
+    key_length: usize,
     /// The form of the collection's dumps. `None` before its first item.
     form: Option<u8>,
     /// The encoded members that are in no piece yet.
@@ -77,12 +86,22 @@ struct EncodedMember {
 }
 
 impl Splitter {
+    /// Begins the collection that will be restored under `key`.
+    pub fn begin(&mut self, key: &[u8]) {
+        self.key_length = key.len();
+    }
+
     /// Adds the next item of the collection.
     ///
     /// # Panics
     ///
     /// If the item is a string.
     pub fn add(&mut self, item: Item<'_>) {
+        if let Item::Element(value) = item
+            && !self.fits(self.members.len() + 1, self.bytes.len() + value.len() + ELEMENT_OVERHEAD)
+        {
+            self.split_members(form::LIST);
+        }
         let start = self.bytes.len();
         let out = &mut self.bytes;
         let (form, order) = match item {
@@ -111,11 +130,7 @@ impl Splitter {
         };
         self.form = Some(form);
         self.members.push(EncodedMember { order, bytes: start..self.bytes.len() });
-        let is_full = match form {
-            form::LIST => is_full(self.members.len(), self.bytes.len()),
-            _ => self.bytes.len() + size_of_val(&self.members[..]) >= MAX_SORTED_BYTES,
-        };
-        if is_full {
+        if self.bytes.len() + size_of_val(&self.members[..]) >= MAX_SORTED_BYTES {
             self.split_members(form);
         }
     }
@@ -139,6 +154,11 @@ impl Splitter {
         self.ready.pop_front()
     }
 
+    /// Returns true if one piece may have this number of items, with `bytes` in total.
+    fn fits(&self, items: usize, bytes: usize) -> bool {
+        items == 1 || items <= MAX_PIECE_ITEMS && bytes + items * self.key_length <= MAX_PIECE_BYTES
+    }
+
     /// Makes pieces of all members that wait.
     fn split_members(&mut self, form: u8) {
         let mut members = take(&mut self.members);
@@ -150,7 +170,7 @@ impl Splitter {
         while !rest.is_empty() {
             let mut count = 0;
             let mut size = 0;
-            while count < rest.len() && !is_full(count, size) {
+            while count < rest.len() && self.fits(count + 1, size + rest[count].bytes.len()) {
                 size += rest[count].bytes.len();
                 count += 1;
             }
@@ -185,11 +205,11 @@ impl Splitter {
 
     fn add_to_stream(&mut self, item: StreamItem<'_>) {
         self.form = Some(form::STREAM);
-        let StreamPiece { items, nodes, groups, .. } = &self.stream;
+        let StreamPiece { items, bytes, nodes, .. } = &self.stream;
         // Creating a group reads the stream, so a node could not adopt the pages of the entries.
         let begins_groups = matches!(item, StreamItem::Group { .. }) && !nodes.is_empty();
         let is_head = matches!(item, StreamItem::Head { .. });
-        if !is_head && is_full(*items, nodes.len() + groups.len())
+        if !is_head && !self.fits(items + 1, bytes + estimated_size(item))
             || begins_groups && *items > MAX_SMALL_ITEMS
         {
             self.cut_stream();
@@ -205,14 +225,30 @@ impl Splitter {
     }
 }
 
-fn is_full(items: usize, bytes: usize) -> bool {
-    items >= MAX_PIECE_ITEMS || bytes >= MAX_PIECE_BYTES
+/// Returns about the bytes that an item of a stream takes in a dump, or in the records of a node.
+fn estimated_size(item: StreamItem<'_>) -> usize {
+    let id = size_of::<StreamId>();
+    match item {
+        StreamItem::Entry { fields, .. } => {
+            id + fields.iter().map(|it| it.len() + 2).sum::<usize>()
+        }
+        StreamItem::Head { .. } => 3 * id,
+        StreamItem::Group { name, .. } => id + name.len(),
+        StreamItem::Consumer { group, name, .. } => id + group.len() + name.len(),
+        StreamItem::Pending { group, consumer, .. } => 3 * id + group.len() + consumer.len(),
+        StreamItem::Producers(producers) => {
+            producers.messages.iter().map(|(it, _)| id + it.producer.len() + it.name.len()).sum()
+        }
+    }
 }
 
 /// The piece of a stream that is being filled.
 #[derive(Default)]
 struct StreamPiece {
     items: usize,
+    /// The sum of [`estimated_size`] for the items. The lengths of `nodes` and `groups` would leave
+    /// out the node and the group that the encoders have not written yet.
+    bytes: usize,
     counts: Counts,
     /// The encoder of the entries, and its output. The head comes between them and the groups, and
     /// has the number of groups. So the groups are encoded apart.
@@ -240,6 +276,7 @@ struct StreamContext {
 impl StreamPiece {
     fn add(&mut self, item: StreamItem<'_>) {
         self.items += 1;
+        self.bytes += estimated_size(item);
         self.counts.add(item);
         let context = &mut self.context;
         match item {

@@ -175,18 +175,18 @@ fn read_consumers<E: From<ReadError>>(
         let before = unclaimed.insert(id, (input.time()?.unwrap_or(0), input.length()?));
         input.valid(before.is_none().then_some(()))
     })?;
-    let mut has_nameless = false;
     input.many(|input| {
         let name = input.string()?;
         let seen = input.time()?.unwrap_or(0);
         let active = if form >= form::STREAM_WITH_ACTIVITY { input.time()? } else { Some(seen) };
-        has_nameless |= name.is_empty();
         see(Item::Stream(StreamItem::Consumer { group, name: &name, seen, active }))?;
         read_claims(group, &name, &mut unclaimed, input, see)
     })?;
     if form >= form::STREAM_WITH_RELEASED {
         // Entries that XNACK has released have no consumer. XPENDING shows an empty name for them.
-        if !unclaimed.is_empty() && !has_nameless {
+        // An encoder assigns a pending entry to the latest consumer, so this item is needed even if
+        // the group has a real consumer with an empty name. RESTORE ignores the item.
+        if !unclaimed.is_empty() {
             see(Item::Stream(StreamItem::Consumer { group, name: b"", seen: 0, active: None }))?;
         }
         read_claims(group, b"", &mut unclaimed, input, see)?;

@@ -1,4 +1,5 @@
-use super::{Item, format::CHECKSUM};
+use super::format::{CHECKSUM, form, version};
+use super::{Item, Splitter, StreamItem};
 use crate::protocol::Failure;
 
 const FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
@@ -199,4 +200,42 @@ fn any_bytes_with_a_right_checksum_are_read_or_refused() {
             assert_eq!(decode(&encode(&content)), Ok(content));
         }
     }
+}
+
+#[test]
+fn a_released_entry_has_no_consumer_in_a_piece_although_a_consumer_has_an_empty_name() {
+    let id = (5_u128 << 64).to_be_bytes();
+    let time = 7_u64.to_le_bytes();
+    let parts: &[&[u8]] = &[
+        // No nodes, the length, the last, first and highest deleted id, and the entries ever added.
+        &[form::STREAM_WITH_RELEASED, 0, 0, 5, 0, 0, 0, 5, 0, 1],
+        // The group `g`, with its last delivered id and the number of entries that it has read.
+        &[1, 1, b'g', 5, 0, 1],
+        // One pending entry, which was delivered once.
+        &[&[1][..], &id, &[0; 8], &[1]].concat(),
+        // The consumers "" and "bob", without pending entries.
+        &[&[2, 0][..], &time, &time, &[0]].concat(),
+        &[&b"\x03bob"[..], &time, &time, &[0]].concat(),
+        // One released entry.
+        &[&[1][..], &id].concat(),
+        // The limits for producers, no producers, and their statistics.
+        &[60, 60, 0, 0, 0],
+    ];
+    let dump = super::dump::finish(parts.concat(), version::REDIS_8_6);
+    let mut splitter = Splitter::default();
+    let split = super::decode(&dump, None, |item| {
+        splitter.add(item);
+        Ok(())
+    });
+    split.unwrap();
+    splitter.finish();
+    let mut consumers = Vec::new();
+    let decoded = super::decode(&splitter.next_piece().unwrap().dump, None, |item| {
+        if let Item::Stream(StreamItem::Pending { consumer, .. }) = item {
+            consumers.push(consumer.to_vec());
+        }
+        Ok(())
+    });
+    decoded.unwrap();
+    assert_eq!(consumers, strings(&[""]));
 }

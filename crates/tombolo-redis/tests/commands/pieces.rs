@@ -7,8 +7,9 @@ use crate::support::{Database, quote};
 /// So many items take three pieces.
 const MEMBERS: u64 = 17_000;
 
-fn split(items: &[Item<'_>]) -> Vec<Piece> {
+fn split(key: &[u8], items: &[Item<'_>]) -> Vec<Piece> {
     let mut splitter = Splitter::default();
+    splitter.begin(key);
     items.iter().for_each(|item| splitter.add(*item));
     splitter.finish();
     std::iter::from_fn(|| splitter.next_piece()).collect()
@@ -22,7 +23,7 @@ fn restore(key: &str, dump: &[u8], mode: &str) -> String {
 /// piece is sent twice, as after a lost reply. Returns the number of pieces.
 fn compare(items: &[Item<'_>], read: &str) -> usize {
     let mut database = Database::new();
-    let pieces = split(items);
+    let pieces = split(b"pieces", items);
     for piece in pieces.iter().flat_map(|piece| [piece; 2]) {
         if let Some(count) = piece.earlier_elements {
             database.run(&format!("ltrim pieces 0 {}", count - 1));
@@ -82,6 +83,38 @@ fn the_pieces_of_a_stream_keep_its_groups_and_the_pending_entries_that_were_dele
     }
     let items: Vec<_> = items.into_iter().map(Item::Stream).collect();
     assert_eq!(compare(&items, "dump _"), 4);
+}
+
+/// Returns a list, a set and a stream with these values.
+fn collections<'a>(values: &'a [[&'a [u8]; 2]]) -> [Vec<Item<'a>>; 3] {
+    let entries = values.iter().zip(1..).map(|(fields, ms)| {
+        Item::Stream(StreamItem::Entry { id: StreamId { ms, seq: 0 }, fields })
+    });
+    [
+        values.iter().map(|[_, value]| Item::Element(value)).collect(),
+        values.iter().map(|[_, value]| Item::Member(value)).collect(),
+        entries.collect(),
+    ]
+}
+
+#[test]
+fn an_item_that_does_not_fit_begins_the_next_piece() {
+    let texts = [vec![b'a'; 400_000], vec![b'b'; 600_000], vec![b'c'; 400_000]];
+    let values = texts.each_ref().map(|text| [&b"f"[..], text]);
+    for items in collections(&values) {
+        let sizes: Vec<_> = split(b"k", &items).iter().map(|it| it.dump.len() / 1_000).collect();
+        assert_eq!(sizes, [400, 600, 400]);
+    }
+}
+
+#[test]
+fn the_key_counts_towards_the_size_of_a_piece_once_for_each_item() {
+    let texts = texts(2_000);
+    let values: Vec<_> = texts.iter().map(|text| [&b"f"[..], text]).collect();
+    for items in collections(&values) {
+        assert_eq!(split(b"k", &items).len(), 1);
+        assert_eq!(split(&[b'k'; 1_000], &items).len(), 4);
+    }
 }
 
 #[test]
