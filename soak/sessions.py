@@ -81,6 +81,9 @@ class Batch:
         self.late_in = None
         # For each session that a renewal did not find, the phase in which that happened first.
         self.missed = {}
+        # The sessions that were evicted between a renewal and the write after it. As in Redis,
+        # that write creates a new hash with one field.
+        self.recreated = set()
 
     def log_in(self, connection, ttl):
         fields = [word for field in FIELDS.items() for word in field]
@@ -100,7 +103,10 @@ class Batch:
             if reply != b":1":
                 self.missed.setdefault(key, phase)
         if self.writes and not self.missed:
-            connection.call(self.visits, BATCH)
+            for key, reply in zip(self.keys, connection.call(self.visits, BATCH)):
+                if reply == b":1":
+                    self.missed.setdefault(key, phase)
+                    self.recreated.add(key)
 
 
 class Store:
@@ -163,10 +169,11 @@ def outcome(batch, key, fields, ttl):
         return "complete" if ttl > 0 else "WITHOUT TTL"
     if batch.late_in:
         return f"late ({batch.late_in})"
-    if batch.missed.get(key) in ("before", "partition") and fields in (0, len(FIELDS)):
+    is_entire = fields in (0, len(FIELDS)) or fields == 1 and key in batch.recreated
+    if batch.missed.get(key) in ("before", "partition") and is_entire:
         return "evicted by its own side"
     users = "+".join(f"n{node + 1}" for node in batch.users)
-    state = {0: "LOST", len(FIELDS): "MISSED ONCE"}.get(fields, "INCOMPLETE")
+    state = {0: "LOST", len(FIELDS): "MISSED ONCE"}.get(fields, f"ONLY {fields} FIELDS")
     return f"{state} ({users}, {batch.missed.get(key, 'end')})"
 
 

@@ -447,13 +447,11 @@ impl<S: Store> Content<S> {
     }
 
     /// Takes back the reclaimed `entry` of `key`, if it is alive here, and returns true then.
-    /// `asked` is `seen` at the request of the sync that has brought it.
-    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>, asked: &VersionVector) -> bool {
+    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
         // A lifetime comes before its members, so it hides none yet.
         let is_lifetime = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
-        let is_alive =
-            is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::Asker(asked));
+        let is_alive = is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
         if is_alive {
             self.settle_before_change(key);
             self.replica.restore(key, entry);

@@ -52,6 +52,9 @@ const MOST: usize = 10_000;
 /// one write deletes a collection of any size.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
+/// Number of elements of a sampled collection that a search examines, under the table's lock.
+const SEARCHED_ELEMENTS: usize = 256;
+
 /// Bytes that a record takes beside its key and value.
 pub(crate) const OVERHEAD: usize = 48;
 
@@ -94,8 +97,13 @@ impl Victim {
         let is_eligible = policy != Evict::NoEviction
             && (!policy.only_expiring()
                 || transaction.value(&self.key, |value| value.expires().is_some()));
-        // A sync may have begun to bring the key since it was chosen.
-        if !is_eligible || is_used || replication.is_cut_by_sync(&self.key) {
+        if !is_eligible || is_used {
+            return Ok(false);
+        }
+        // The search has not checked the keys of other tables, nor large collections. And a sync
+        // may have begun to bring the key since it was chosen.
+        let now = transaction.start.now;
+        if replication.is_arriving(transaction.records, &self.key, now, usize::MAX) {
             return Ok(false);
         }
         let is_evicted = self.expires && self.expire_early(transaction, replication)?
@@ -170,12 +178,10 @@ pub(crate) trait ReplicationState {
     /// Returns true if a node is down, or if the merge after a network partition is not over.
     fn is_partitioned(&self) -> bool;
 
-    /// Returns true if a sync may have brought only a part of the collection `key`.
-    fn is_cut_by_sync(&self, key: &[u8]) -> bool;
-
-    /// Returns true if an op has written to the collection under `key` ahead of a running sync,
-    /// which may still have to bring the collection's older elements.
-    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool;
+    /// Returns true if a running sync may still have to bring elements of the collection `key`:
+    /// a chunk has ended within the collection, or an op has written to it ahead of the sync.
+    /// Examines at most `limit` elements.
+    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis, limit: usize) -> bool;
 }
 
 impl<S: Store> ReplicationState for Table<S> {
@@ -187,15 +193,40 @@ impl<S: Store> ReplicationState for Table<S> {
         self.lacks_members() || self.is_catching_up()
     }
 
-    fn is_cut_by_sync(&self, key: &[u8]) -> bool {
-        self.may_be_cut_by_sync(key) && self.progress().next().is_some()
-    }
-
-    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
+    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis, limit: usize) -> bool {
         let is_ahead = |element: Part<'_>| self.may_have_overtaken_sync(element.entry().dot);
-        self.is_catching_up()
-            && self.progress().next().is_some()
-            && records.collection(key, now).is_some_and(|found| found.entries().any(is_ahead))
+        let has_overtaken = || {
+            let found = records.collection(key, now);
+            found.is_some_and(|found| found.entries().take(limit).any(is_ahead))
+        };
+        self.progress().next().is_some()
+            && (self.may_be_cut_by_sync(key) || self.is_catching_up() && has_overtaken())
+    }
+}
+
+/// Removes the `chosen` collections whose eviction would win over the other side's TTL updates, if
+/// a quarter of the candidates remain. So every victim is still among the least used keys.
+///
+/// For example, a client sets one field of a session just before a network partition. Node A does
+/// not know whether the other side has that field, so A could only delete the session.
+fn postpone_final_evictions(
+    chosen: &mut Vec<Candidate>,
+    transaction: &Transaction<'_>,
+    replication: &dyn ReplicationState,
+) {
+    let is_partly_stable = |found: Arc<dyn Collection>| {
+        let is_stable = |element: Part<'_>| replication.is_stable(element.entry().dot);
+        found.count() <= MAX_RECLAIMED_ELEMENTS
+            && found.entries().any(is_stable)
+            && !found.entries().all(is_stable)
+    };
+    let is_final = |Candidate { table, victim, .. }: &mut Candidate| {
+        let found = || transaction.records.collection(&victim.key, transaction.start.now);
+        table.is_none() && victim.expires && found().is_some_and(is_partly_stable)
+    };
+    let mut postponed: Vec<_> = chosen.extract_if(.., is_final).collect();
+    if 3 * chosen.len() < postponed.len() {
+        chosen.append(&mut postponed);
     }
 }
 
@@ -331,8 +362,12 @@ impl Evictor {
                 places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
                     let is_complete = |_: &_| {
                         table.is_some()
-                            || !replication.is_cut_by_sync(sampled.key)
-                                && !replication.is_ahead_of_sync(records, sampled.key, now)
+                            || !replication.is_arriving(
+                                records,
+                                sampled.key,
+                                now,
+                                SEARCHED_ELEMENTS,
+                            )
                     };
                     let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
                     let Sampled { key, usage, bytes, expires, .. } = sampled;
@@ -353,7 +388,11 @@ impl Evictor {
             self.barren = 0;
             self.pause = now..now.plus(AGAIN.max(keys / KEYS_OF_PAUSE));
         }
-        self.chosen = best_quarter(found).into_iter();
+        let mut chosen = best_quarter(found);
+        if replication.is_partitioned() {
+            postpone_final_evictions(&mut chosen, transaction, replication);
+        }
+        self.chosen = chosen.into_iter();
         PLACES - left
     }
 

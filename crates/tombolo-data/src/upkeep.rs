@@ -200,6 +200,9 @@ struct RacingKeys {
     resets: Notes,
     /// The keys of which only the TTL record waits.
     ttl_records: Notes,
+    /// Every expired key up to this one is racing. Thousands may be, and they would hide the later
+    /// ones from a write that needs memory.
+    last_due: Option<Due>,
 }
 
 impl RacingKeys {
@@ -217,7 +220,20 @@ impl RacingKeys {
         self.ttl_records.remove(key);
     }
 
+    /// Returns up to `count` keys that have expired by `time`, from the first that is not racing.
+    fn expired_behind(&mut self, records: &dyn Records, time: Millis, count: usize) -> Vec<Due> {
+        loop {
+            let mut expired = records.due(self.last_due.as_ref(), time, count);
+            let racing = expired.iter().take_while(|(_, key)| self.has(key)).count();
+            if racing == 0 {
+                return expired;
+            }
+            self.last_due = Some(expired.swap_remove(racing - 1));
+        }
+    }
+
     fn take(&mut self) -> impl Iterator<Item = Box<[u8]>> {
+        self.last_due = None;
         self.resets.take(&|_| false).chain(self.ttl_records.take(&|_| false))
     }
 }
@@ -326,13 +342,15 @@ impl Cleaner {
         is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let most = limits.step;
-        let is_spared = &|key: &[u8]| is_spared(key) || self.racing.has(key);
         for searched in [most, most + PASSED_OVER] {
             if !self.has_work() {
-                let expired = records.due(None, due, searched).into_iter().map(|(_, key)| key);
-                self.keys.extend(expired.filter(|key| !is_spared(key)).take(most));
+                let expired = self.racing.expired_behind(records, due, searched);
+                let keys = expired.into_iter().map(|(_, key)| key);
+                let may_visit = |key: &[u8]| !is_spared(key) && !self.racing.has(key);
+                self.keys.extend(keys.filter(|key| may_visit(key)).take(most));
             }
         }
+        let is_spared = &|key: &[u8]| is_spared(key) || self.racing.has(key);
         if !self.has_work() {
             let waiting = self.waiting.keys().filter(|key| !is_spared(key));
             self.keys.extend(waiting.take(most).map(Box::from));

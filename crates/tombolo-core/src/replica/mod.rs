@@ -82,6 +82,8 @@ pub struct Replica<S> {
     deferral: Option<Deferral>,
     /// Number of keys that hold a value.
     keys: usize,
+    /// Bytes of the key and the value of the largest record that this replica has ever stored.
+    largest_record: usize,
     /// Values with an expiry. Without any, a sweep has nothing to find.
     expiring: Expiring,
     /// Number of expired values that this process has removed.
@@ -120,6 +122,7 @@ impl<S: Store> Replica<S> {
             time: Millis(0),
             deferral: None,
             keys: 0,
+            largest_record: 0,
             expiring: Expiring::default(),
             expired: 0,
             claims: 0,
@@ -161,6 +164,11 @@ impl<S: Store> Replica<S> {
     /// The causal context: `seen`, live dots and dots removed ahead, by origin.
     pub fn origins(&self) -> &Origins {
         &self.origins
+    }
+
+    /// An upper bound for the bytes of the key and the value of any record.
+    pub(crate) fn largest_record(&self) -> usize {
+        self.largest_record
     }
 
     /// The deletes and expired values that are not stable yet.
@@ -582,8 +590,9 @@ impl<S: Store> Replica<S> {
             self.origins.insert(entry.dot, fingerprint_of(key, entry));
             // The next local write must win over this event.
             self.clock.observe(entry.stamp);
-            if entry.value.is_some() {
+            if let Some(value) = entry.value {
                 after += 1;
+                self.largest_record = self.largest_record.max(key.len() + value.len());
                 self.expiring.note(entry);
             } else {
                 self.tombstones.insert(entry.dot, key, entry.expires.is_some());

@@ -2,7 +2,7 @@
 
 use super::{LeasePhase, Reclaimed, Replica};
 use crate::client_lease::LeaseId;
-use crate::clock::{Dot, Dots, VersionVector};
+use crate::clock::{Dot, Dots, Origins, VersionVector};
 use crate::entry::{EntryRef, Original};
 use crate::message::SyncEnd;
 use crate::store::Store;
@@ -13,6 +13,9 @@ use crate::time::Millis;
 pub enum Reclaimer<'a> {
     /// Nothing: the dot came in an op.
     Unknown,
+    /// This node has reclaimed the dot, and a sync brings the record back. Every write in `seen`
+    /// counts as known, also one that a client has made since the sync began.
+    ThisNode,
     /// The node asks for a sync, and has seen these writes.
     Asker(&'a VersionVector),
     /// The node has answered a sync: its `seen`, and the end of its response.
@@ -21,12 +24,18 @@ pub enum Reclaimer<'a> {
 
 impl Reclaimer<'_> {
     /// Returns true if the write `lifetime` may have kept `member` alive while the reclaimer let it
-    /// expire.
-    fn is_covered(self, member: &EntryRef<'_>, lifetime: Dot, birth: Original) -> bool {
+    /// expire. `here` is the causal context of this node.
+    fn is_covered(
+        self,
+        member: &EntryRef<'_>,
+        (lifetime, birth): (Dot, Original),
+        here: &Origins,
+    ) -> bool {
         // A lifetime that was born later belongs to a new collection under the same key.
         let is_its_own = birth.stamp.millis() <= member.original().stamp.millis();
         match self {
             Reclaimer::Unknown => true,
+            Reclaimer::ThisNode => is_its_own || here.seen(lifetime.origin) < lifetime.seq,
             Reclaimer::Answerer(seen, end) if end.is_dead(lifetime, seen) => false,
             Reclaimer::Asker(seen) | Reclaimer::Answerer(seen, _) => {
                 is_its_own || !seen.covers(lifetime)
@@ -57,7 +66,8 @@ impl<S: Store> Replica<S> {
             // A lease may time out and be renewed during one sync, so its term does not count.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
-                lease.granted.is_some() || awaits_grant && !matches!(by, Reclaimer::Asker(_))
+                let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Asker(_));
+                lease.granted.is_some() || awaits_grant && !is_requester
             });
         }
         // Any other record outside of a collection was reclaimed because its owner seemed gone.
@@ -71,7 +81,7 @@ impl<S: Store> Replica<S> {
         }
         let record = self.store.lifetime_of(key).filter(|_| !self.store.is_cleared(key, entry));
         let showing = record.and_then(|record| self.store.lifetime_showing(&record, entry, time));
-        showing.is_some_and(|(lifetime, birth)| by.is_covered(entry, lifetime, birth))
+        showing.is_some_and(|ttl_record| by.is_covered(entry, ttl_record, &self.origins))
     }
 
     pub(super) fn is_of_collection(&self, key: &[u8]) -> bool {

@@ -44,8 +44,6 @@ pub struct SyncReport {
 pub(super) struct Join {
     /// True if the response also contains records that this table has, to repair damaged ones.
     repairs: bool,
-    /// `seen` of this table at the request.
-    asked: VersionVector,
     /// [`Replica::lease_reclaims`] at the request.
     lease_reclaims: u64,
     /// The reclaimed grants that the response has brought. See [`Join::restore_grants`].
@@ -89,8 +87,8 @@ enum Piece {
 pub(super) type Ended<'a> = Option<(&'a VersionVector, &'a SyncEnd)>;
 
 impl Join {
-    pub(super) fn new(repairs: bool, asked: VersionVector, lease_reclaims: u64) -> Join {
-        Join { repairs, asked, lease_reclaims, ..Join::default() }
+    pub(super) fn new(repairs: bool, lease_reclaims: u64) -> Join {
+        Join { repairs, lease_reclaims, ..Join::default() }
     }
 
     pub(super) fn report(&self) -> SyncReport {
@@ -356,7 +354,7 @@ impl Join {
         match LeaseId::of_entry(&entry.as_ref()) {
             Some(id) if LeaseId::of_grant(key) == Some(id) => self.grants.push((id, entry.clone())),
             Some(id) => content.restore_lease_entry(id, key, entry.as_ref()),
-            None => self.has_refused |= !content.restore(key, entry.as_ref(), &self.asked),
+            None => self.has_refused |= !content.restore(key, entry.as_ref()),
         }
     }
 

@@ -242,9 +242,7 @@ impl Syncs {
         };
         let seen = replica.origins().seen_vector();
         let sink = match aim {
-            Aim::Join => {
-                Sink::Join(Join::new(!damaged.is_empty(), seen.clone(), replica.lease_reclaims()))
-            }
+            Aim::Join => Sink::Join(Join::new(!damaged.is_empty(), replica.lease_reclaims())),
             Aim::Fill { .. } => Sink::Fill(Join::default()),
             Aim::Look => Sink::Preview(Previewing::default()),
             Aim::Survey => Sink::Survey(Survey::default()),
@@ -456,7 +454,7 @@ impl Syncs {
         let mut growth = join.growth;
         let skips = chunk.entries() > 0
             && !growth.allows(replica, (chunk, later), (seen, &join.reclaimed), memory, false)
-            && survey::has_little_to_prune(replica, seen);
+            && survey::has_little_to_prune(replica, seen, memory);
         if skips {
             content.replica_mut().run_ahead(join.horizon().iter());
         }

@@ -10,6 +10,7 @@ use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
+use crate::page::RECORD_OVERHEAD;
 use crate::replica::{Reclaimer, Replica};
 use crate::store::{Replacement, Store};
 use alloc::boxed::Box;
@@ -120,14 +121,20 @@ impl Growth {
     }
 }
 
-/// Returns true if a survey could prune only a small part of the table: a responder that has `seen`
-/// knows at most a 16th of the records, and so cannot have deleted more.
-pub(super) fn has_little_to_prune<S: Store>(replica: &Replica<S>, seen: &VersionVector) -> bool {
+/// Returns true if a survey could free at most a 16th of the memory limit. A responder that has
+/// `seen` can have deleted only the records that it knows. Their sizes are unknown without a walk,
+/// so each counts as much as the largest record.
+pub(super) fn has_little_to_prune<S: Store>(
+    replica: &Replica<S>,
+    seen: &VersionVector,
+    memory: MemoryUse,
+) -> bool {
     let origins = replica.origins();
     let all: u64 = origins.iter().map(|origin| origins.live_count(origin)).sum();
     let unknown = origins.iter().map(|origin| origins.live_above(origin, seen.reach(origin)).len());
     let unknown_count: u64 = unknown.sum();
-    unknown_count > 0 && all - unknown_count <= all / 16
+    let record_bytes = (replica.largest_record() + RECORD_OVERHEAD) as u64;
+    unknown_count > 0 && (all - unknown_count).saturating_mul(record_bytes) <= memory.limit / 16
 }
 
 /// The result of a survey.

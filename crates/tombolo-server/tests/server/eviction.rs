@@ -1,8 +1,11 @@
 //! `maxmemory-policy` in a cluster.
 
 use crate::support::{Client, Server, cut, heal, pair, trio, until, whole};
+use std::time::Duration;
 use tombolo::Evict;
+use tombolo_platform::task;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 fn policy(server: &Server, database: &str) -> String {
     let mut client = server.connect();
@@ -81,4 +84,27 @@ fn keys_that_are_read_on_a_follower_survive_a_flood() {
     }
     writer.ask("exists cold0:0", ":0|");
     writer.ask(&format!("exists {}", keys.join(" ")), ":100|");
+}
+
+/// n1 could only delete `session0`, which expires first, because n2 lacks one of its fields.
+#[apply(simulated)]
+fn a_session_that_can_return_is_evicted_before_one_that_cannot() {
+    let servers = pair();
+    let mut client = servers[0].connect();
+    client.ask("tombolo alter default max_memory 200000 evict volatile-ttl", "+OK|");
+    let value = "x".repeat(1_000);
+    for number in 0..100 {
+        client.ask(&format!("hset session{number} user {value}"), ":1|");
+        client.ask(&format!("expire session{number} {}", 1_000 + number), ":1|");
+    }
+    task::sleep(Duration::from_secs(5));
+    cut(&servers);
+    client.ask("hset session0 visits 1", ":1|");
+    for number in 0.. {
+        client.ask(&format!("set filler{number} {value}"), "+OK|");
+        if client.call("exists session1") == 0 {
+            break;
+        }
+    }
+    client.ask("hlen session0", ":2|");
 }

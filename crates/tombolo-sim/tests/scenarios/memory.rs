@@ -315,3 +315,38 @@ fn a_merge_evicts_collections_that_it_has_brought() {
         "joined 0 1 \n joined 1 0",
     );
 }
+
+/// Node 1 still has the evicted set, and sends it. Node 0 creates the key again after its request.
+#[test]
+fn an_evicted_element_does_not_return_into_a_key_that_is_created_during_the_heal() {
+    for consistency in ["ordered", "eventual"] {
+        let script = format!(
+            "database consistency={consistency} evict=volatile-lru
+             start all \n wait 60 \n link all \n wait 60
+             send 0 SADD k0 a ; PEXPIREAT k0 +90000 \n wait 60
+             cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+             {} \n send 1 SET k2 a
+             heal 0 1 \n link 0 1 \n come 0 1 asked
+             send 0 SADD k0 b ; PEXPIREAT k0 +90000 \n wait 400
+             read 0 SMEMBERS k0 = b \n read 1 SMEMBERS k0 = b \n whole",
+            evict_on(0)
+        );
+        scenario(2, &script);
+    }
+}
+
+/// The nodes share one record among many, but that record takes most of the memory.
+#[test]
+fn a_merge_evicts_nothing_if_the_peer_has_deleted_a_few_large_records() {
+    let elements = Vec::from_iter((0..20).map(|number| number.to_string())).join(" ");
+    let script = format!(
+        "database consistency=ordered evict=volatile-lru
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SET k0 $ \n wait 60
+         cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         send 0 DEL k0 ; SET k1 $ \n send 1 SADD k2 {elements} ; PEXPIREAT k2 +90000
+         limit 1 30000 \n heal 0 1 \n link 0 1 \n wait 200
+         read 1 EXISTS k1 k2 = 2 \n whole"
+    );
+    scenario(2, &script.replace('$', &"v".repeat(20_000)));
+}
