@@ -52,9 +52,6 @@ const MOST: usize = 10_000;
 /// one write deletes a collection of any size.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
-/// Number of elements of a sampled collection that a search examines, under the table's lock.
-const SEARCHED_ELEMENTS: usize = 256;
-
 /// Bytes that a record takes beside its key and value.
 pub(crate) const OVERHEAD: usize = 48;
 
@@ -100,10 +97,10 @@ impl Victim {
         if !is_eligible || is_used {
             return Ok(false);
         }
-        // The search has not checked the keys of other tables, nor large collections. And a sync
-        // may have begun to bring the key since it was chosen.
-        let now = transaction.start.now;
-        if replication.is_arriving(transaction.records, &self.key, now, usize::MAX) {
+        // Only victims are checked for writes that are ahead, because that reads every element.
+        if replication.is_cut_by_sync(&self.key)
+            || replication.is_ahead_of_sync(transaction.records, &self.key, transaction.start.now)
+        {
             return Ok(false);
         }
         let is_evicted = self.expires && self.expire_early(transaction, replication)?
@@ -178,10 +175,12 @@ pub(crate) trait ReplicationState {
     /// Returns true if a node is down, or if the merge after a network partition is not over.
     fn is_partitioned(&self) -> bool;
 
-    /// Returns true if a running sync may still have to bring elements of the collection `key`:
-    /// a chunk has ended within the collection, or an op has written to it ahead of the sync.
-    /// Examines at most `limit` elements.
-    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis, limit: usize) -> bool;
+    /// Returns true if a sync may have brought only a part of the collection `key`.
+    fn is_cut_by_sync(&self, key: &[u8]) -> bool;
+
+    /// Returns true if an op has written to the collection under `key` ahead of a running sync,
+    /// which may still have to bring the collection's older elements.
+    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool;
 }
 
 impl<S: Store> ReplicationState for Table<S> {
@@ -193,14 +192,15 @@ impl<S: Store> ReplicationState for Table<S> {
         self.lacks_members() || self.is_catching_up()
     }
 
-    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis, limit: usize) -> bool {
+    fn is_cut_by_sync(&self, key: &[u8]) -> bool {
+        self.may_be_cut_by_sync(key) && self.progress().next().is_some()
+    }
+
+    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
         let is_ahead = |element: Part<'_>| self.may_have_overtaken_sync(element.entry().dot);
-        let has_overtaken = || {
-            let found = records.collection(key, now);
-            found.is_some_and(|found| found.entries().take(limit).any(is_ahead))
-        };
-        self.progress().next().is_some()
-            && (self.may_be_cut_by_sync(key) || self.is_catching_up() && has_overtaken())
+        self.is_catching_up()
+            && self.progress().next().is_some()
+            && records.collection(key, now).is_some_and(|found| found.entries().any(is_ahead))
     }
 }
 
@@ -360,15 +360,8 @@ impl Evictor {
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
                 places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
-                    let is_complete = |_: &_| {
-                        table.is_some()
-                            || !replication.is_arriving(
-                                records,
-                                sampled.key,
-                                now,
-                                SEARCHED_ELEMENTS,
-                            )
-                    };
+                    let is_complete =
+                        |_: &_| table.is_some() || !replication.is_cut_by_sync(sampled.key);
                     let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
                     let Sampled { key, usage, bytes, expires, .. } = sampled;
                     let victim = Victim {
