@@ -26,7 +26,7 @@ pub struct RequestId {
 
 /// A caller's wish for an operation, from which its node makes a [`Request`].
 #[derive(Clone, PartialEq, Debug)]
-pub struct Asking {
+pub struct NewRequest {
     /// The work to do, as `tombolo-data` encodes it.
     pub call: Arc<[u8]>,
     /// As [`Request::copies`].
@@ -50,7 +50,7 @@ pub struct Request {
     pub attempt: u32,
     /// True if another leader may have executed the request. It is then answered from memory, or
     /// as uncertain, and never executed.
-    pub is_recall: bool,
+    pub is_lookup_only: bool,
     /// Sequence number of the asker's own last write, which the leader must have first.
     pub after: u64,
     /// The work to do, as `tombolo-data` encodes it.
@@ -59,7 +59,7 @@ pub struct Request {
     /// every node that is linked with the leader.
     pub copies: Option<u32>,
     /// Time limit of the leader's wait for acknowledgements, in milliseconds.
-    pub patience: u32,
+    pub ack_timeout: u32,
 }
 
 /// The part of a request that travels with the op that executes it.
@@ -70,14 +70,14 @@ pub struct RequestRef<'a> {
     /// Lowest request number for which the asker may still be waiting.
     pub floor: u64,
     /// The result to return to the asker, if the operation has one.
-    pub told: Option<&'a [u8]>,
-    /// True if the result is too large to be remembered: more than [`TOLD_BYTES`].
-    pub lost: bool,
+    pub payload: Option<&'a [u8]>,
+    /// True if the result is too large to be remembered: more than [`MAX_REMEMBERED_PAYLOAD`].
+    pub is_payload_lost: bool,
 }
 
 /// An executed request, remembered so that no leader executes it again.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Remembered {
+pub struct ExecutedRequest {
     /// The id of the request.
     pub id: RequestId,
     /// Lowest request number for which the asker may still be waiting.
@@ -85,9 +85,9 @@ pub struct Remembered {
     /// The write that executed the request.
     pub dot: Dot,
     /// The result to return to the asker, if the operation has one.
-    pub told: Option<Arc<[u8]>>,
+    pub payload: Option<Arc<[u8]>>,
     /// True if the result was too large to be remembered.
-    pub lost: bool,
+    pub is_payload_lost: bool,
     /// True if the sender will soon forget the request.
     pub old: bool,
 }
@@ -96,7 +96,7 @@ pub struct Remembered {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// The request was executed.
-    Done(Done),
+    Executed(ExecutedReply),
     /// The request cannot be executed by any node. Nothing was done.
     Refused(Refused),
     /// The outcome is unknown: a leader that is gone may have executed the request, and no node of
@@ -105,22 +105,22 @@ pub enum Reply {
     Uncertain,
     /// The node is not the leader, or is not ready yet. Nothing was done, and the asker should
     /// retry.
-    Again,
+    Retry,
 }
 
 /// The reply to a request that was executed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Done {
+pub struct ExecutedReply {
     /// The write that executed the request. `None` if there was nothing to change.
     pub dot: Option<Dot>,
     /// The leader's last write before a request that changed nothing. The answer may depend on it.
     pub read: Option<Dot>,
     /// The answer for the asker.
-    pub told: Option<Arc<[u8]>>,
-    /// True if the result is lost. The result had more than [`TOLD_BYTES`], and the leader that
+    pub payload: Option<Arc<[u8]>>,
+    /// True if the result is lost. The result had more than [`MAX_REMEMBERED_PAYLOAD`], and the leader that
     /// executed the request ended before it could reply, or its reply was dropped from a full
     /// queue.
-    pub lost: bool,
+    pub is_payload_lost: bool,
     /// Names of the nodes that are known to have the write, besides the leader.
     pub by: Arc<[String]>,
     /// Names of the nodes that the leader waited for, but that did not acknowledge the write.
@@ -199,7 +199,7 @@ impl Refused {
 
 /// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the
 /// reply.
-pub const TOLD_BYTES: usize = 4_096;
+pub const MAX_REMEMBERED_PAYLOAD: usize = 4_096;
 
 impl Reply {
     /// The write that the asker must have before it hands the reply to its caller. A reply that
@@ -207,14 +207,14 @@ impl Reply {
     /// missing.
     pub fn dot(&self) -> Option<Dot> {
         match self {
-            Reply::Done(done) if done.missing.is_empty() => done.dot.or(done.read),
+            Reply::Executed(done) if done.missing.is_empty() => done.dot.or(done.read),
             _ => None,
         }
     }
 
     /// Returns true if the operation made a write. Such a reply counts for every attempt of the
     /// request.
-    pub fn is_done(&self) -> bool {
-        matches!(self, Reply::Done(Done { dot: Some(_), .. }))
+    pub fn has_written(&self) -> bool {
+        matches!(self, Reply::Executed(ExecutedReply { dot: Some(_), .. }))
     }
 }

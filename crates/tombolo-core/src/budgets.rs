@@ -5,7 +5,7 @@
 pub enum Budget {
     /// The garbage of expired and deleted keys that an absent member may have, and the records of
     /// timed-out leases that it lacks.
-    Leftovers,
+    Garbage,
     /// The dots of expired members and leases that a forgotten node may have renewed (rule 18),
     /// and of the hidden records that it owns.
     Reclaimed,
@@ -14,7 +14,7 @@ pub enum Budget {
     /// The deletes that renewals are checked against (rule 9).
     Deletes,
     /// The clear markers of large collections (rule 15).
-    Markers,
+    RangeTombstones,
     /// The gaps in a stream that a consumer group has yet to go back to.
     Gaps,
 }
@@ -22,22 +22,22 @@ pub enum Budget {
 impl Budget {
     /// All budgets.
     pub const ALL: [Budget; 6] = [
-        Budget::Leftovers,
+        Budget::Garbage,
         Budget::Reclaimed,
         Budget::Tombstones,
         Budget::Deletes,
-        Budget::Markers,
+        Budget::RangeTombstones,
         Budget::Gaps,
     ];
 
     /// The name in the status and the metrics.
     pub fn name(self) -> &'static str {
         match self {
-            Budget::Leftovers => "garbage",
+            Budget::Garbage => "garbage",
             Budget::Reclaimed => "reclaimed",
             Budget::Tombstones => "tombstones",
             Budget::Deletes => "deletes",
-            Budget::Markers => "markers",
+            Budget::RangeTombstones => "markers",
             Budget::Gaps => "gaps",
         }
     }
@@ -45,7 +45,7 @@ impl Budget {
     /// The fault that a merge may have once the budget is exceeded.
     pub fn risk(self) -> &'static str {
         match self {
-            Budget::Leftovers => {
+            Budget::Garbage => {
                 "deleted increments may reappear, keys whose TTL was extended may lack elements, \
                  and leases may end"
             }
@@ -55,7 +55,7 @@ impl Budget {
             }
             Budget::Tombstones => "deleted keys may reappear with an older value",
             Budget::Deletes => "deleted keys may reappear if their TTL was extended",
-            Budget::Markers => "elements of deleted collections may reappear",
+            Budget::RangeTombstones => "elements of deleted collections may reappear",
             Budget::Gaps => {
                 "a consumer group may not deliver stream entries that arrive with the merge"
             }

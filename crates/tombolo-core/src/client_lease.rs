@@ -62,7 +62,7 @@ impl LeaseId {
     /// Returns the lease that `entry` belongs to, as a record, a grant or a term.
     #[inline]
     pub fn of_entry(entry: &EntryRef<'_>) -> Option<LeaseId> {
-        let owner = entry.mark.owner?;
+        let owner = entry.meta.owner?;
         LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner))
     }
 
@@ -100,13 +100,13 @@ impl fmt::Display for LeaseId {
 }
 
 /// Passes all entries of a key to a function, hidden ones too.
-pub type Entries<'e> = &'e dyn Fn(&[u8], &mut dyn FnMut(EntryRef<'_>));
+pub type EntryLookup<'e> = &'e dyn Fn(&[u8], &mut dyn FnMut(EntryRef<'_>));
 
 /// A lease that has its grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientLease {
     /// Milliseconds that it lasts after each renewal.
-    pub span: u64,
+    pub duration: u64,
     /// A number for the user that has taken it.
     pub user: u64,
     /// The end of the latest term. Of concurrent renewals the longest counts.
@@ -115,19 +115,19 @@ pub struct ClientLease {
 
 impl ClientLease {
     /// Reads a lease from its records. `None` without a grant.
-    pub fn read(id: LeaseId, entries: Entries<'_>) -> Option<ClientLease> {
+    pub fn read(id: LeaseId, entries: EntryLookup<'_>) -> Option<ClientLease> {
         let mut found = None;
         entries(&id.records()[0], &mut |entry| {
-            if let ([span, user], []) = entry.value.unwrap_or_default().as_chunks() {
-                found = Some([*span, *user].map(u64::from_be_bytes));
+            if let ([duration, user], []) = entry.value.unwrap_or_default().as_chunks() {
+                found = Some([*duration, *user].map(u64::from_be_bytes));
             }
         });
-        let [span, user] = found?;
-        Some(ClientLease { span, user, until: ClientLease::read_term(id, entries) })
+        let [duration, user] = found?;
+        Some(ClientLease { duration, user, until: ClientLease::read_term(id, entries) })
     }
 
     /// Reads the end of the latest term of a lease, or 0 if no term is stored.
-    pub fn read_term(id: LeaseId, entries: Entries<'_>) -> Millis {
+    pub fn read_term(id: LeaseId, entries: EntryLookup<'_>) -> Millis {
         let mut latest = Millis(0);
         entries(&id.records()[1], &mut |entry| {
             if let Some(Ok(until)) = entry.value.map(<[u8; 8]>::try_from) {
@@ -139,7 +139,7 @@ impl ClientLease {
 
     /// The value of the grant.
     pub fn grant(&self) -> [[u8; 8]; 2] {
-        [self.span, self.user].map(u64::to_be_bytes)
+        [self.duration, self.user].map(u64::to_be_bytes)
     }
 
     /// The value of the term.

@@ -5,23 +5,23 @@
 
 mod leases;
 
-use crate::atomic::{Remembered, RequestId, TOLD_BYTES};
+use crate::atomic::{ExecutedRequest, MAX_REMEMBERED_PAYLOAD, RequestId};
 use crate::clock::{Dot, VersionVector};
-use crate::conflict::{Conflicts, Resolvable, Resolved};
-use crate::declaration::{Epochs, TableConfig};
-use crate::entry::{Change, EntryRef, Mark};
-use crate::executed::Executed;
+use crate::conflict::{Conflicts, Resolution, ResolvableKey};
+use crate::declaration::{ConfigHistory, TableConfig};
+use crate::entry::{Change, EntryRef, WriteMeta};
+use crate::executed::ExecutedRequests;
 use crate::feed::Feed;
-use crate::foreign::Foreign;
+use crate::foreign::RemoteWrites;
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::{OpRef, SyncEnd};
 use crate::page::{ChunkPage, PageRecords};
-use crate::renewals::{Overtaken, Renewals};
+use crate::renewals::{RecentDeletes, StaleTtlUpdates};
 use crate::replica::{
-    Discarded, End, NeedsStaging, PrebuiltPages, Reclaimer, Replica, Sweep, Written,
+    Discarded, LocalWrite, NeedsStaging, PrebuiltPages, Reclaimer, Replica, SweepCause, SweepScope,
 };
-use crate::store::{BatchKind, Cursor, Store};
+use crate::store::{BatchKind, Store, WalkCursor};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -29,36 +29,44 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// The replica of a table, with its conflicts, change feed, renewals and executed requests.
-pub struct Content<S> {
+pub struct TableContent<S> {
     replica: Replica<S>,
     conflicts: Conflicts,
     feed: Feed,
-    renewals: Renewals,
-    executed: Executed,
+    recent_deletes: RecentDeletes,
+    executed: ExecutedRequests,
     /// `None` unless this node leads an ordered table.
-    foreign: Option<Foreign>,
-    kept: Kept,
+    remote_writes: Option<RemoteWrites>,
+    restore_syncs: RestoreSyncs,
 }
 
 /// The syncs that are due because this replica has kept what another has reclaimed (rule 18).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum Kept {
+pub enum RestoreSyncs {
     /// None.
     #[default]
     Nothing,
     /// The peers should ask this node.
-    Offers,
+    Offer,
     /// This node should also ask them, because it cannot tell alone if a record is alive: it has
     /// kept it against an op, or has reclaimed it without having seen it.
-    OffersAndAsks,
+    OfferAndRequest,
 }
 
-impl<S: Store> Content<S> {
+impl<S: Store> TableContent<S> {
     /// Composes the content of an empty table.
-    pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> Content<S> {
-        let renewals = Renewals::default();
-        let executed = Executed::default();
-        Content { replica, conflicts, feed, renewals, executed, foreign: None, kept: Kept::Nothing }
+    pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> TableContent<S> {
+        let recent_deletes = RecentDeletes::default();
+        let executed = ExecutedRequests::default();
+        TableContent {
+            replica,
+            conflicts,
+            feed,
+            recent_deletes,
+            executed,
+            remote_writes: None,
+            restore_syncs: RestoreSyncs::Nothing,
+        }
     }
 
     /// Read access to the replica.
@@ -89,50 +97,50 @@ impl<S: Store> Content<S> {
     /// Forgets stable deletes. `stable` returns the sequence number up to which the dots of an
     /// origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
-        self.renewals.forget_stable(|origin| stable(origin, &self.replica));
+        self.recent_deletes.forget_stable(|origin| stable(origin, &self.replica));
     }
 
     /// The recent deletes that renewals are checked against.
-    pub fn renewals(&self) -> &Renewals {
-        &self.renewals
+    pub fn recent_deletes(&self) -> &RecentDeletes {
+        &self.recent_deletes
     }
 
     /// Mutable access to the recent deletes that renewals are checked against.
-    pub fn renewals_mut(&mut self) -> &mut Renewals {
-        &mut self.renewals
+    pub fn recent_deletes_mut(&mut self) -> &mut RecentDeletes {
+        &mut self.recent_deletes
     }
 
     /// The executed atomic operations.
-    pub fn executed(&self) -> &Executed {
+    pub fn executed(&self) -> &ExecutedRequests {
         &self.executed
     }
 
     /// Mutable access to the executed atomic operations.
-    pub fn executed_mut(&mut self) -> &mut Executed {
+    pub fn executed_mut(&mut self) -> &mut ExecutedRequests {
         &mut self.executed
     }
 
     /// The keys that other nodes have added to, if they are noted.
-    pub fn foreign(&self) -> Option<&Foreign> {
-        self.foreign.as_ref()
+    pub fn remote_writes(&self) -> Option<&RemoteWrites> {
+        self.remote_writes.as_ref()
     }
 
     /// Begins to note those keys, or ends that.
-    pub fn set_notes_foreign(&mut self, notes: bool) {
+    pub fn track_remote_writes(&mut self, notes: bool) {
         let begin = || {
             let mut before = self.replica.origins().seen_vector();
             before.join(&self.replica.ahead());
-            Foreign::after(before)
+            RemoteWrites::after(before)
         };
-        self.foreign = notes.then(|| self.foreign.take().unwrap_or_else(begin));
+        self.remote_writes = notes.then(|| self.remote_writes.take().unwrap_or_else(begin));
     }
 
     #[inline]
-    fn note_foreign(&mut self, key: &[u8], entry: &EntryRef<'_>) {
-        if let (Some(foreign), Some(value)) = (&mut self.foreign, entry.value)
-            && let Some(key) = self.replica.store().gaining(key, value)
+    fn note_remote_write(&mut self, key: &[u8], entry: &EntryRef<'_>) {
+        if let (Some(remote_writes), Some(value)) = (&mut self.remote_writes, entry.value)
+            && let Some(key) = self.replica.store().key_gaining_from(key, value)
         {
-            foreign.note(key, entry.dot);
+            remote_writes.note(key, entry.dot);
         }
     }
 
@@ -141,24 +149,24 @@ impl<S: Store> Content<S> {
         self.feed.watch(&mut self.replica)
     }
 
-    /// Publishes the values that have expired. See [`Feed::tell_expiries`].
-    pub fn tell_expiries(&mut self, bracket: &'static [u8]) -> bool {
-        self.feed.tell_expiries(bracket, &self.replica)
+    /// Publishes the values that have expired. See [`Feed::publish_expiries`].
+    pub fn publish_expiries(&mut self, bracket: &'static [u8]) -> bool {
+        self.feed.publish_expiries(bracket, &self.replica)
     }
 
     /// Tells of an expired collection before a write at `time` begins its key anew.
     #[inline]
-    pub fn tell_expiry_of(&mut self, key: &[u8], time: Millis) {
-        if self.feed.tells_expiries()
-            && let Some(lifetime) = self.replica.store().lifetime_replaced_by(key)
+    pub fn publish_expiry_of(&mut self, key: &[u8], time: Millis) {
+        if self.feed.publishes_expiries()
+            && let Some(ttl_record) = self.replica.store().ttl_record_replaced_by(key)
         {
-            self.note_expiry(&lifetime, time);
+            self.note_expiry(&ttl_record, time);
         }
     }
 
-    /// Publishes changes of records whose owners went up or down. See [`Feed::publish_turned`].
-    pub fn publish_turned(&mut self, most: usize) -> bool {
-        self.feed.publish_turned(&self.replica, most)
+    /// Publishes changes of records whose owners went up or down. See [`Feed::publish_owner_changes`].
+    pub fn publish_owner_changes(&mut self, limit: usize) -> bool {
+        self.feed.publish_owner_changes(&self.replica, limit)
     }
 
     /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
@@ -167,7 +175,7 @@ impl<S: Store> Content<S> {
         // The records of an owner that is back may be reclaimed here, although no link has broken.
         if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
         {
-            self.ask_for_reclaimed();
+            self.request_reclaimed();
         }
         self.feed.on_owners(turned);
     }
@@ -177,13 +185,13 @@ impl<S: Store> Content<S> {
         &mut self,
         is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
         now: Millis,
-        most: usize,
-    ) -> Vec<Resolvable> {
-        self.conflicts.resolvable(&self.replica, is_stable, now, most)
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
+        self.conflicts.resolvable(&self.replica, is_stable, now, limit)
     }
 
     /// Raises the alarm of a key. See [`Conflicts::alarm`].
-    pub fn alarm(&mut self, resolvable: &Resolvable, now: Millis, cause: &str) -> bool {
+    pub fn alarm(&mut self, resolvable: &ResolvableKey, now: Millis, cause: &str) -> bool {
         self.conflicts.alarm(&self.replica, resolvable, now, cause)
     }
 
@@ -199,17 +207,17 @@ impl<S: Store> Content<S> {
     }
 
     /// Applies an altered declaration. Siblings that lose under the new policy stay until
-    /// [`Content::judge_anew`].
-    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
-        self.replica.adopt(declaration, epochs);
-        self.conflicts.adopt(declaration, self.replica.time());
+    /// [`TableContent::reapply_policy`].
+    pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
+        self.replica.adopt(config, history);
+        self.conflicts.adopt(config, self.replica.time());
     }
 
     /// Removes the siblings that lose under the current policy.
-    pub fn judge_anew(&mut self) {
+    pub fn reapply_policy(&mut self) {
         for key in self.conflicts.siblings().keys() {
             self.settle_before_change(&key);
-            self.replica.judge_anew(&key);
+            self.replica.reapply_policy(&key);
             self.follow(&key);
         }
     }
@@ -227,14 +235,14 @@ impl<S: Store> Content<S> {
         now: Millis,
         record: &RecordKey<'_>,
         change: Change<'_>,
-    ) -> Result<Option<Written<'_>>, NeedsStaging> {
+    ) -> Result<Option<LocalWrite<'_>>, NeedsStaging> {
         match self.replica.is_direct() {
             true => self.write_pending(now, record, change).map(|()| None),
             false => Ok(self.write_at_once(now, record, change)),
         }
     }
 
-    /// Does [`Content::write`] in a direct transaction. The table has neither watchers nor leases
+    /// Does [`TableContent::write`] in a direct transaction. The table has neither watchers nor leases
     /// then, so only the replica has work to do before the commit.
     #[inline(never)]
     fn write_pending(
@@ -243,43 +251,46 @@ impl<S: Store> Content<S> {
         record: &RecordKey<'_>,
         change: Change<'_>,
     ) -> Result<(), NeedsStaging> {
-        debug_assert!(!self.replica.has_unsettled_keys() && !self.feed.tells_expiries());
+        debug_assert!(!self.replica.has_unsettled_keys() && !self.feed.publishes_expiries());
         match change {
             // These changes begin by freeing other events, which cannot be undone.
             Change::Reclaim { .. } => Err(NeedsStaging),
-            Change::Renew { .. } if !self.replica.cleared(record.encoded).is_empty() => {
+            Change::UpdateTtl { .. } if !self.replica.cleared(record.encoded).is_empty() => {
                 Err(NeedsStaging)
             }
             _ => self.replica.write_pending(now, record, change),
         }
     }
 
-    /// Does [`Content::write`] outside of a direct transaction.
+    /// Does [`TableContent::write`] outside of a direct transaction.
     #[inline(never)]
     fn write_at_once(
         &mut self,
         now: Millis,
         record: &RecordKey<'_>,
         change: Change<'_>,
-    ) -> Option<Written<'_>> {
+    ) -> Option<LocalWrite<'_>> {
         let key = record.encoded;
         match change {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
             // A renewal names the newest value of the key as its original.
-            Change::Renew { .. } if self.replica.cleared(key).is_empty() => {}
-            Change::Renew { .. } => self.free(key),
-            Change::Put { .. } | Change::Delete | Change::Withdraw { .. } | Change::Retract => {}
+            Change::UpdateTtl { .. } if self.replica.cleared(key).is_empty() => {}
+            Change::UpdateTtl { .. } => self.free(key),
+            Change::Put { .. }
+            | Change::Delete
+            | Change::DeleteOwned { .. }
+            | Change::WeakDelete => {}
         }
         self.replica.begin_change(now);
         self.settle_before_change(key);
-        self.tell_expiry_of(key, now);
+        self.publish_expiry_of(key, now);
         self.feed.before_change(key, now, &self.replica);
-        let event = self.replica.write(now, record, change);
-        if let Some(event) = &event {
-            self.follow_event(key, event);
+        let version = self.replica.write(now, record, change);
+        if let Some(version) = &version {
+            self.follow_version(key, version);
         }
         self.replica.end_change();
-        event.map(|event| self.replica.written(&event))
+        version.map(|version| self.replica.written(&version))
     }
 
     /// See [`Replica::write_pages`]. That refuses a table with watchers or leases, and new records
@@ -297,11 +308,11 @@ impl<S: Store> Content<S> {
     /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.
     #[inline]
     pub fn commit(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
-        let Content { replica, renewals, .. } = self;
+        let TableContent { replica, recent_deletes, .. } = self;
         replica.commit();
         // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
         replica.count_pending(|replica, op| {
-            renewals.on_event(op.key, &op.entry, replica);
+            recent_deletes.on_version(op.key, &op.entry, replica);
             wrote(op);
         });
     }
@@ -316,16 +327,24 @@ impl<S: Store> Content<S> {
         self.replica.commit();
     }
 
-    /// Remembers that the write `dot` executed the request `id`, with the result `told`.
+    /// Remembers that the write `dot` executed the request `id`, with the result `payload`.
     pub fn executed_by(
         &mut self,
         dot: Dot,
         (id, floor): (RequestId, u64),
-        told: Option<Arc<[u8]>>,
+        payload: Option<Arc<[u8]>>,
     ) {
-        let lost = told.as_ref().is_some_and(|told| told.len() > TOLD_BYTES);
-        let told = told.filter(|_| !lost);
-        self.executed.learn(Remembered { id, floor, dot, told, lost, old: false });
+        let is_payload_lost =
+            payload.as_ref().is_some_and(|payload| payload.len() > MAX_REMEMBERED_PAYLOAD);
+        let payload = payload.filter(|_| !is_payload_lost);
+        self.executed.learn(ExecutedRequest {
+            id,
+            floor,
+            dot,
+            payload,
+            is_payload_lost,
+            old: false,
+        });
     }
 
     /// Merges an op from a peer, with the exact causal context of its writer (rule 3).
@@ -345,15 +364,15 @@ impl<S: Store> Content<S> {
         let written = self.replica.time_proved_by(op);
         self.replica.begin_change(written);
         self.settle_before_change(op.key);
-        self.tell_expiry_of(op.key, written);
+        self.publish_expiry_of(op.key, written);
         self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
-        self.note_foreign(op.key, &op.entry);
+        self.note_remote_write(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
         let late_lease = self.replica.lease_of_late_grant(op.key, &op.entry);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
         match late_lease.filter(|_| self.replica.origins().is_live(op.entry.dot)) {
             Some(id) => self.reclaim_late_grant(id, op.key, op.entry.dot),
-            None => self.follow_event(op.key, &op.entry),
+            None => self.follow_version(op.key, &op.entry),
         }
         self.replica.end_change();
     }
@@ -361,23 +380,23 @@ impl<S: Store> Content<S> {
     /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
     pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
         // Without its marker, an event that is not freed yet would be back.
-        if !dots.is_empty() && self.replica.clear_markers().contains(key) {
+        if !dots.is_empty() && self.replica.range_tombstones().contains(key) {
             while self.free_next() {}
         }
         self.settle_before_change(key);
         self.feed.before_change(key, self.replica.expiry_time(), &self.replica);
         if let Some(entry) = &new {
             self.replica.note_unproved_expiry(key, entry);
-            self.note_foreign(key, entry);
+            self.note_remote_write(key, entry);
         }
         self.replica.merge(key, dots, new, false);
         match &new {
-            Some(event) => self.follow_event(key, event),
+            Some(version) => self.follow_version(key, version),
             None => self.follow(key),
         }
     }
 
-    /// Does [`Content::merge`] for all `records` of `page` at once. Returns false, and changes
+    /// Does [`TableContent::merge`] for all `records` of `page` at once. Returns false, and changes
     /// nothing, if they must be merged one by one.
     pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         // Watchers get the values before and after each change.
@@ -386,29 +405,31 @@ impl<S: Store> Content<S> {
             return false;
         }
         for (key, entry) in records.iter() {
-            self.note_foreign(key, &entry);
-            self.renewals.on_event(key, &entry, &self.replica);
+            self.note_remote_write(key, &entry);
+            self.recent_deletes.on_version(key, &entry, &self.replica);
         }
         true
     }
 
     /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
-        if let Some(id) = self.replica.lease_of_event(key, dot) {
+        if let Some(id) = self.replica.lease_of_version(key, dot) {
             return self.follow_lease_reclaim(id, key, dot);
         }
         self.settle_before_change(key);
         self.prepare_reclaim(key, time);
         let keeps = self.replica.keeps_held(key, dot, time, by);
         match keeps {
-            Some(true) if matches!(by, Reclaimer::Unknown) => self.note_kept(Kept::OffersAndAsks),
-            Some(true) => self.note_kept(Kept::Offers),
+            Some(true) if matches!(by, Reclaimer::Unknown) => {
+                self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest)
+            }
+            Some(true) => self.schedule_restore_syncs(RestoreSyncs::Offer),
             None if self.replica.origins().refuses(dot) => {}
             Some(false) | None => {
                 self.replica.reclaim(key, dot);
                 self.follow(key);
                 if keeps.is_none() {
-                    self.note_kept(Kept::OffersAndAsks);
+                    self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
                 }
             }
         }
@@ -419,14 +440,14 @@ impl<S: Store> Content<S> {
         self.settle_before_change(key);
         self.replica.reclaim(key, dot);
         // The owner has no link, and still has the value.
-        self.replica.reclaimed_mut().disturb();
+        self.replica.reclaimed_mut().note_possibly_shared();
         self.follow(key);
     }
 
     /// Takes in the end of a response. See [`Replica::adopt_removals`].
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
         if self.replica.adopt_removals(seen, end) {
-            self.note_kept(Kept::OffersAndAsks);
+            self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
         }
     }
 
@@ -434,41 +455,41 @@ impl<S: Store> Content<S> {
     pub fn prepare_reclaim(&mut self, key: &[u8], time: Millis) {
         // An event that a clear marker has deleted is dead.
         self.free(key);
-        if let Some(lifetime) = self.replica.store().lifetime_of(key) {
-            self.note_expiry(&lifetime, time);
+        if let Some(ttl_record) = self.replica.store().ttl_record_of(key) {
+            self.note_expiry(&ttl_record, time);
         }
     }
 
-    /// Tells the store and the watchers if the collection of the record `lifetime` has expired.
-    pub fn note_expiry(&mut self, lifetime: &[u8], time: Millis) {
-        if self.replica.store_mut().note_expiry(lifetime, time) {
-            self.feed.on_expiry(lifetime, &self.replica);
+    /// Tells the store and the watchers if the collection of the record `ttl_record` has expired.
+    pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
+        if self.replica.store_mut().note_expiry(ttl_record, time) {
+            self.feed.on_expiry(ttl_record, &self.replica);
         }
     }
 
     /// Takes back the reclaimed `entry` of `key`, if it is alive here, and returns true then.
     pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
         // A lifetime comes before its members, so it hides none yet.
-        let is_lifetime = self.replica.store().may_hide_others(key);
+        let is_ttl_record = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
-        let is_alive = is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
+        let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
         if is_alive {
             self.settle_before_change(key);
             self.replica.restore(key, entry);
-            self.follow_event(key, &entry);
-            self.note_kept(Kept::Offers);
+            self.follow_version(key, &entry);
+            self.schedule_restore_syncs(RestoreSyncs::Offer);
         }
         is_alive
     }
 
-    fn note_kept(&mut self, kept: Kept) {
-        self.kept = self.kept.max(kept);
-        self.replica.stir();
+    fn schedule_restore_syncs(&mut self, restore_syncs: RestoreSyncs) {
+        self.restore_syncs = self.restore_syncs.max(restore_syncs);
+        self.replica.mark_dirty();
     }
 
     /// Returns the syncs that have become due since the last call.
-    pub fn take_kept(&mut self) -> Kept {
-        core::mem::take(&mut self.kept)
+    pub fn take_restore_syncs(&mut self) -> RestoreSyncs {
+        core::mem::take(&mut self.restore_syncs)
     }
 
     /// Removes the events of `key` that a clear marker deletes (rule 15).
@@ -499,20 +520,20 @@ impl<S: Store> Content<S> {
     /// number of records examined.
     pub fn sweep(
         &mut self,
-        from: &Cursor,
+        from: &WalkCursor,
         time: Millis,
         max_drift: u64,
-        which: Sweep,
-    ) -> (Option<Cursor>, usize) {
+        which: SweepScope,
+    ) -> (Option<WalkCursor>, usize) {
         let swept = self.replica.sweep(from, time, max_drift, which);
         for (key, dot, end) in &swept.found {
             match end {
-                End::Expired => self.expire(key, *dot),
-                End::Purged => self.merge(key, &[*dot], None),
+                SweepCause::Expired => self.expire(key, *dot),
+                SweepCause::Purged => self.merge(key, &[*dot], None),
             }
         }
         self.replica.forget_purged();
-        (swept.next, swept.looked_at)
+        (swept.next, swept.examined)
     }
 
     /// Replaces damaged content of an event. See [`Replica::repair`].
@@ -523,48 +544,48 @@ impl<S: Store> Content<S> {
     }
 
     /// Writes an outcome that replaces `dots`, which `key` holds or another island wrote.
-    pub fn write_outcome(
+    pub fn write_resolution(
         &mut self,
         now: Millis,
         key: &[u8],
         dots: Vec<Dot>,
-        resolved: Resolved<'_>,
+        resolved: Resolution<'_>,
         owner: Option<Incarnation>,
-    ) -> Written<'_> {
+    ) -> LocalWrite<'_> {
         let (value, expires) = resolved.value();
-        let (epoch, original) = match resolved {
-            Resolved::Amend { sibling, .. } => {
-                (sibling.mark.epoch, Some(sibling.as_ref().original()))
+        let (config_version, original) = match resolved {
+            Resolution::Amend { sibling, .. } => {
+                (sibling.meta.config_version, Some(sibling.as_ref().original()))
             }
             // In a later epoch the delete might leave a tombstone, which would remove this one too.
-            Resolved::Keep(sibling) => (sibling.mark.epoch, None),
-            Resolved::Value { .. } | Resolved::Delete => (self.replica.epoch(), None),
+            Resolution::Keep(sibling) => (sibling.meta.config_version, None),
+            Resolution::Value { .. } | Resolution::Delete => (self.replica.config_version(), None),
         };
-        let mark = Mark { epoch, owner, original, ..Mark::default() };
+        let meta = WriteMeta { config_version, owner, original, ..WriteMeta::default() };
         self.settle_before_change(key);
-        let event = self.replica.write_outcome(now, key, dots, value, expires, mark);
+        let version = self.replica.write_resolution(now, key, dots, value, expires, meta);
         self.follow(key);
-        self.replica.written(&event)
+        self.replica.written(&version)
     }
 
     /// Deletes the next renewals whose value was deleted, and returns their key.
-    pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
-        let Overtaken { key, original, epoch, dots } =
-            self.renewals.take_overtaken(&self.replica)?;
+    pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
+        let StaleTtlUpdates { key, original, config_version, dots } =
+            self.recent_deletes.take_stale_ttl_updates(&self.replica)?;
         // The renewal may have been renewed in turn, so this delete is remembered as well.
-        let mark = Mark { epoch, original: Some(original), ..Mark::default() };
+        let meta = WriteMeta { config_version, original: Some(original), ..WriteMeta::default() };
         self.settle_before_change(&key);
-        let event = self.replica.write_outcome(now, &key, dots, None, None, mark);
-        self.follow_event(&key, &event);
-        Some((key, self.replica.written(&event)))
+        let version = self.replica.write_resolution(now, &key, dots, None, None, meta);
+        self.follow_version(&key, &version);
+        Some((key, self.replica.written(&version)))
     }
 
-    /// Passes the replica's last change, caused by `event`, to the conflicts, the feed and the
+    /// Passes the replica's last change, caused by `version`, to the conflicts, the feed and the
     /// renewals.
     #[inline]
-    fn follow_event(&mut self, key: &[u8], event: &EntryRef<'_>) {
+    fn follow_version(&mut self, key: &[u8], version: &EntryRef<'_>) {
         self.follow(key);
-        self.renewals.on_event(key, event, &self.replica);
+        self.recent_deletes.on_version(key, version, &self.replica);
     }
 
     /// Passes the replica's last change to the conflicts and the feed.

@@ -3,7 +3,7 @@
 //! An op that waits is like one that is still on its way: it is not acknowledged, and it is lost
 //! with its link.
 
-use crate::atomic::{Remembered, RequestRef};
+use crate::atomic::{ExecutedRequest, RequestRef};
 use crate::clock::{Dot, VersionVector};
 use crate::entry::Entry;
 use crate::id::Incarnation;
@@ -17,8 +17,8 @@ use core::mem;
 
 /// The ops that wait, in the order of their arrival.
 #[derive(Default, Debug)]
-pub struct Early {
-    frames: Vec<Frame>,
+pub struct WaitingOps {
+    frames: Vec<OpFrame>,
     bytes: usize,
     /// The peers that have sent the frames.
     senders: BTreeSet<Incarnation>,
@@ -30,10 +30,10 @@ pub struct Early {
 
 /// One op, or the ops of one batch.
 #[derive(Debug)]
-pub struct Frame {
+pub struct OpFrame {
     /// The peer that sent the ops.
     pub from: Incarnation,
-    ops: Vec<Op>,
+    ops: Vec<OwnedOp>,
     bytes: usize,
     /// The time of the first tick after the arrival.
     since: Option<Millis>,
@@ -43,23 +43,23 @@ pub struct Frame {
 
 /// One op, owned.
 #[derive(Debug)]
-struct Op {
+struct OwnedOp {
     key: Box<[u8]>,
     entry: Entry,
     replaces: Box<[Dot]>,
     after: Box<[Dot]>,
-    request: Option<Remembered>,
+    request: Option<ExecutedRequest>,
 }
 
 /// Returns true if a table that has `seen` lacks no write that `op` follows.
 #[inline]
 pub fn is_in_turn(op: &OpRef<'_>, seen: impl Fn(Incarnation) -> u64) -> bool {
     let Dot { origin, seq } = op.entry.dot;
-    let reach = seen(origin);
-    seq <= reach || seq == reach + 1 && op.after.iter().all(|dot| dot.seq <= seen(dot.origin))
+    let seen_seq = seen(origin);
+    seq <= seen_seq || seq == seen_seq + 1 && op.after.iter().all(|dot| dot.seq <= seen(dot.origin))
 }
 
-impl Early {
+impl WaitingOps {
     /// Returns true if no op waits.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
@@ -77,16 +77,16 @@ impl Early {
     }
 
     /// Makes the `ops` of one frame wait. Returns false, and keeps none of them, if all waiting ops
-    /// would take more than `room` bytes.
-    pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], room: usize) -> bool {
-        let bytes = ops.iter().map(Op::size).sum::<usize>();
-        if self.bytes + bytes > room {
+    /// would take more than `max_bytes` bytes.
+    pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], max_bytes: usize) -> bool {
+        let bytes = ops.iter().map(OwnedOp::size).sum::<usize>();
+        if self.bytes + bytes > max_bytes {
             return false;
         }
         self.bytes += bytes;
         self.senders.insert(from);
-        let ops = ops.iter().map(Op::of).collect();
-        self.frames.push(Frame { from, ops, bytes, since: None, has_repeated: false });
+        let ops = ops.iter().map(OwnedOp::of).collect();
+        self.frames.push(OpFrame { from, ops, bytes, since: None, has_repeated: false });
         true
     }
 
@@ -105,9 +105,9 @@ impl Early {
             let before = left.len();
             let mut stuck = BTreeSet::new();
             left.retain(|at| {
-                let Frame { from, ops, .. } = &self.frames[*at];
+                let OpFrame { from, ops, .. } = &self.frames[*at];
                 let goes = !stuck.contains(from)
-                    && is_in_turn(&ops[0].as_ref(), |origin| seen.reach(origin));
+                    && is_in_turn(&ops[0].as_ref(), |origin| seen.seq_of(origin));
                 if goes {
                     let last = ops[ops.len() - 1].entry.dot;
                     seen.raise(last.origin, last.seq);
@@ -125,20 +125,21 @@ impl Early {
     }
 
     /// Takes the frames that are in turn after `seen`, in the order in which they are.
-    pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<Frame> {
+    pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<OpFrame> {
         let order = self.follow(&mut seen);
         self.take(order)
     }
 
     /// Takes all frames.
-    pub fn take_all(&mut self) -> Vec<Frame> {
+    pub fn take_all(&mut self) -> Vec<OpFrame> {
         self.take((0..self.frames.len()).collect())
     }
 
     /// Takes the frames at `positions`, in that order.
-    pub fn take(&mut self, positions: Vec<usize>) -> Vec<Frame> {
-        let mut frames: Vec<Option<Frame>> = self.frames.drain(..).map(Some).collect();
-        let taken: Vec<Frame> = positions.into_iter().filter_map(|at| frames[at].take()).collect();
+    pub fn take(&mut self, positions: Vec<usize>) -> Vec<OpFrame> {
+        let mut frames: Vec<Option<OpFrame>> = self.frames.drain(..).map(Some).collect();
+        let taken: Vec<OpFrame> =
+            positions.into_iter().filter_map(|at| frames[at].take()).collect();
         self.frames = frames.into_iter().flatten().collect();
         self.senders = self.frames.iter().map(|frame| frame.from).collect();
         self.bytes -= taken.iter().map(|frame| frame.bytes).sum::<usize>();
@@ -151,11 +152,11 @@ impl Early {
         mem::take(&mut self.unacknowledged)
     }
 
-    /// Returns true if an op has waited for `patience` milliseconds, counted from the first call
+    /// Returns true if an op has waited for `timeout` milliseconds, counted from the first call
     /// after its arrival.
-    pub fn is_overdue(&mut self, now: Millis, patience: u64) -> bool {
+    pub fn is_overdue(&mut self, now: Millis, timeout: u64) -> bool {
         let times = self.frames.iter_mut().map(|frame| *frame.since.get_or_insert(now));
-        times.min().is_some_and(|since| now.since(since) >= patience)
+        times.min().is_some_and(|since| now.since(since) >= timeout)
     }
 
     /// Drops the ops that `peer` has sent.
@@ -178,7 +179,7 @@ impl Early {
         self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
     }
 
-    /// Returns true if [`Early::take_dropped`] has something for `peer`.
+    /// Returns true if [`WaitingOps::take_dropped`] has something for `peer`.
     #[inline]
     pub fn has_dropped(&self, peer: Incarnation) -> bool {
         self.dropped.contains_key(&peer)
@@ -191,22 +192,22 @@ impl Early {
     }
 }
 
-impl Frame {
+impl OpFrame {
     /// The ops, in the order of their dots.
     pub fn ops(&self) -> Vec<OpRef<'_>> {
-        self.ops.iter().map(Op::as_ref).collect()
+        self.ops.iter().map(OwnedOp::as_ref).collect()
     }
 }
 
-impl Op {
-    fn of(op: &OpRef<'_>) -> Op {
+impl OwnedOp {
+    fn of(op: &OpRef<'_>) -> OwnedOp {
         let dot = op.entry.dot;
-        let request = op.request.map(|RequestRef { id, floor, told, lost }| {
-            let told = told.map(Arc::from);
-            Remembered { id, floor, dot, told, lost, old: false }
+        let request = op.request.map(|RequestRef { id, floor, payload, is_payload_lost }| {
+            let payload = payload.map(Arc::from);
+            ExecutedRequest { id, floor, dot, payload, is_payload_lost, old: false }
         });
         let entry = op.entry.to_entry();
-        Op {
+        OwnedOp {
             key: op.key.into(),
             entry,
             replaces: op.replaces.into(),
@@ -219,8 +220,8 @@ impl Op {
         let request = self.request.as_ref().map(|known| RequestRef {
             id: known.id,
             floor: known.floor,
-            told: known.told.as_deref(),
-            lost: known.lost,
+            payload: known.payload.as_deref(),
+            is_payload_lost: known.is_payload_lost,
         });
         let entry = self.entry.as_ref();
         OpRef { key: &self.key, entry, replaces: &self.replaces, after: &self.after, request }
@@ -228,8 +229,11 @@ impl Op {
 
     /// Returns the bytes of memory that a copy of `op` takes.
     fn size(op: &OpRef<'_>) -> usize {
-        let told = op.request.and_then(|request| request.told);
-        let bytes = [Some(op.key), op.entry.value, told].into_iter().flatten().map(<[u8]>::len);
-        size_of::<Op>() + size_of_val(op.replaces) + size_of_val(op.after) + bytes.sum::<usize>()
+        let payload = op.request.and_then(|request| request.payload);
+        let bytes = [Some(op.key), op.entry.value, payload].into_iter().flatten().map(<[u8]>::len);
+        size_of::<OwnedOp>()
+            + size_of_val(op.replaces)
+            + size_of_val(op.after)
+            + bytes.sum::<usize>()
     }
 }

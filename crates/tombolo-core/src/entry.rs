@@ -2,7 +2,7 @@
 
 use crate::clock::Dot;
 use crate::id::{Incarnation, mix};
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -11,28 +11,28 @@ pub const MAX_RECORD: usize = 64 << 20;
 
 /// Properties of a write that travel with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Mark {
+pub struct WriteMeta {
     /// The epoch of the table's declaration at the time of the write. The rules of that epoch apply
     /// to the event on every node, whenever the event arrives there. A renewal keeps the epoch of
     /// its value.
-    pub epoch: u8,
+    pub config_version: u8,
     /// True if the write is the outcome of a conflict. Siblings that are all outcomes are not
     /// resolved again (rule 8).
-    pub outcome: bool,
+    pub is_resolution: bool,
     /// The process that the record belongs to (rule 10), if that is not the origin of its dot: the
     /// leader writes for the process that asked.
     pub owner: Option<Incarnation>,
     /// In a renewal, the write that created the value (rule 9). In a table without tombstones, a
     /// delete also names the write that created the deleted value.
-    pub original: Option<Original>,
+    pub original: Option<OriginalWrite>,
 }
 
 /// The write that created a value. The stamp alone is not unique, because another process may have
 /// issued the same one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Original {
+pub struct OriginalWrite {
     /// The stamp of the write.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// The process that made the write.
     pub origin: Incarnation,
 }
@@ -43,9 +43,9 @@ pub struct EntryRef<'a> {
     /// Id of the write.
     pub dot: Dot,
     /// Hybrid logical clock stamp, which orders concurrent writes.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
-    pub mark: Mark,
+    pub meta: WriteMeta,
     /// Expiry time of the value, in cluster time (rule 9). An op without a value that has one
     /// reclaims what it replaces (rule 18).
     pub expires: Option<Millis>,
@@ -57,7 +57,7 @@ impl EntryRef<'_> {
     /// The process that the record belongs to (rule 10).
     #[inline]
     pub fn owner(&self) -> Incarnation {
-        self.mark.owner.unwrap_or(self.dot.origin)
+        self.meta.owner.unwrap_or(self.dot.origin)
     }
 
     /// Returns true if the entry has a value that has not expired at `now`.
@@ -75,26 +75,28 @@ impl EntryRef<'_> {
 
     /// The write that created the value: this event itself, unless the event is a renewal.
     #[inline]
-    pub fn original(&self) -> Original {
-        self.mark.original.unwrap_or(Original { stamp: self.stamp, origin: self.dot.origin })
+    pub fn original(&self) -> OriginalWrite {
+        self.meta
+            .original
+            .unwrap_or(OriginalWrite { timestamp: self.timestamp, origin: self.dot.origin })
     }
 
     /// The rank of the event among those of its key, where one removes the others (rule 7).
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.recency())
+        Rank(self.meta.config_version, self.recency())
     }
 
     /// The place of the event among those that stay side by side (rule 8).
     pub fn recency(&self) -> Recency {
-        Recency(self.original(), self.stamp, self.dot)
+        Recency(self.original(), self.timestamp, self.dot)
     }
 
     /// A copy of the entry that owns its value.
     pub fn to_entry(&self) -> Entry {
         Entry {
             dot: self.dot,
-            stamp: self.stamp,
-            mark: self.mark,
+            timestamp: self.timestamp,
+            meta: self.meta,
             expires: self.expires,
             value: self.value.map(Arc::from),
         }
@@ -120,7 +122,7 @@ pub struct Rank(pub u8, pub Recency);
 /// Order of events in time: by the write that made the value. Stamp and dot decide between renewals
 /// of one value. An expiry covers members in this order, so the newest sibling is the last to go.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Recency(pub Original, pub Stamp, pub Dot);
+pub struct Recency(pub OriginalWrite, pub Timestamp, pub Dot);
 
 /// One event of a key, owned. See [`EntryRef`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -128,9 +130,9 @@ pub struct Entry {
     /// Id of the write.
     pub dot: Dot,
     /// Hybrid logical clock stamp, which orders concurrent writes.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
-    pub mark: Mark,
+    pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
@@ -142,8 +144,8 @@ impl Entry {
     pub fn as_ref(&self) -> EntryRef<'_> {
         EntryRef {
             dot: self.dot,
-            stamp: self.stamp,
-            mark: self.mark,
+            timestamp: self.timestamp,
+            meta: self.meta,
             expires: self.expires,
             value: self.value.as_deref(),
         }
@@ -164,7 +166,7 @@ pub enum Change<'a> {
     },
     /// The key keeps its value with another expiry. A renewal ranks below every write
     /// that replaced the value, and does not bring it back after a delete (rule 9).
-    Renew {
+    UpdateTtl {
         /// The value that the key shows. Only a clean-up after a node gives another one, or a
         /// commit after the deadline of a collection.
         value: &'a [u8],
@@ -173,19 +175,19 @@ pub enum Change<'a> {
         /// The process that the record belongs to.
         owner: Incarnation,
         /// The write that made the value. `None` stands for the newest one of the key.
-        original: Option<Original>,
+        original: Option<OriginalWrite>,
     },
     /// Deletes the key.
     Delete,
     /// Deletes only the values of the key that belong to `owner`. In a bag, the copies that other
     /// owners have of the object stay. Peers get an ordinary delete that names fewer dots.
-    Withdraw {
+    DeleteOwned {
         /// The owner whose values are deleted.
         owner: Incarnation,
     },
     /// Deletes the key, and ranks like a renewal: below every write that replaced the value, also
     /// one that has not arrived yet (rule 7).
-    Retract,
+    WeakDelete,
     /// Frees a record of a collection that has expired. A node that has kept the collection alive
     /// keeps the record, and gives it back (rule 18). Of concurrent lifetimes it deletes those that
     /// have lost, and leaves the winner for a later reclaim.
@@ -203,10 +205,11 @@ impl<'a> Change<'a> {
     #[inline]
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
-            Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),
-            Change::Delete | Change::Withdraw { .. } | Change::Retract | Change::Reclaim { .. } => {
-                None
-            }
+            Change::Put { value, .. } | Change::UpdateTtl { value, .. } => Some(value),
+            Change::Delete
+            | Change::DeleteOwned { .. }
+            | Change::WeakDelete
+            | Change::Reclaim { .. } => None,
         }
     }
 }

@@ -40,7 +40,7 @@ impl TableConfigMismatch {
 
 /// Error of declaring a table. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum DeclareError {
+pub enum CreateTableError {
     /// The declaration is invalid.
     #[error(transparent)]
     Invalid(#[from] TableConfigError),
@@ -54,19 +54,19 @@ pub enum DeclareError {
     #[error(
         "cannot create the table {0:?}: a cluster has at most {most} tables; drop a table, or \
          store the keys in an existing table",
-        most = DeclareError::MOST
+        most = CreateTableError::MAX_TABLES
     )]
     TooMany(String),
 }
 
-impl DeclareError {
+impl CreateTableError {
     /// Maximum number of tables that can be declared.
-    pub const MOST: usize = 16_384;
+    pub const MAX_TABLES: usize = 16_384;
 }
 
 /// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is sent
 /// on every new link.
-pub(crate) const MOST_DROPPED: usize = 100_000;
+pub(crate) const MAX_DROPPED_NAMES: usize = 100_000;
 
 /// An error from an administrative operation. Nothing was changed, unless the variant says
 /// otherwise.
@@ -111,7 +111,7 @@ pub enum AdminError {
     /// Too many tables with different names have been dropped. The cluster remembers every dropped
     /// name permanently, and has reached its limit.
     #[error(
-        "the cluster remembers at most {MOST_DROPPED} names of dropped tables, and has reached \
+        "the cluster remembers at most {MAX_DROPPED_NAMES} names of dropped tables, and has reached \
          that limit; delete the keys of {0:?} instead of dropping it, and reuse table names"
     )]
     TooMany(String),

@@ -5,107 +5,107 @@
 //! sweep. The fields of a hash are also listed by their hash, because one announcement stands for
 //! all of them that are due.
 
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Milliseconds ahead up to which expiries are kept.
-const AHEAD: u64 = 60_000;
+const EXPIRY_LOOKAHEAD: u64 = 60_000;
 
 /// Milliseconds before the first expiry that was left out at which a walk begins.
-const NOTICE: u64 = 15_000;
+const EXPIRY_REFILL_MARGIN: u64 = 15_000;
 
 /// Memory limit of the index, and the memory of an item beside its key, in bytes.
-const LIMIT: usize = 16 << 20;
-const OVERHEAD: usize = 64;
+const MAX_INDEX_BYTES: usize = 16 << 20;
+const ITEM_OVERHEAD: usize = 64;
 
-type Item = (Millis, Box<[u8]>);
+type ExpiryItem = (Millis, Box<[u8]>);
 
 /// The keys of a table by the expiries of their values.
 #[derive(Debug)]
-pub struct Expiries {
+pub struct ExpiryIndex {
     /// The values that were not told as expired. True for a field whose expiry was announced.
-    waiting: BTreeMap<Item, bool>,
+    waiting: BTreeMap<ExpiryItem, bool>,
     /// The waiting fields for which no announcement was tried, each after the key of its hash.
-    fields: BTreeSet<(Box<[u8]>, Item)>,
+    fields: BTreeSet<(Box<[u8]>, ExpiryItem)>,
     /// The time up to which fields may have been announced.
     announced_until: Millis,
     /// Returns the key of the hash whose field a record holds.
     hash_of: fn(&[u8]) -> Option<&[u8]>,
     /// The values that were told as expired, and that no sweep has removed yet.
-    told: BTreeSet<Item>,
+    published: BTreeSet<ExpiryItem>,
     bytes: usize,
     /// The earliest expiry that was left out.
     left_out: Option<Millis>,
     /// Start of the next step of the walk, while one is under way.
-    walk: Option<Cursor>,
+    walk: Option<WalkCursor>,
 }
 
-impl Expiries {
+impl ExpiryIndex {
     /// Creates an index that the first walk over a store of the type `S` will fill.
-    pub fn new<S: Store>() -> Expiries {
-        Expiries {
+    pub fn new<S: Store>() -> ExpiryIndex {
+        ExpiryIndex {
             waiting: BTreeMap::new(),
             fields: BTreeSet::new(),
             announced_until: Millis(0),
             hash_of: |record| S::is_field(record).then(|| S::key_of(record)),
-            told: BTreeSet::new(),
+            published: BTreeSet::new(),
             bytes: 0,
             left_out: None,
-            walk: Some(Cursor::START),
+            walk: Some(WalkCursor::START),
         }
     }
 
     /// Notes that a value of `key` expires `at` a time.
     pub fn insert(&mut self, at: Millis, key: &[u8], now: Millis) {
-        if at > now.plus(AHEAD) || self.left_out.is_some_and(|first| first <= at) {
+        if at > now.plus(EXPIRY_LOOKAHEAD) || self.left_out.is_some_and(|first| first <= at) {
             return self.leave_out(at);
         }
         let item = (at, key.into());
-        if !self.told.contains(&item) && !self.waiting.contains_key(&item) {
-            self.bytes += OVERHEAD + key.len();
+        if !self.published.contains(&item) && !self.waiting.contains_key(&item) {
+            self.bytes += ITEM_OVERHEAD + key.len();
             self.add_waiting(item);
         }
-        while self.bytes > LIMIT
+        while self.bytes > MAX_INDEX_BYTES
             && let Some((last, _)) = self.waiting.pop_last()
         {
-            self.bytes -= OVERHEAD + last.1.len();
+            self.bytes -= ITEM_OVERHEAD + last.1.len();
             self.unlist_field(&last);
             self.leave_out(last.0);
         }
     }
 
-    fn add_waiting(&mut self, item: Item) {
+    fn add_waiting(&mut self, item: ExpiryItem) {
         if let Some(hash) = (self.hash_of)(&item.1) {
-            self.bytes += OVERHEAD + hash.len() + item.1.len();
+            self.bytes += ITEM_OVERHEAD + hash.len() + item.1.len();
             self.fields.insert((hash.into(), item.clone()));
         }
         self.waiting.insert(item, false);
     }
 
     /// Keeps the expiry of a field from being announced. It is still told.
-    pub fn unlist_field(&mut self, item: &Item) {
+    pub fn unlist_field(&mut self, item: &ExpiryItem) {
         if let Some(hash) = (self.hash_of)(&item.1)
             && self.fields.remove(&(hash.into(), item.clone()))
         {
-            self.bytes -= OVERHEAD + hash.len() + item.1.len();
+            self.bytes -= ITEM_OVERHEAD + hash.len() + item.1.len();
         }
     }
 
     /// Keeps an expiry that was inserted from being told, also by the sweep. Returns `None` unless
     /// it was still to be told, and then true if it was announced.
-    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) -> Option<bool> {
+    pub fn mark_published(&mut self, at: Millis, key: &[u8]) -> Option<bool> {
         let (item, is_announced) = self.waiting.remove_entry(&(at, key.into()))?;
         self.unlist_field(&item);
-        self.told.insert(item);
+        self.published.insert(item);
         Some(is_announced)
     }
 
     /// Returns true if the expiry of a value of `key` at this time was told.
-    pub fn was_told(&self, at: Millis, key: &[u8]) -> bool {
-        !self.told.is_empty() && self.told.contains(&(at, key.into()))
+    pub fn was_published(&self, at: Millis, key: &[u8]) -> bool {
+        !self.published.is_empty() && self.published.contains(&(at, key.into()))
     }
 
     /// Returns true if a field waits for its announcement.
@@ -132,7 +132,7 @@ impl Expiries {
         }
         let from = |at| (Box::from(hash), (at, Box::default()));
         let due = self.fields.range(from(Millis(0))..from(now.plus(1)));
-        let due: Vec<Item> = due.map(|(_, item)| item.clone()).collect();
+        let due: Vec<ExpiryItem> = due.map(|(_, item)| item.clone()).collect();
         let records: Vec<&[u8]> = due.iter().map(|(_, record)| &**record).collect();
         let announcement = if due.is_empty() { None } else { announce(&records) };
         for item in due {
@@ -148,7 +148,7 @@ impl Expiries {
         let after = |at: Millis| (at.plus(1), Box::default());
         let back = after(now)..after(core::mem::replace(&mut self.announced_until, now));
         let announced = self.waiting.range(back).filter(|(_, is_announced)| **is_announced);
-        let items: Vec<Item> = announced.map(|(item, _)| item.clone()).collect();
+        let items: Vec<ExpiryItem> = announced.map(|(item, _)| item.clone()).collect();
         items.into_iter().for_each(|item| self.add_waiting(item));
     }
 
@@ -159,12 +159,12 @@ impl Expiries {
     /// Notes that a value is gone. Returns true if its expiry was told.
     pub fn remove(&mut self, at: Millis, key: &[u8]) -> bool {
         let item = (at, key.into());
-        let was_told = self.told.remove(&item);
-        if was_told || self.waiting.remove(&item).is_some() {
-            self.bytes -= OVERHEAD + key.len();
+        let was_published = self.published.remove(&item);
+        if was_published || self.waiting.remove(&item).is_some() {
+            self.bytes -= ITEM_OVERHEAD + key.len();
             self.unlist_field(&item);
         }
-        was_told
+        was_published
     }
 
     /// The earliest expiry that was not told.
@@ -174,15 +174,15 @@ impl Expiries {
 
     /// Takes a key whose value has expired by `now`, or is back because the time was set back.
     /// Returns the deadline and the key, and true if the expiry was announced.
-    pub fn take_turned(&mut self, now: Millis) -> Option<(Item, bool)> {
+    pub fn take_turned(&mut self, now: Millis) -> Option<(ExpiryItem, bool)> {
         if self.next().is_some_and(|at| at <= now) {
             let (item, is_announced) = self.waiting.pop_first()?;
             self.unlist_field(&item);
-            self.told.insert(item.clone());
+            self.published.insert(item.clone());
             return Some((item, is_announced));
         }
-        self.told.last().filter(|(at, _)| *at > now)?;
-        let item = self.told.pop_last()?;
+        self.published.last().filter(|(at, _)| *at > now)?;
+        let item = self.published.pop_last()?;
         self.add_waiting(item.clone());
         Some((item, false))
     }
@@ -193,9 +193,10 @@ impl Expiries {
         if now < self.announced_until {
             self.relist_fields(now);
         }
-        if self.walk.is_none() && self.bytes < LIMIT / 2 {
-            let is_near = self.left_out.take_if(|first| *first <= now.plus(NOTICE)).is_some();
-            self.walk = is_near.then_some(Cursor::START);
+        if self.walk.is_none() && self.bytes < MAX_INDEX_BYTES / 2 {
+            let is_near =
+                self.left_out.take_if(|first| *first <= now.plus(EXPIRY_REFILL_MARGIN)).is_some();
+            self.walk = is_near.then_some(WalkCursor::START);
         }
         let Some(from) = self.walk.take() else { return false };
         self.walk = store.walk(&from, &mut |key, entry| {
@@ -214,8 +215,8 @@ mod tests {
 
     /// A client may have cached the field while it was back.
     #[test]
-    fn a_field_is_announced_again_if_the_time_goes_back_before_it_is_told() {
-        let mut all = Expiries { hash_of: |it| it.get(..1), ..Expiries::new::<BTreeStore>() };
+    fn a_field_is_announced_again_if_the_time_goes_back_before_it_is_published() {
+        let mut all = ExpiryIndex { hash_of: |it| it.get(..1), ..ExpiryIndex::new::<BTreeStore>() };
         all.insert(Millis(10), b"ha", Millis(0));
         all.insert(Millis(20), b"hb", Millis(0));
         for (earliest, announced) in [(0, Some(2)), (20, None), (19, Some(1))] {

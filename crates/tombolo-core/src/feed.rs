@@ -3,7 +3,7 @@
 //! A watcher that starts from a key's value and applies the key's changes in order ends with the
 //! current value. No change is left out, but a change may be published twice, and a delete may be
 //! published for a key that held nothing. Readers stop seeing an expired value at once, and its
-//! delete is published when the sweep removes the value, or [on time](Feed::tell_expiries).
+//! delete is published when the sweep removes the value, or [on time](Feed::publish_expiries).
 
 mod backlog;
 
@@ -11,10 +11,10 @@ pub use backlog::{BacklogReader, ShrinkChange};
 
 use crate::client_lease::LeaseId;
 use crate::entry::Entry;
-use crate::expiries::Expiries;
+use crate::expiries::ExpiryIndex;
 use crate::id::Incarnation;
 use crate::replica::{Replica, TurnedLeases};
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
@@ -23,13 +23,13 @@ use alloc::vec::Vec;
 use backlog::Backlog;
 
 /// Bytes that a change takes in memory besides its key and its value.
-const OVERHEAD: usize = 128;
+const CHANGE_OVERHEAD: usize = 128;
 
 /// Number of expiries that are published in one step.
-const EXPIRIES: usize = 256;
+const MAX_EXPIRIES_PER_STEP: usize = 256;
 
 /// Bytes after which such a step ends early, so that watchers do not fall behind.
-const EXPIRED_BYTES: usize = 256 << 10;
+const MAX_EXPIRED_BYTES_PER_STEP: usize = 256 << 10;
 
 /// Bytes of the newest changes that [`Feed::trim`] keeps, so that a watch can still be resumed.
 const TRIMMED_BYTES: usize = 64 << 10;
@@ -87,12 +87,12 @@ pub struct TooOld;
 pub struct Feed {
     /// Memory limit of the kept changes, in bytes.
     limit: usize,
-    open: Option<Box<Open>>,
+    active: Option<Box<ActiveFeed>>,
 }
 
 /// The feed of a table that has had at least one watcher.
 #[derive(Default, Debug)]
-struct Open {
+struct ActiveFeed {
     /// The newest changes.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
@@ -109,13 +109,13 @@ struct Open {
     turned_next: BTreeSet<Incarnation>,
     /// Start of the next step of the scan for those owners' records; `None` when the scan is
     /// complete.
-    next: Option<Cursor>,
+    next: Option<WalkCursor>,
     /// Keys that the scan found and whose change is still to be published, each with the kind of
     /// that change if it shows a value.
     due: Vec<(Box<[u8]>, ChangeKind)>,
     /// `None` until a watcher asks for expiries on time.
-    expiries: Option<Expiries>,
-    /// See [`Feed::tell_expiries`].
+    expiries: Option<ExpiryIndex>,
+    /// See [`Feed::publish_expiries`].
     bracket: &'static [u8],
     is_in_bracket: bool,
     /// The values that `bracket` has had, until the transaction that it encloses begins to write.
@@ -125,34 +125,34 @@ struct Open {
 impl Feed {
     /// Creates a feed that nobody watches, and that will keep at most `limit` bytes.
     pub fn new(limit: usize) -> Feed {
-        Feed { limit, open: None }
+        Feed { limit, active: None }
     }
 
     /// Starts recording changes. Returns the number of the latest change.
     pub fn watch<S: Store>(&mut self, replica: &mut Replica<S>) -> u64 {
         replica.delta_mut().start_recording();
-        self.open.get_or_insert_default().head
+        self.active.get_or_insert_default().head
     }
 
-    /// Returns at most `most` changes after `number`, the oldest first.
+    /// Returns at most `limit` changes after `number`, the oldest first.
     ///
     /// # Errors
     ///
     /// If those changes are no longer kept.
-    pub fn since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        self.open.as_ref().ok_or(TooOld)?.since(&VecDeque::new(), number, most)
+    pub fn since(&self, number: u64, limit: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        self.active.as_ref().ok_or(TooOld)?.since(&VecDeque::new(), number, limit)
     }
 
     /// Keeps the changes after the number `read` for a new reader, also beyond the limit of the
     /// feed. Such changes pass through `shrink`, which must be the same for all readers.
     pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
-        let open = self.open.as_mut().expect("a reader has begun to watch");
-        open.backlog.add_reader(read, shrink)
+        let active = self.active.as_mut().expect("a reader has begun to watch");
+        active.backlog.add_reader(read, shrink)
     }
 
     /// Frees the changes that were kept for `reader`.
     pub fn remove_backlog_reader(&mut self, reader: BacklogReader) {
-        self.open.iter_mut().for_each(|open| open.backlog.remove_reader(reader));
+        self.active.iter_mut().for_each(|active| active.backlog.remove_reader(reader));
     }
 
     /// Does the same as [`Feed::since`] for a reader of the backlog, and frees the changes up to
@@ -161,40 +161,40 @@ impl Feed {
         &mut self,
         reader: BacklogReader,
         number: u64,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        let open = self.open.as_mut().ok_or(TooOld)?;
-        open.backlog.advance(reader, number);
-        open.since(open.backlog.changes(), number, most)
+        let active = self.active.as_mut().ok_or(TooOld)?;
+        active.backlog.advance(reader, number);
+        active.since(active.backlog.changes(), number, limit)
     }
 
     /// Makes every watcher start over: all numbers issued so far become [`TooOld`].
     pub fn reset(&mut self) {
-        let Some(open) = &mut self.open else { return };
-        open.changes.clear();
-        open.bytes = 0;
-        open.backlog.clear();
+        let Some(active) = &mut self.active else { return };
+        active.changes.clear();
+        active.bytes = 0;
+        active.backlog.clear();
         // Even a watcher that has read every change must miss one.
-        open.head += 1;
+        active.head += 1;
     }
 
     /// Frees all but the newest 64 KiB of changes. The changes after the number `delivered` stay
     /// whatever their size, because watchers have not received them yet.
     pub fn trim(&mut self, delivered: u64) {
-        let Some(open) = &mut self.open else { return };
-        while open.bytes > TRIMMED_BYTES
-            && open.changes.front().is_some_and(|oldest| oldest.number <= delivered)
+        let Some(active) = &mut self.active else { return };
+        while active.bytes > TRIMMED_BYTES
+            && active.changes.front().is_some_and(|oldest| oldest.number <= delivered)
         {
-            open.drop_oldest(self.limit);
+            active.drop_oldest(self.limit);
         }
-        open.changes.shrink_to_fit();
+        active.changes.shrink_to_fit();
     }
 
     /// Returns true if there were changes since the last call. Call this at the end of each step.
     pub fn take_changed(&mut self) -> bool {
-        let Some(open) = &mut self.open else { return false };
-        open.backlog.end_step();
-        core::mem::replace(&mut open.taken, open.head) != open.head
+        let Some(active) = &mut self.active else { return false };
+        active.backlog.end_step();
+        core::mem::replace(&mut active.taken, active.head) != active.head
     }
 
     /// Announces the expired fields of the key that the record `key` belongs to, before that is
@@ -202,8 +202,8 @@ impl Feed {
     /// it need not write them, and a field that arrives with it must not expire before it.
     #[inline]
     pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
-        match self.open.as_ref().filter(|open| open.bracket != key) {
-            Some(open) if open.is_in_bracket => self.announce_fields_ahead(time, replica),
+        match self.active.as_ref().filter(|active| active.bracket != key) {
+            Some(active) if active.is_in_bracket => self.announce_fields_ahead(time, replica),
             Some(_) => self.announce_fields(S::key_of(key), time, replica),
             None => {}
         }
@@ -212,10 +212,10 @@ impl Feed {
     /// Publishes the replica's last change, which was made to `key`.
     #[inline]
     pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
-        if self.open.is_some()
+        if self.active.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
-            let is_bracket = self.open.as_ref().is_some_and(|open| open.bracket == key);
+            let is_bracket = self.active.as_ref().is_some_and(|active| active.bracket == key);
             if is_bracket {
                 self.follow_bracket(after, replica);
             }
@@ -224,16 +224,16 @@ impl Feed {
                 self.publish_string_beside(key, after, replica);
             }
             // The end of a lease or a process is told once, when its records are hidden.
-            let was_told = self.follow_expiries(key, before, after, replica)
+            let was_published = self.follow_expiries(key, before, after, replica)
                 || before
                     .iter()
-                    .all(|it| after.contains(it) || self.was_told_hidden(key, it, replica));
+                    .all(|it| after.contains(it) || self.was_published_as_hidden(key, it, replica));
             // Each node sweeps for itself, so an expired value may still lie beside the next one.
-            if !was_told || shown(before, replica) != shown(after, replica) {
+            if !was_published || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
-            if let Some(open) = self.open.as_mut().filter(|_| is_bracket) {
-                open.is_in_bracket = !after.is_empty();
+            if let Some(active) = self.active.as_mut().filter(|_| is_bracket) {
+                active.is_in_bracket = !after.is_empty();
             }
         }
     }
@@ -249,31 +249,31 @@ impl Feed {
     /// The expiry of fields is [announced](Store::announce_expiry) first, and before a later
     /// write of their key, in the value of a [`Hidden`](ChangeKind::Hidden) of `bracket`. Fields
     /// that arrive expired, and outside of a bracket, are not announced.
-    pub fn tell_expiries<S: Store>(
+    pub fn publish_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
         replica: &Replica<S>,
     ) -> bool {
-        let Some(open) = &mut self.open else { return false };
-        open.bracket = bracket;
-        open.is_in_bracket = false;
-        let expiries = open.expiries.get_or_insert_with(Expiries::new::<S>);
+        let Some(active) = &mut self.active else { return false };
+        active.bracket = bracket;
+        active.is_in_bracket = false;
+        let expiries = active.expiries.get_or_insert_with(ExpiryIndex::new::<S>);
         expiries.refill(replica.store(), replica.time()) | self.publish_expired(replica)
     }
 
-    /// Returns true once [`Feed::tell_expiries`] was called.
+    /// Returns true once [`Feed::publish_expiries`] was called.
     #[inline]
-    pub fn tells_expiries(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.expiries.is_some())
+    pub fn publishes_expiries(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.expiries.is_some())
     }
 
-    /// The time of the next expiry that [`Feed::tell_expiries`] will publish, if that is near.
+    /// The time of the next expiry that [`Feed::publish_expiries`] will publish, if that is near.
     pub fn next_expiry(&self) -> Option<Millis> {
-        self.open.as_ref()?.expiries.as_ref()?.next()
+        self.active.as_ref()?.expiries.as_ref()?.next()
     }
 
-    fn expiries(&mut self) -> Option<&mut Expiries> {
-        self.open.as_mut()?.expiries.as_mut()
+    fn expiries(&mut self) -> Option<&mut ExpiryIndex> {
+        self.active.as_mut()?.expiries.as_mut()
     }
 
     fn publish_expired<S: Store>(&mut self, replica: &Replica<S>) -> bool {
@@ -281,7 +281,7 @@ impl Feed {
             return false;
         }
         let mut bytes = 0;
-        for _ in 0..EXPIRIES {
+        for _ in 0..MAX_EXPIRIES_PER_STEP {
             if let Some(hash) = self.expiries().and_then(|all| all.next_hash(replica.time())) {
                 self.announce_fields(&hash, replica.time(), replica);
             }
@@ -290,10 +290,10 @@ impl Feed {
             if replica.hides_owners() && self.is_deadline_hidden(&key, at, replica) {
                 continue;
             }
-            let change = standing(&key, ChangeKind::Update, ChangeKind::Delete, replica);
+            let change = current_change(&key, ChangeKind::Update, ChangeKind::Delete, replica);
             bytes += change.as_ref().map_or(0, size);
             self.publish(change.map(|change| KeyChange { is_announced, ..change }));
-            if bytes >= EXPIRED_BYTES {
+            if bytes >= MAX_EXPIRED_BYTES_PER_STEP {
                 break;
             }
         }
@@ -304,34 +304,40 @@ impl Feed {
     fn is_deadline_hidden<S: Store>(&self, key: &[u8], at: Millis, replica: &Replica<S>) -> bool {
         let mut due = replica.values(key);
         due.retain(|entry| entry.expires == Some(at));
-        !due.is_empty() && due.iter().all(|entry| self.was_told_hidden(key, entry, replica))
+        !due.is_empty() && due.iter().all(|entry| self.was_published_as_hidden(key, entry, replica))
     }
 
     /// Returns true if the value `entry` of `key` is hidden, and no change is pending for that.
-    fn was_told_hidden<S: Store>(&self, key: &[u8], entry: &Entry, replica: &Replica<S>) -> bool {
+    fn was_published_as_hidden<S: Store>(
+        &self,
+        key: &[u8],
+        entry: &Entry,
+        replica: &Replica<S>,
+    ) -> bool {
         let owner = entry.as_ref().owner();
-        let is_scanned = |it: &Open| it.turned.contains(&owner) || it.turned_next.contains(&owner);
+        let is_scanned =
+            |it: &ActiveFeed| it.turned.contains(&owner) || it.turned_next.contains(&owner);
         replica.hides(owner)
             && replica.is_key_settled(key, owner)
-            && !self.open.as_deref().is_some_and(is_scanned)
+            && !self.active.as_deref().is_some_and(is_scanned)
     }
 
-    /// Keeps the announcements that the bracket `holds` now, or uses them at its delete.
-    fn follow_bracket<S: Store>(&mut self, holds: &[Entry], replica: &Replica<S>) {
-        let Some(piece) = holds.last().and_then(|it| it.value.as_deref()) else {
+    /// Keeps the announcements that the bracket `values` now, or uses them at its delete.
+    fn follow_bracket<S: Store>(&mut self, values: &[Entry], replica: &Replica<S>) {
+        let Some(piece) = values.last().and_then(|it| it.value.as_deref()) else {
             return self.announce_fields_ahead(replica.change_time(), replica);
         };
-        if let Some(open) = &mut self.open
-            && open.expiries.as_ref().is_some_and(Expiries::has_fields)
+        if let Some(active) = &mut self.active
+            && active.expiries.as_ref().is_some_and(ExpiryIndex::has_fields)
         {
-            open.announced.extend_from_slice(piece);
+            active.announced.extend_from_slice(piece);
         }
     }
 
     /// Announces the expired fields of the keys that the present transaction has announced.
     fn announce_fields_ahead<S: Store>(&mut self, time: Millis, replica: &Replica<S>) {
-        let Some(open) = &mut self.open else { return };
-        for key in S::announced_keys(&core::mem::take(&mut open.announced)) {
+        let Some(active) = &mut self.active else { return };
+        for key in S::announced_keys(&core::mem::take(&mut active.announced)) {
             self.announce_fields(key, time, replica);
         }
     }
@@ -339,10 +345,11 @@ impl Feed {
     /// Announces the fields of `hash` that have expired by `time`, however many they are.
     fn announce_fields<S: Store>(&mut self, hash: &[u8], time: Millis, replica: &Replica<S>) {
         let announce = |fields: &[&[u8]]| replica.store().announce_expiry(hash, fields, time);
-        if let Some(Open { expiries: Some(expiries), bracket, .. }) = self.open.as_deref_mut()
+        if let Some(ActiveFeed { expiries: Some(expiries), bracket, .. }) =
+            self.active.as_deref_mut()
             && let Some(announcement) = expiries.announce_fields(hash, time, announce)
         {
-            let change = plain(bracket, ChangeKind::Hidden, announcement.into());
+            let change = new_change(bracket, ChangeKind::Hidden, announcement.into());
             self.publish(Some(change));
         }
     }
@@ -351,14 +358,15 @@ impl Feed {
     fn publish_string_beside<S: Store>(
         &mut self,
         part: &[u8],
-        held: &[Entry],
+        values: &[Entry],
         replica: &Replica<S>,
     ) {
-        if let Some(Entry { value: Some(value), stamp, .. }) = held.last()
-            && let Some(key) = replica.store().gaining(part, value).filter(|key| *key != part)
+        if let Some(Entry { value: Some(value), timestamp, .. }) = values.last()
+            && let Some(key) =
+                replica.store().key_gaining_from(part, value).filter(|key| *key != part)
         {
             // An increment that arrives late was made while the string was there.
-            let written = stamp.millis().min(replica.change_time());
+            let written = timestamp.millis().min(replica.change_time());
             self.publish_overtaken(key, &replica.values(key), written, replica);
         }
     }
@@ -377,13 +385,14 @@ impl Feed {
         let deadlines = unhidden.map(|it| it.expires.filter(|at| *at <= time));
         if deadlines.clone().all(|passed| passed.is_some())
             && let Some(is_announced) =
-                deadlines.flatten().filter_map(|at| expiries.count_as_told(at, key)).min()
+                deadlines.flatten().filter_map(|at| expiries.mark_published(at, key)).min()
             && let Some(expiry) = change_between(key, before, &[], replica)
         {
-            if let Some(open) =
-                self.open.as_ref().filter(|open| open.is_in_bracket && !is_announced)
+            if let Some(active) =
+                self.active.as_ref().filter(|active| active.is_in_bracket && !is_announced)
             {
-                let mark = standing(open.bracket, ChangeKind::Shown, ChangeKind::Hidden, replica);
+                let mark =
+                    current_change(active.bracket, ChangeKind::Shown, ChangeKind::Hidden, replica);
                 self.publish(mark);
             }
             self.publish(Some(KeyChange { is_announced, ..expiry }));
@@ -401,8 +410,8 @@ impl Feed {
         let Some(expiries) = self.expiries() else { return false };
         let is_in = |all: &[Entry], at: &Millis| all.iter().any(|it| it.expires == Some(*at));
         let gone = before.iter().filter_map(|it| it.expires.filter(|at| !is_in(after, at)));
-        let told: Vec<_> = gone.filter(|at| expiries.remove(*at, key)).collect();
-        let is_in_bracket = self.open.as_ref().is_some_and(|open| open.is_in_bracket);
+        let published: Vec<_> = gone.filter(|at| expiries.remove(*at, key)).collect();
+        let is_in_bracket = self.active.as_ref().is_some_and(|active| active.is_in_bracket);
         if !is_in_bracket {
             self.publish_expired(replica);
         }
@@ -411,8 +420,8 @@ impl Feed {
             let Some((at, expiries)) = new.zip(self.expiries()) else { continue };
             expiries.insert(at, key, replica.time());
             // A transaction that writes a value whose time is over announces that itself.
-            if is_in_bracket && at <= entry.stamp.millis().min(replica.time()) {
-                expiries.count_as_told(at, key);
+            if is_in_bracket && at <= entry.timestamp.millis().min(replica.time()) {
+                expiries.mark_published(at, key);
             }
             // Each field of a batch would be announced alone, before the next one arrives.
             if !is_in_bracket && at <= replica.change_time() {
@@ -422,7 +431,7 @@ impl Feed {
         // Siblings with one deadline share an item of the index.
         before
             .iter()
-            .all(|it| after.contains(it) || it.expires.is_some_and(|at| told.contains(&at)))
+            .all(|it| after.contains(it) || it.expires.is_some_and(|at| published.contains(&at)))
     }
 
     /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).
@@ -437,20 +446,25 @@ impl Feed {
         }
     }
 
-    /// Publishes that the collection of the record `lifetime` has expired.
-    pub fn on_expiry<S: Store>(&mut self, lifetime: &[u8], replica: &Replica<S>) {
-        if self.open.is_some() {
-            self.publish(standing(lifetime, ChangeKind::Shown, ChangeKind::Hidden, replica));
+    /// Publishes that the collection of the record `ttl_record` has expired.
+    pub fn on_expiry<S: Store>(&mut self, ttl_record: &[u8], replica: &Replica<S>) {
+        if self.active.is_some() {
+            self.publish(current_change(
+                ttl_record,
+                ChangeKind::Shown,
+                ChangeKind::Hidden,
+                replica,
+            ));
         }
     }
 
     /// Publishes the value that each of `keys` shows now. An altered policy may choose another one.
     pub fn on_new_policy<S: Store>(&mut self, keys: &[Box<[u8]>], replica: &Replica<S>) {
-        if self.open.is_none() {
+        if self.active.is_none() {
             return;
         }
         for key in keys {
-            self.publish(standing(key, ChangeKind::Update, ChangeKind::Delete, replica));
+            self.publish(current_change(key, ChangeKind::Update, ChangeKind::Delete, replica));
         }
     }
 
@@ -466,15 +480,15 @@ impl Feed {
         replica: &Replica<S>,
     ) -> usize {
         let is_news = !turned.is_empty() && replica.hides_owners();
-        let Some(open) = self.open.as_deref().filter(|_| is_news) else { return 0 };
-        let held = replica.values(key);
+        let Some(active) = self.active.as_deref().filter(|_| is_news) else { return 0 };
+        let values = replica.values(key);
         let time = replica.change_time();
         let mut before = Vec::new();
         let mut between = Vec::new();
-        for entry in &held {
+        for entry in &values {
             let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
                 // Watchers still have an expired value, unless they were told of its expiry.
-                Some(true) => (!open.was_expiry_told(key, entry.expires), false),
+                Some(true) => (!active.was_expiry_published(key, entry.expires), false),
                 Some(false) => (false, entry.as_ref().is_visible(time)),
                 None if replica.shows(&entry.as_ref(), time) => (true, true),
                 None => continue,
@@ -482,7 +496,7 @@ impl Feed {
             before.extend(is_before.then_some(entry));
             between.extend(is_between.then_some(entry));
         }
-        let after = shown(&held, replica);
+        let after = shown(&values, replica);
         let changes = [turn_between(key, &before, &between), turn_between(key, &between, &after)];
         let bytes = changes.iter().flatten().map(size).sum();
         changes.into_iter().for_each(|change| self.publish(change));
@@ -491,59 +505,59 @@ impl Feed {
 
     /// Schedules a scan for the records of owners that became hidden or visible.
     pub fn on_owners(&mut self, turned: BTreeSet<Incarnation>) {
-        if let Some(open) = self.open.as_mut().filter(|_| !turned.is_empty()) {
-            open.turned_next.extend(turned);
-            open.begin_next_scan();
+        if let Some(active) = self.active.as_mut().filter(|_| !turned.is_empty()) {
+            active.turned_next.extend(turned);
+            active.begin_next_scan();
         }
     }
 
     /// Returns true if changes of records whose owners went up or down are still to be published.
-    pub fn is_turning(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.next.is_some() || !open.due.is_empty())
+    pub fn has_visibility_changes(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| active.next.is_some() || !active.due.is_empty())
     }
 
     /// Publishes changes caused by owners that went up or down: scans one step if no keys are
-    /// pending, then publishes about `most` bytes. Returns false if there was nothing to do.
-    pub fn publish_turned<S: Store>(&mut self, replica: &Replica<S>, most: usize) -> bool {
-        let Some(open) = &mut self.open else { return false };
+    /// pending, then publishes about `limit` bytes. Returns false if there was nothing to do.
+    pub fn publish_owner_changes<S: Store>(&mut self, replica: &Replica<S>, limit: usize) -> bool {
+        let Some(active) = &mut self.active else { return false };
         // Publish the pending keys before scanning further, so that `due` stays small.
-        if open.due.is_empty() {
-            let Some(from) = open.next.take() else { return false };
-            open.find_due(&from, replica);
+        if active.due.is_empty() {
+            let Some(from) = active.next.take() else { return false };
+            active.find_due(&from, replica);
         }
         let mut published = 0;
-        while published < most
-            && let Some((key, shows)) = self.open.as_mut().and_then(|open| open.due.pop())
+        while published < limit
+            && let Some((key, shows)) = self.active.as_mut().and_then(|active| active.due.pop())
         {
-            let change = standing(&key, shows, ChangeKind::Hidden, replica);
-            published += change.as_ref().map_or(OVERHEAD, size);
+            let change = current_change(&key, shows, ChangeKind::Hidden, replica);
+            published += change.as_ref().map_or(CHANGE_OVERHEAD, size);
             self.publish(change);
         }
-        self.open.iter_mut().for_each(|open| open.begin_next_scan());
+        self.active.iter_mut().for_each(|active| active.begin_next_scan());
         true
     }
 
     fn publish(&mut self, change: Option<KeyChange>) {
-        let (Some(open), Some(mut change)) = (&mut self.open, change) else { return };
-        open.head += 1;
-        change.number = open.head;
-        open.bytes += size(&change);
-        open.changes.push_back(Arc::new(change));
+        let (Some(active), Some(mut change)) = (&mut self.active, change) else { return };
+        active.head += 1;
+        change.number = active.head;
+        active.bytes += size(&change);
+        active.changes.push_back(Arc::new(change));
         // Keep the last change even if it is larger than the limit: a watcher must be able to read
         // it.
-        while open.bytes > self.limit && open.changes.len() > 1 {
-            open.drop_oldest(self.limit);
+        while active.bytes > self.limit && active.changes.len() > 1 {
+            active.drop_oldest(self.limit);
         }
     }
 }
 
-impl Open {
-    /// Returns at most `most` changes after `number`. `older` are the changes before `changes`.
+impl ActiveFeed {
+    /// Returns at most `limit` changes after `number`. `older` are the changes before `changes`.
     fn since(
         &self,
         older: &VecDeque<Arc<KeyChange>>,
         number: u64,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
         let kept = older.iter().chain(&self.changes);
         // Change numbers have no gaps, so the first kept number follows from the last one.
@@ -552,7 +566,7 @@ impl Open {
         // A number above the head comes from an earlier process, and is meaningless here.
         let known = number.checked_sub(missed).filter(|_| number <= self.head);
         let skip = known.ok_or(TooOld)? as usize;
-        Ok(kept.skip(skip).take(most).cloned().collect())
+        Ok(kept.skip(skip).take(limit).cloned().collect())
     }
 
     /// Passes the oldest change to the backlog. `limit` is the limit of the feed.
@@ -562,20 +576,20 @@ impl Open {
         self.backlog.offer(oldest, limit * BACKLOG_FACTOR);
     }
 
-    fn was_expiry_told(&self, key: &[u8], expires: Option<Millis>) -> bool {
-        self.expiries.as_ref().zip(expires).is_some_and(|(all, at)| all.was_told(at, key))
+    fn was_expiry_published(&self, key: &[u8], expires: Option<Millis>) -> bool {
+        self.expiries.as_ref().zip(expires).is_some_and(|(all, at)| all.was_published(at, key))
     }
 
     /// Begins the scan for the owners that wait for one, unless a scan is under way.
     fn begin_next_scan(&mut self) {
         if self.next.is_none() && self.due.is_empty() {
             self.turned = core::mem::take(&mut self.turned_next);
-            self.next = (!self.turned.is_empty()).then_some(Cursor::START);
+            self.next = (!self.turned.is_empty()).then_some(WalkCursor::START);
         }
     }
 
     /// Scans one step of the store, starting at `from`, for records of owners that went up or down.
-    fn find_due<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) {
+    fn find_due<S: Store>(&mut self, from: &WalkCursor, replica: &Replica<S>) {
         // Only keys are collected here. Their values are read when the change is published, and may
         // be newer by then.
         let mut found: Vec<(Box<[u8]>, ChangeKind)> = Vec::new();
@@ -583,19 +597,19 @@ impl Open {
             // The entries of one key are visited one after the other.
             let is_new = found.last().is_none_or(|(last, _)| **last != *key);
             let has_turned = entry.value.is_some() && self.turned.contains(&entry.owner());
-            if is_new && has_turned && !self.was_expiry_told(key, entry.expires) {
+            if is_new && has_turned && !self.was_expiry_published(key, entry.expires) {
                 found.push((key.into(), ChangeKind::Shown));
             }
         });
         self.next = next;
         self.due = found;
-        let Open { turned, due, .. } = self;
+        let ActiveFeed { turned, due, .. } = self;
         for (key, shows) in due {
-            let held = replica.values(key);
+            let values = replica.values(key);
             let stays =
-                shown(&held, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
+                shown(&values, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
             // An owner has gone, and another has the same value, so readers see nothing new.
-            if stays && !differ(&held.iter().collect::<Vec<_>>()) {
+            if stays && !differ(&values.iter().collect::<Vec<_>>()) {
                 *shows = ChangeKind::Update;
             }
         }
@@ -603,7 +617,7 @@ impl Open {
 }
 
 fn size(change: &KeyChange) -> usize {
-    change.key.len() + change.value.len() + OVERHEAD
+    change.key.len() + change.value.len() + CHANGE_OVERHEAD
 }
 
 /// The change that readers see when the values of `key` go from `before` to `after`.
@@ -625,7 +639,7 @@ fn change_between<S: Store>(
     };
     // If the key held no value before, watchers cannot know of one, and need no delete.
     let of = is.last().or(was.last()).copied().or(before.last())?;
-    change(key, kind, of, contested)
+    change_of_entry(key, kind, of, contested)
 }
 
 /// The change that readers see when the visible values of `key` go from `before` to `after`
@@ -635,45 +649,45 @@ fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyCh
         return None;
     }
     let Some(newest) = after.last() else {
-        return change(key, ChangeKind::Hidden, before.last()?, false);
+        return change_of_entry(key, ChangeKind::Hidden, before.last()?, false);
     };
     // If another owner has the same value, readers see nothing new.
     let is_same = !before.is_empty() && !differ(&[before, after].concat());
     let kind = if is_same { ChangeKind::Update } else { ChangeKind::Shown };
-    change(key, kind, newest, differ(after))
+    change_of_entry(key, kind, newest, differ(after))
 }
 
 /// The current state of `key` as a change: of kind `shows` if a value is visible, else
 /// `shows_none`.
-fn standing<S: Store>(
+fn current_change<S: Store>(
     key: &[u8],
     shows: ChangeKind,
     shows_none: ChangeKind,
     replica: &Replica<S>,
 ) -> Option<KeyChange> {
-    let held = replica.values(key);
-    let shown = shown(&held, replica);
+    let values = replica.values(key);
+    let shown = shown(&values, replica);
     match shown.last() {
-        Some(newest) => change(key, shows, newest, differ(&shown)),
-        None => change(key, shows_none, held.last()?, false),
+        Some(newest) => change_of_entry(key, shows, newest, differ(&shown)),
+        None => change_of_entry(key, shows_none, values.last()?, false),
     }
 }
 
 /// The values of a key that readers may see.
-fn shown<'e, S: Store>(held: &'e [Entry], replica: &Replica<S>) -> Vec<&'e Entry> {
-    held.iter().filter(|entry| replica.shows(&entry.as_ref(), replica.change_time())).collect()
+fn shown<'e, S: Store>(values: &'e [Entry], replica: &Replica<S>) -> Vec<&'e Entry> {
+    values.iter().filter(|entry| replica.shows(&entry.as_ref(), replica.change_time())).collect()
 }
 
 fn differ(values: &[&Entry]) -> bool {
     values.windows(2).any(|pair| pair[0].value != pair[1].value)
 }
 
-fn change(key: &[u8], kind: ChangeKind, of: &Entry, contested: bool) -> Option<KeyChange> {
+fn change_of_entry(key: &[u8], kind: ChangeKind, of: &Entry, contested: bool) -> Option<KeyChange> {
     let value = of.value.clone().filter(|_| LeaseId::of_keeper(of.as_ref().owner()).is_none())?;
-    Some(KeyChange { expires: of.expires, contested, ..plain(key, kind, value) })
+    Some(KeyChange { expires: of.expires, contested, ..new_change(key, kind, value) })
 }
 
-fn plain(key: &[u8], kind: ChangeKind, value: Arc<[u8]>) -> KeyChange {
+fn new_change(key: &[u8], kind: ChangeKind, value: Arc<[u8]>) -> KeyChange {
     let key = key.into();
     KeyChange { number: 0, key, kind, value, expires: None, contested: false, is_announced: false }
 }

@@ -8,11 +8,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of gains that are remembered, in about 1 MiB. They must cover the writes that a leader
 /// has and an asker lacks.
-const KEPT: usize = 16_384;
+const MAX_REMOTE_WRITES: usize = 16_384;
 
 /// The latest gains that ops and syncs have brought.
 #[derive(Debug)]
-pub struct Foreign {
+pub struct RemoteWrites {
     /// The hash of the key that each write has added to.
     keys: BTreeMap<Dot, u64>,
     /// Those writes, in the order of their arrival.
@@ -21,10 +21,10 @@ pub struct Foreign {
     forgotten: VersionVector,
 }
 
-impl Foreign {
+impl RemoteWrites {
     /// Begins in a table whose records may reflect the writes `before`.
-    pub fn after(before: VersionVector) -> Foreign {
-        Foreign { keys: BTreeMap::new(), order: VecDeque::new(), forgotten: before }
+    pub fn after(before: VersionVector) -> RemoteWrites {
+        RemoteWrites { keys: BTreeMap::new(), order: VecDeque::new(), forgotten: before }
     }
 
     /// Notes that `key` has gained something by the write `dot`.
@@ -32,7 +32,7 @@ impl Foreign {
         if self.keys.insert(dot, xxh3_64(key)).is_none() {
             self.order.push_back(dot);
         }
-        if self.order.len() > KEPT
+        if self.order.len() > MAX_REMOTE_WRITES
             && let Some(oldest) = self.order.pop_front()
         {
             self.keys.remove(&oldest);
@@ -42,11 +42,17 @@ impl Foreign {
 
     /// Returns true if it is certain that the writes `after + 1..=last` of `origin` have brought
     /// none of `keys` anything. A write that was dead before it arrived has brought nothing.
-    pub fn spares(&self, keys: &[&[u8]], origin: Incarnation, after: u64, last: u64) -> bool {
+    pub fn leaves_unchanged(
+        &self,
+        keys: &[&[u8]],
+        origin: Incarnation,
+        after: u64,
+        last: u64,
+    ) -> bool {
         debug_assert!(after < last, "there is a write");
         let hashes: BTreeSet<u64> = keys.iter().map(|key| xxh3_64(key)).collect();
         let mut gains = self.keys.range(Dot { origin, seq: after + 1 }..=Dot { origin, seq: last });
-        self.forgotten.reach(origin) <= after && !gains.any(|(_, hash)| hashes.contains(hash))
+        self.forgotten.seq_of(origin) <= after && !gains.any(|(_, hash)| hashes.contains(hash))
     }
 }
 
@@ -58,17 +64,29 @@ mod tests {
 
     #[test]
     fn gains_are_found_in_any_order_until_they_are_forgotten() {
-        let mut foreign = Foreign::after([(ORIGIN, 3)].into_iter().collect());
+        let mut foreign = RemoteWrites::after([(ORIGIN, 3)].into_iter().collect());
         for (key, seq) in [(b"a", 9), (b"b", 5), (b"b", 6)] {
             foreign.note(key, Dot { origin: ORIGIN, seq });
         }
-        let spares = |key: &[u8], after, last| foreign.spares(&[key], ORIGIN, after, last);
-        assert!(!spares(b"a", 8, 9) && !spares(b"b", 4, 9) && !spares(b"c", 2, 9));
-        assert!(spares(b"a", 3, 8) && spares(b"b", 6, 9) && spares(b"c", 3, 9));
-        for seq in 1..=KEPT as u64 {
+        let leaves_unchanged =
+            |key: &[u8], after, last| foreign.leaves_unchanged(&[key], ORIGIN, after, last);
+        assert!(
+            !leaves_unchanged(b"a", 8, 9)
+                && !leaves_unchanged(b"b", 4, 9)
+                && !leaves_unchanged(b"c", 2, 9)
+        );
+        assert!(
+            leaves_unchanged(b"a", 3, 8)
+                && leaves_unchanged(b"b", 6, 9)
+                && leaves_unchanged(b"c", 3, 9)
+        );
+        for seq in 1..=MAX_REMOTE_WRITES as u64 {
             foreign.note(&seq.to_le_bytes(), Dot { origin: Incarnation(3), seq });
         }
-        assert_eq!(foreign.keys.len(), KEPT);
-        assert!(!foreign.spares(&[b"c"], ORIGIN, 8, 10) && foreign.spares(&[b"a"], ORIGIN, 9, 10));
+        assert_eq!(foreign.keys.len(), MAX_REMOTE_WRITES);
+        assert!(
+            !foreign.leaves_unchanged(&[b"c"], ORIGIN, 8, 10)
+                && foreign.leaves_unchanged(&[b"a"], ORIGIN, 9, 10)
+        );
     }
 }

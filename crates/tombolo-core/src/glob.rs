@@ -2,7 +2,7 @@
 //! literally.
 
 /// Number of bytes that a [`Matcher`] compares before it gives up: tens of milliseconds of work.
-const WORK: usize = 16 << 20;
+const MAX_COMPARISONS: usize = 16 << 20;
 
 /// True if `pattern` matches all of `text`, which should be short.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
@@ -27,7 +27,7 @@ pub struct Matcher<'p> {
 impl<'p> Matcher<'p> {
     /// Begins to match texts against `pattern`.
     pub fn new(pattern: &'p [u8]) -> Matcher<'p> {
-        Matcher { pattern, work_left: WORK }
+        Matcher { pattern, work_left: MAX_COMPARISONS }
     }
 
     /// True if the work limit was reached. No further text matches after that.
@@ -38,9 +38,9 @@ impl<'p> Matcher<'p> {
     /// Refills the work budget, unless it was exhausted. Returns the number of comparisons since
     /// the last call.
     pub fn go_on(&mut self) -> usize {
-        let done = WORK - self.work_left;
+        let done = MAX_COMPARISONS - self.work_left;
         if !self.gave_up() {
-            self.work_left = WORK;
+            self.work_left = MAX_COMPARISONS;
         }
         done
     }
@@ -151,39 +151,39 @@ mod tests {
 
     use super::{Matcher, matches};
 
-    fn holds(pattern: &str, text: &str) -> bool {
+    fn is_match(pattern: &str, text: &str) -> bool {
         matches(pattern.as_bytes(), text.as_bytes())
     }
 
     #[test]
     fn every_element_of_the_language() {
-        assert!(holds("", ""));
-        assert!(holds("*", ""));
-        assert!(holds("*", "anything"));
-        assert!(holds("h?llo", "hello"));
-        assert!(!holds("h?llo", "hllo"));
-        assert!(holds("h[ae]llo", "hallo"));
-        assert!(!holds("h[ae]llo", "hillo"));
-        assert!(holds("h[^e]llo", "hallo"));
-        assert!(!holds("h[^e]llo", "hello"));
-        assert!(holds("h[a-c]llo", "hbllo"));
-        assert!(holds("h[c-a]llo", "hbllo"));
-        assert!(holds("h\\*llo", "h*llo"));
-        assert!(!holds("h\\*llo", "hxllo"));
-        assert!(holds("[\\]]", "]"));
-        assert!(holds("user:*:name", "user:1:2:name"));
-        assert!(!holds("user:*:name", "user:1:2:names"));
-        assert!(!holds("", "x"));
-        assert!(!holds("x", ""));
-        assert!(holds("a\\", "a\\"));
+        assert!(is_match("", ""));
+        assert!(is_match("*", ""));
+        assert!(is_match("*", "anything"));
+        assert!(is_match("h?llo", "hello"));
+        assert!(!is_match("h?llo", "hllo"));
+        assert!(is_match("h[ae]llo", "hallo"));
+        assert!(!is_match("h[ae]llo", "hillo"));
+        assert!(is_match("h[^e]llo", "hallo"));
+        assert!(!is_match("h[^e]llo", "hello"));
+        assert!(is_match("h[a-c]llo", "hbllo"));
+        assert!(is_match("h[c-a]llo", "hbllo"));
+        assert!(is_match("h\\*llo", "h*llo"));
+        assert!(!is_match("h\\*llo", "hxllo"));
+        assert!(is_match("[\\]]", "]"));
+        assert!(is_match("user:*:name", "user:1:2:name"));
+        assert!(!is_match("user:*:name", "user:1:2:names"));
+        assert!(!is_match("", "x"));
+        assert!(!is_match("x", ""));
+        assert!(is_match("a\\", "a\\"));
     }
 
     #[test]
     fn an_unclosed_class_ends_with_the_pattern() {
-        assert!(holds("[ab", "a"));
-        assert!(!holds("[ab", "c"));
-        assert!(!holds("[", "a"));
-        assert!(holds("[^", "a"));
+        assert!(is_match("[ab", "a"));
+        assert!(!is_match("[ab", "c"));
+        assert!(!is_match("[", "a"));
+        assert!(is_match("[^", "a"));
     }
 
     #[test]

@@ -34,15 +34,15 @@ impl<'a> RecordKey<'a> {
 ///
 /// Outside of a batch, readers see the changes once the cursor is dropped, or earlier.
 pub trait KeyCursor {
-    /// Calls `see` for every version of `record`.
-    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` for every version of `record`.
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Removes the versions of `record` that `takes` chooses and adds `new`, atomically: readers
-    /// see either the old versions or the new ones. `takes` gets each version once.
+    /// Removes the versions of `record` that `should_remove` chooses and adds `new`, atomically: readers
+    /// see either the old versions or the new ones. `should_remove` gets each version once.
     fn exchange(
         &mut self,
         record: &RecordKey<'_>,
-        takes: impl FnMut(&EntryRef<'_>) -> bool,
+        should_remove: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     );
 

@@ -2,17 +2,17 @@
 
 use crate::atomic::{Reply, Request};
 use crate::clock::Dot;
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::executed::Execution;
 use crate::id::Incarnation;
-use crate::progress::Peers;
+use crate::progress::PeerSet;
 use crate::store::Store;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// This node's part in the leadership of a table, as the node machine has decided it.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Duty {
+pub struct LeaderRole {
     /// True if this node leads its island and holds the leases, so that it executes requests.
     pub serves: bool,
     /// The place of this node on the way of the leader's ops; `None` unless another node leads.
@@ -20,7 +20,7 @@ pub struct Duty {
     /// The peers that follow the leader through this node, which passes ops on to them.
     pub children: Vec<Incarnation>,
     /// The leaders of other sites. No other far peer gets this node's ops (rule 21).
-    pub far_leaders: Vec<Incarnation>,
+    pub remote_leaders: Vec<Incarnation>,
 }
 
 /// The way of the leader's ops through a node.
@@ -34,16 +34,16 @@ pub struct Relay {
 
 /// The result of a request at the leader.
 #[derive(Debug)]
-pub enum Served {
+pub enum ServeResult {
     /// The request was executed, now or earlier. The reply must wait until the write is
     /// acknowledged.
-    Done {
+    Executed {
         /// The write that executed the request.
         dot: Dot,
         /// The result to return to the asker.
-        told: Option<Arc<[u8]>>,
+        payload: Option<Arc<[u8]>>,
         /// True if the result was too large to be remembered.
-        lost: bool,
+        is_payload_lost: bool,
     },
     /// Nothing was written, so the reply can be sent at once.
     Reply(Reply),
@@ -55,28 +55,33 @@ pub enum Served {
 /// the request is to be executed now.
 pub(crate) fn early_result<S: Store>(
     request: &Request,
-    content: &Content<S>,
-    peers: &Peers,
-) -> Option<Served> {
+    content: &TableContent<S>,
+    peers: &PeerSet,
+) -> Option<ServeResult> {
     let id = request.id;
-    let asker = id.origin;
+    let requester = id.origin;
     let executed = content.executed();
     // Tables with `owner_down=hide` accept no write for a superseded process.
-    if id.number < executed.floor(asker) || content.replica().refuses_owner(asker) {
-        return Some(Served::Stale);
+    if id.number < executed.floor(requester) || content.replica().refuses_owner(requester) {
+        return Some(ServeResult::Stale);
     }
-    if let Some(Execution { dot, told, lost, .. }) = executed.find(id) {
+    if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
         // The syncs for the leases brought every event of this island. A missing write is on
         // another island, or lost.
-        if !peers.has_taken_in(*dot, content.replica()) {
-            return Some(Served::Reply(Reply::Uncertain));
+        if !peers.has_applied(*dot, content.replica()) {
+            return Some(ServeResult::Reply(Reply::Uncertain));
         }
-        return Some(Served::Done { dot: *dot, told: told.clone(), lost: *lost });
+        return Some(ServeResult::Executed {
+            dot: *dot,
+            payload: payload.clone(),
+            is_payload_lost: *is_payload_lost,
+        });
     }
-    if request.is_recall {
-        return Some(Served::Reply(Reply::Uncertain));
+    if request.is_lookup_only {
+        return Some(ServeResult::Reply(Reply::Uncertain));
     }
-    let lacks_earlier = content.replica().origins().seen(asker) < request.after;
+    let lacks_earlier = content.replica().origins().seen(requester) < request.after;
     // The asker's site has a leader of its own, since the table was altered.
-    (lacks_earlier || peers.far().contains(&asker)).then_some(Served::Reply(Reply::Again))
+    (lacks_earlier || peers.remote().contains(&requester))
+        .then_some(ServeResult::Reply(Reply::Retry))
 }

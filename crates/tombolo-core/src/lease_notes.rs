@@ -15,12 +15,12 @@ pub struct LeaseNotes {
     pub losses: Vec<(LeaseId, Dot)>,
     /// The forgotten members. A new process has had no contact with them, and could not tell which
     /// leases they know, or for how long records have waited for them.
-    pub forgotten: Vec<ForgottenMember>,
+    pub forgotten: Vec<ForgottenNode>,
 }
 
 /// A process that is no longer a member, but may be running on another side of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ForgottenMember {
+pub struct ForgottenNode {
     /// The process that was forgotten.
     pub process: Incarnation,
     /// The process knows no lease that was granted after this time.

@@ -57,52 +57,58 @@ mod visible_owners;
 mod word;
 
 pub use budgets::{Budget, Overruns};
-pub use client_lease::{ClientLease, Entries, LeaseId};
-pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
-pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Unresolved};
+pub use client_lease::{ClientLease, EntryLookup, LeaseId};
+pub use clock::{
+    ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, HybridClock, Origins, VersionVector,
+};
+pub use conflict::{Conflict, ConflictLog, Outcome, Resolution, ResolvableKey, Unresolved};
 pub use declaration::{
-    Arguments, Consistency, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
-    PolicyFacts, TableConfig, TableConfigError, Versioned,
+    Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
+    Policy, PolicyFacts, TableConfig, TableConfigError, Versioned,
 };
 pub use entry::{
-    Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, Recency, fingerprint_of,
+    Change, Entry, EntryRef, MAX_RECORD, OriginalWrite, Rank, Recency, WriteMeta, fingerprint_of,
 };
-pub use error::{AdminError, DeclareError, TableConfigMismatch};
+pub use error::{AdminError, CreateTableError, TableConfigMismatch};
 pub use feed::{BacklogReader, ChangeKind, KeyChange, ShrinkChange, TooOld};
 pub use id::{Incarnation, NodeId, TableId};
 pub use key_cursor::{KeyCursor, RecordKey};
-pub use lease::{Duty, Relay, Served};
+pub use lease::{LeaderRole, Relay, ServeResult};
 pub use list::some_of;
 pub use liveness::{
-    DownCause, Evidence, LinkFailure, LinkSample, Liveness, LivenessTimeouts, MemberLiveness,
+    DownCause, Evidence, LinkFailure, LinkSample, Liveness, LivenessTimeouts, NodeLiveness,
     NodeState, PeerState, TICK,
 };
-pub use members::{Known, LATEST_START, Member, Members, latest_believed_start};
+pub use members::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_believed_start};
 pub use message::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef,
-    Purpose, Rest, SyncBody, SyncEnd, part_of,
+    AtomicMessage, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef, OriginDigest,
+    SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest, part_of,
 };
 pub use node::{
-    Answer, BeginRule, Effect, Event, HeldView, LinkView, Met, NewTable, Node, Notice, Settings,
-    Shortage, SyncWindow, TableView, Tables, Unready, Unshared,
+    BlockedMergeView, BootstrapRule, DialResult, Effect, Event, LinkView, MemoryShortfall,
+    NewTable, Node, Notice, ResponseProgress, Settings, SyncWindow, TableHost, TableView,
+    UnreadyReason, UnsharedWrites,
 };
 pub use roster::Roster;
 
 pub use atomic::{
-    Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
+    ExecutedReply, ExecutedRequest, MAX_REMEMBERED_PAYLOAD, NewRequest, Refused, Reply, Request,
+    RequestId, RequestRef,
 };
-pub use lease_notes::{ForgottenMember, LeaseNotes};
+pub use lease_notes::{ForgottenNode, LeaseNotes};
 pub use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
-pub use progress::Progress;
-pub use replica::{LeaseInfo, LeasePhase, NeedsStaging, PrebuiltPages, Reclaimed, Sweep, Written};
-pub use route::{Following, Route, Standing};
-pub use store::{BTreeStore, BatchKind, Cursor, Replacement, SeeEntry, Store};
-pub use sync::{
-    Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MAX_SMALL_KEY_ENTRIES, MemoryUse, Need,
-    Preview, SyncProgress, SyncReport,
+pub use progress::PeerProgress;
+pub use replica::{
+    LeaseInfo, LeasePhase, LocalWrite, NeedsStaging, PrebuiltPages, ReclaimedDots, SweepScope,
 };
-pub use table::{Arrival, Installed, Limits, Replayed, Savepoint, Table};
-pub use table_name::{FIRST_LOGGED, full_name, is_full_name, is_table_name, split_name};
-pub use time::{Millis, Stamp};
+pub use route::{Following, LeaderPriority, Route};
+pub use store::{BTreeStore, BatchKind, EntryVisitor, Replacement, Store, WalkCursor};
+pub use sync::{
+    ExclusiveWrite, FinishStep, MAX_SMALL_KEY_ENTRIES, MemoryNeed, MemoryUse, Preview,
+    ResponseStep, SyncGoal, SyncProgress, SyncReport, SyncStage,
+};
+pub use table::{InstalledDots, OpArrival, ReplayStep, Savepoint, Table, TableLimits};
+pub use table_name::{FIRST_STRICT_GENERATION, full_name, is_full_name, is_table_name, split_name};
+pub use time::{Millis, Timestamp};
 pub use visible_owners::VisibleOwners;
 pub use word::UnknownWord;

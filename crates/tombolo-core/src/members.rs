@@ -1,7 +1,7 @@
 //! The members of the cluster, as told by handshakes and gossip (rule 1). Whether a member is
 //! alive is decided by [`Liveness`](crate::Liveness).
 //!
-//! All nodes forget a member that is gone. [`Member::forgotten`] counts how often, and the larger
+//! All nodes forget a member that is gone. [`NodeInfo::forgotten`] counts how often, and the larger
 //! count wins whenever two nodes compare their lists. A process that learns that it was forgotten
 //! refutes this with the next count, as in SWIM. So only a live process can return; stale gossip
 //! from a node that was away cannot revive a dead one.
@@ -16,12 +16,12 @@ use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use former::{Former, Judged};
-pub use known::Known;
+use former::{FormerNodes, ReportCheck};
+pub use known::NodeEntry;
 
 /// A member as nodes describe it to each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Member {
+pub struct NodeInfo {
     /// Name and start time of the member's process.
     pub id: NodeId,
     /// The address that the member advertises for dialling.
@@ -37,10 +37,10 @@ pub struct Member {
     pub links_version: u64,
 }
 
-impl Member {
+impl NodeInfo {
     /// A member that is known by its name and address only.
-    pub(crate) fn unheard(id: NodeId, address: String) -> Member {
-        Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
+    pub(crate) fn with_address(id: NodeId, address: String) -> NodeInfo {
+        NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
     }
 
     /// Returns true while the member is forgotten. A live member refutes this as soon as it finds
@@ -54,15 +54,15 @@ impl Member {
 ///
 /// A member that is down remains a member until it is superseded, says goodbye, or is forgotten.
 #[derive(Debug)]
-pub struct Members {
-    me: Known,
-    others: BTreeMap<String, Known>,
-    former: Former,
+pub struct MembershipList {
+    me: NodeEntry,
+    others: BTreeMap<String, NodeEntry>,
+    former: FormerNodes,
     /// Processes that a newer process of the same name has replaced. They are never forgotten, like
     /// their dots.
     superseded: BTreeSet<Incarnation>,
     /// The newest process that has this node's name and started later, as other nodes report.
-    rival: Option<NodeId>,
+    own_successor: Option<NodeId>,
     /// The newest process that has this node's name and started earlier, as other nodes report.
     predecessor: Option<NodeId>,
     version: u64,
@@ -83,37 +83,37 @@ pub fn latest_believed_start(now: Millis) -> u64 {
 
 /// Limit of the members that a node accepts from gossip. Beyond the limit, only a direct link adds
 /// a member.
-const HEARSAY: usize = 2_000;
+const MAX_GOSSIPED_NODES: usize = 2_000;
 
-impl Members {
+impl MembershipList {
     /// Creates a member list that contains only this node.
-    pub fn new(id: NodeId, address: String) -> Members {
-        Members {
-            me: Known::new(Member::unheard(id, address)),
+    pub fn new(id: NodeId, address: String) -> MembershipList {
+        MembershipList {
+            me: NodeEntry::new(NodeInfo::with_address(id, address)),
             others: BTreeMap::new(),
-            former: Former::default(),
+            former: FormerNodes::default(),
             superseded: BTreeSet::new(),
-            rival: None,
+            own_successor: None,
             predecessor: None,
             version: 1,
         }
     }
 
     /// This node, as it describes itself to others.
-    pub fn me(&self) -> &Known {
+    pub fn me(&self) -> &NodeEntry {
         &self.me
     }
 
     /// Every other member, by name.
-    pub fn others(&self) -> impl Iterator<Item = &Known> {
+    pub fn others(&self) -> impl Iterator<Item = &NodeEntry> {
         self.others.values()
     }
 
     /// The latest processes that said goodbye before this node heard of them, and that nobody has
     /// forgotten. They count for nothing in the replication, but their nodes may start again.
-    pub fn departed(&self) -> impl Iterator<Item = Known> {
-        let departed = self.former.to_tell().filter(|member| member.left && !member.is_forgotten());
-        departed.map(Known::new)
+    pub fn departed(&self) -> impl Iterator<Item = NodeEntry> {
+        let departed = self.former.to_gossip().filter(|node| node.left && !node.is_forgotten());
+        departed.map(NodeEntry::new)
     }
 
     /// Version of the member list, which grows with every change that peers must learn.
@@ -122,15 +122,15 @@ impl Members {
     }
 
     /// The member list as sent to other nodes, including this node and the former members.
-    pub fn to_tell(&self) -> Vec<Member> {
+    pub fn to_gossip(&self) -> Vec<NodeInfo> {
         let all = core::iter::once(&self.me).chain(self.others.values());
-        all.map(|known| known.member.clone()).chain(self.former.to_tell()).collect()
+        all.map(|known| known.node.clone()).chain(self.former.to_gossip()).collect()
     }
 
     /// The members that stability waits for (rule 1): all but those that said goodbye.
     pub fn awaited(&self) -> BTreeSet<Incarnation> {
-        let awaited = self.others.values().filter(|known| !known.member.left);
-        awaited.map(|known| known.member.id.incarnation()).collect()
+        let awaited = self.others.values().filter(|known| !known.node.left);
+        awaited.map(|known| known.node.id.incarnation()).collect()
     }
 
     /// Returns true if there is any other member, or was one.
@@ -149,40 +149,40 @@ impl Members {
     }
 
     /// The member with this incarnation, unless the incarnation is superseded.
-    pub fn find(&self, incarnation: Incarnation) -> Option<&Known> {
+    pub fn find(&self, incarnation: Incarnation) -> Option<&NodeEntry> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
-        all.find(|known| known.member.id.incarnation() == incarnation)
+        all.find(|known| known.node.id.incarnation() == incarnation)
     }
 
     /// The member called `name`.
-    pub fn named(&self, name: &str) -> Option<&Known> {
+    pub fn named(&self, name: &str) -> Option<&NodeEntry> {
         self.others.get(name)
     }
 
     /// Returns true if this node, a member or a former member is called `name`.
     pub fn knows_name(&self, name: &str) -> bool {
-        let is_member = self.me.member.id.name == name || self.others.contains_key(name);
-        is_member || self.former.find(name).is_some()
+        let is_node = self.me.node.id.name == name || self.others.contains_key(name);
+        is_node || self.former.find(name).is_some()
     }
 
     /// The newer process that superseded `id`, if one is known.
     pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
-        let member = self.others.get(&id.name).map(|known| known.member.id.clone());
-        member.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
+        let node = self.others.get(&id.name).map(|known| known.node.id.clone());
+        node.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
     }
 
     /// The newer process that has superseded this one, provided that most peers are linked with the
     /// newer process. A single peer's report may be wrong, or may refer to a process that started
     /// while its clock was ahead and ended long ago.
     pub fn superseded_by(&self) -> Option<&NodeId> {
-        let rival = self.rival.as_ref()?;
+        let own_successor = self.own_successor.as_ref()?;
         let peers = self.others.values().filter(|known| known.linked);
-        let meets = |peer: &&Known| peer.member.linked_to.contains(&rival.incarnation());
+        let meets = |peer: &&NodeEntry| peer.node.linked_to.contains(&own_successor.incarnation());
         let (meet, others): (Vec<_>, Vec<_>) = peers.partition(meets);
-        (meet.len() > others.len()).then_some(rival)
+        (meet.len() > others.len()).then_some(own_successor)
     }
 
-    /// Merges another node's report about `member`. Returns true if the report had new information.
+    /// Merges another node's report about `node`. Returns true if the report had new information.
     ///
     /// Others may be wrong about a linked member. A report that the member was forgotten is refuted
     /// at once. A goodbye or a newer list of links is deferred until the link is gone.
@@ -190,164 +190,164 @@ impl Members {
     /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
     /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
     /// the timeout, A needs that list to find the paths that lead through C.
-    pub fn learn_from_others(&mut self, member: &Member) -> bool {
-        let linked = self.others.get_mut(&member.id.name);
-        let linked = linked.filter(|known| known.linked && known.member.id == member.id);
-        let Some(known) = linked else { return self.learn(member) };
-        if member.left {
-            known.keep(&Member { left: true, ..known.member.clone() });
+    pub fn learn_from_others(&mut self, node: &NodeInfo) -> bool {
+        let linked = self.others.get_mut(&node.id.name);
+        let linked = linked.filter(|known| known.linked && known.node.id == node.id);
+        let Some(known) = linked else { return self.learn(node) };
+        if node.left {
+            known.defer_report(&NodeInfo { left: true, ..known.node.clone() });
         }
-        if member.links_version > known.member.links_version {
-            known.keep(&Member {
-                linked_to: member.linked_to.clone(),
-                links_version: member.links_version,
-                ..known.member.clone()
+        if node.links_version > known.node.links_version {
+            known.defer_report(&NodeInfo {
+                linked_to: node.linked_to.clone(),
+                links_version: node.links_version,
+                ..known.node.clone()
             });
         }
-        if member.forgotten <= known.member.forgotten {
+        if node.forgotten <= known.node.forgotten {
             return false;
         }
-        let told = Member { forgotten: member.forgotten, ..known.member.clone() };
-        self.learn(&told)
+        let report = NodeInfo { forgotten: node.forgotten, ..known.node.clone() };
+        self.learn(&report)
     }
 
     /// Merges a process's report about itself, or another node's report about a process that is not
     /// linked. Returns true if the report had new information.
-    pub fn learn(&mut self, member: &Member) -> bool {
-        let news = self.is_believed(member) && self.learn_of(member);
+    pub fn learn(&mut self, node: &NodeInfo) -> bool {
+        let news = self.is_believed(node) && self.learn_of(node);
         self.version += u64::from(news);
         news
     }
 
     /// Returns true if gossip can add no further member.
     pub fn is_full(&self) -> bool {
-        self.others.len() >= HEARSAY
+        self.others.len() >= MAX_GOSSIPED_NODES
     }
 
     /// Returns false for a reported successor of a linked process: a link is better evidence than
     /// gossip, which may be false. The report is kept until the link is gone, because no node
     /// repeats it. Also returns false if the member list is full.
-    fn is_believed(&mut self, member: &Member) -> bool {
-        let Some(known) = self.others.get_mut(&member.id.name) else {
-            return !self.is_full() || member.id.name == self.me.member.id.name;
+    fn is_believed(&mut self, node: &NodeInfo) -> bool {
+        let Some(known) = self.others.get_mut(&node.id.name) else {
+            return !self.is_full() || node.id.name == self.me.node.id.name;
         };
-        let waits = known.linked && member.id.supersedes(&known.member.id);
+        let waits = known.linked && node.id.supersedes(&known.node.id);
         if waits {
-            known.keep(member);
+            known.defer_report(node);
         }
         !waits
     }
 
-    fn learn_of(&mut self, member: &Member) -> bool {
-        if member.id.name == self.me.member.id.name {
-            return self.learn_of_own_name(member);
+    fn learn_of(&mut self, node: &NodeInfo) -> bool {
+        if node.id.name == self.me.node.id.name {
+            return self.learn_of_own_name(node);
         }
-        if let Some(newest) = self.former.find(&member.id.name) {
-            if newest.supersedes(&member.id) {
-                self.superseded.insert(member.id.incarnation());
+        if let Some(newest) = self.former.find(&node.id.name) {
+            if newest.supersedes(&node.id) {
+                self.superseded.insert(node.id.incarnation());
                 return false;
             }
             // The report is about the former member itself: only a higher `forgotten` count brings
             // it back.
-            if newest == member.id {
-                match self.former.judge(member) {
-                    Judged::Former => return false,
-                    Judged::Outdated => return true,
-                    Judged::Returned => {}
+            if newest == node.id {
+                match self.former.check_report(node) {
+                    ReportCheck::Confirmed => return false,
+                    ReportCheck::Outdated => return true,
+                    ReportCheck::Returned => {}
                 }
             } else {
                 self.superseded.insert(newest.incarnation());
             }
-            self.former.remove(&member.id.name);
-            return self.meet(member);
+            self.former.remove(&node.id.name);
+            return self.add_process(node);
         }
-        let Some(known) = self.others.get_mut(&member.id.name) else {
-            return self.meet(member);
+        let Some(known) = self.others.get_mut(&node.id.name) else {
+            return self.add_process(node);
         };
-        if member.id.supersedes(&known.member.id) {
-            self.superseded.extend(known.superseded_by(&member.id));
-            self.others.remove(&member.id.name);
-            return self.meet(member);
+        if node.id.supersedes(&known.node.id) {
+            self.superseded.extend(known.superseded_by(&node.id));
+            self.others.remove(&node.id.name);
+            return self.add_process(node);
         }
         // A stale report still names a superseded process, which this node may not have known.
-        if known.member.id.supersedes(&member.id) {
-            self.superseded.insert(member.id.incarnation());
+        if known.node.id.supersedes(&node.id) {
+            self.superseded.insert(node.id.incarnation());
         }
-        if known.member.id != member.id {
+        if known.node.id != node.id {
             return false;
         }
-        let news = known.update(member);
-        if known.member.is_forgotten() {
-            self.retire(&member.id.name);
+        let news = known.update(node);
+        if known.node.is_forgotten() {
+            self.retire(&node.id.name);
         }
         news
     }
 
-    fn learn_of_own_name(&mut self, member: &Member) -> bool {
-        let me = &mut self.me.member;
-        if member.id == me.id && member.forgotten > me.forgotten {
+    fn learn_of_own_name(&mut self, node: &NodeInfo) -> bool {
+        let me = &mut self.me.node;
+        if node.id == me.id && node.forgotten > me.forgotten {
             // This process is alive, so it refutes the report with the next even count, which means
             // "member".
-            me.forgotten = member.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
+            me.forgotten = node.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
             return true;
         }
-        if me.id.supersedes(&member.id) {
-            self.superseded.insert(member.id.incarnation());
-            self.predecessor = self.predecessor.take().max(Some(member.id.clone()));
+        if me.id.supersedes(&node.id) {
+            self.superseded.insert(node.id.incarnation());
+            self.predecessor = self.predecessor.take().max(Some(node.id.clone()));
         }
-        let newest = self.rival.as_ref().unwrap_or(&me.id);
+        let newest = self.own_successor.as_ref().unwrap_or(&me.id);
         // A successor that has left or was forgotten is no reason for this process to stop.
-        if member.id.supersedes(newest) && !member.left && !member.is_forgotten() {
-            self.rival = Some(member.id.clone());
+        if node.id.supersedes(newest) && !node.left && !node.is_forgotten() {
+            self.own_successor = Some(node.id.clone());
         }
         false
     }
 
     /// Adds an unknown process. Always returns true, because other nodes must learn of the process
     /// too.
-    fn meet(&mut self, member: &Member) -> bool {
-        if member.left || member.is_forgotten() {
-            self.former.add(member);
+    fn add_process(&mut self, node: &NodeInfo) -> bool {
+        if node.left || node.is_forgotten() {
+            self.former.add(node);
             return true;
         }
-        self.others.insert(member.id.name.clone(), Known::new(member.clone()));
+        self.others.insert(node.id.name.clone(), NodeEntry::new(node.clone()));
         true
     }
 
     /// Moves a member to the list of former members.
     fn retire(&mut self, name: &str) {
         if let Some(known) = self.others.remove(name) {
-            self.former.add(&known.member);
+            self.former.add(&known.node);
             self.version += 1;
         }
     }
 
     /// Notes that a link to a process came up. The link proves that the process is alive, whatever
     /// others reported.
-    pub fn linked(&mut self, member: &Member) {
+    pub fn linked(&mut self, node: &NodeInfo) {
         // The member may be unknown, because a node adds only a limited number of members from
         // reports.
-        self.learn_of(member);
-        if let Some(returned) = self.former.revive(&member.id) {
+        self.learn_of(node);
+        if let Some(returned) = self.former.revive(&node.id) {
             // The larger `forgotten` count wins on every node, so the returning member needs the
             // larger one.
-            let member = Member { forgotten: returned.max(member.forgotten), ..member.clone() };
-            self.meet(&member);
+            let node = NodeInfo { forgotten: returned.max(node.forgotten), ..node.clone() };
+            self.add_process(&node);
         }
-        let id = &member.id;
+        let id = &node.id;
         // The newest known process of this name may differ from the linked process.
-        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
+        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
             known.linked = true;
             // Trust the member itself: a goodbye that others reported may be false.
-            known.member.left = member.left;
+            known.node.left = node.left;
             // A false list of links would hide the member's own lists. A true one may have
             // overtaken the handshake, so a newer list is deferred until the link is gone.
-            if known.member.links_version > member.links_version {
-                let relayed = known.member.clone();
-                known.keep(&relayed);
+            if known.node.links_version > node.links_version {
+                let relayed = known.node.clone();
+                known.defer_report(&relayed);
             }
-            known.member.linked_to.clone_from(&member.linked_to);
-            known.member.links_version = member.links_version;
+            known.node.linked_to.clone_from(&node.linked_to);
+            known.node.links_version = node.links_version;
         }
         self.update_my_links();
     }
@@ -356,10 +356,10 @@ impl Members {
     /// successor, changed the member list.
     pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
-        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
+        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
             known.linked = false;
-            for told in core::mem::take(&mut known.hearsay).into_values() {
-                succeeded |= self.learn_of(&told.member);
+            for report in core::mem::take(&mut known.deferred).into_values() {
+                succeeded |= self.learn_of(&report.node);
             }
         }
         self.update_my_links();
@@ -368,7 +368,7 @@ impl Members {
 
     /// Marks this node as having left the cluster.
     pub fn leave(&mut self) {
-        self.me.member.left = true;
+        self.me.node.left = true;
         self.version += 1;
     }
 
@@ -377,9 +377,9 @@ impl Members {
     pub fn forget(
         &mut self,
         name: &str,
-        is_up: impl FnOnce(&Member) -> bool,
+        is_up: impl FnOnce(&NodeInfo) -> bool,
     ) -> Result<(), AdminError> {
-        if name == self.me.member.id.name {
+        if name == self.me.node.id.name {
             return Err(AdminError::OneSelf(name.into()));
         }
         if self.former.forget(name) {
@@ -390,19 +390,19 @@ impl Members {
             let known = self.others.keys().take(20).cloned().collect();
             return Err(AdminError::UnknownNode { name: name.into(), known });
         };
-        if is_up(&known.member) {
+        if is_up(&known.node) {
             return Err(AdminError::Up(name.into()));
         }
-        known.member.forgotten = known.member.forgotten.saturating_add(1);
+        known.node.forgotten = known.node.forgotten.saturating_add(1);
         self.retire(name);
         Ok(())
     }
 
     fn update_my_links(&mut self) {
         let linked = self.others.values().filter(|known| known.linked);
-        let linked: Vec<Incarnation> = linked.map(|known| known.member.id.incarnation()).collect();
-        self.me.member.linked_to = linked;
-        self.me.member.links_version += 1;
+        let linked: Vec<Incarnation> = linked.map(|known| known.node.id.incarnation()).collect();
+        self.me.node.linked_to = linked;
+        self.me.node.links_version += 1;
         self.version += 1;
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! A link between two nodes has two lanes, with no order between the lanes. The *data* lane carries
 //! [`Message::Dropped`], [`Message::Declare`], [`Message::Join`], [`Message::Attach`], ops,
-//! [`Message::Ack`], [`Message::Sync`], [`Message::Apart`], [`Message::Atomic`] and
+//! [`Message::Ack`], [`Message::Sync`], [`Message::MergeBlocked`], [`Message::Atomic`] and
 //! [`Message::Released`]; the *control* lane carries what must not wait behind them:
-//! [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`], [`Message::AskClock`] and
-//! [`Message::Clock`].
+//! [`Message::Membership`], [`Message::Report`], [`SyncBody::Offer`], [`Message::ClockRequest`] and
+//! [`Message::ClockReply`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
 //! after the earlier writes of its sender, and a reply after the op. The chunks and the end of
@@ -14,22 +14,22 @@
 //!
 //! When two nodes link, each declares its tables. A node that receives a matching declaration
 //! attaches the table: it announces where its new ops start, sends those ops on the link, and
-//! requests a sync. A response is `Begin`, any number of `Chunk`s, `Done`. Each batch of ops is
+//! requests a sync. A response is `SyncBegin`, any number of `Chunk`s, `Done`. Each batch of ops is
 //! acknowledged by one cumulative sequence number.
 
 mod text;
 
-use crate::atomic::{Remembered, Reply, Request, RequestId, RequestRef};
+use crate::atomic::{ExecutedRequest, Reply, Request, RequestId, RequestRef};
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::declaration::{Epochs, TableConfig};
+use crate::declaration::{ConfigHistory, TableConfig};
 use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
 use crate::lease_notes::LeaseNotes;
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
 use crate::route::Following;
 use crate::store::Store;
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -70,9 +70,9 @@ pub enum Message {
         /// The table's name.
         name: String,
         /// The declaration of the table at the sender.
-        declaration: TableConfig,
+        config: TableConfig,
         /// The earlier declarations of the table.
-        epochs: Epochs,
+        history: ConfigHistory,
     },
     /// Announces dropped tables (rule 14). Sent on a new link before the tables are declared, and
     /// at every drop.
@@ -117,16 +117,16 @@ pub enum Message {
     /// The sender holds its table apart from the receiver's, or takes no sync from it, because both
     /// were written independently. The message also describes the sender's island, for the policy
     /// `larger_side_wins`.
-    Apart {
+    MergeBlocked {
         /// The table.
         table: TableId,
         /// Number of nodes in the sender's island.
-        members: u32,
+        nodes: u32,
         /// The lowest node name in the sender's island.
         lowest: String,
         /// True if the receiver must hold its table too, even if it replicates with the sender: in
         /// a rehearsal, or because the two have taken the sides of different islands.
-        must_hold: bool,
+        must_block: bool,
     },
     /// A message about the atomic operations on the table (rule 12).
     Atomic {
@@ -142,16 +142,16 @@ pub enum Message {
     /// (rule 12).
     Released,
     /// The members that the sender knows (rule 1).
-    Members(Vec<Member>),
+    Membership(Vec<NodeInfo>),
     /// A request for the receiver's wall clock time.
-    AskClock {
+    ClockRequest {
         /// The sender's steady clock, to be sent back.
-        asked: Millis,
+        sent_at: Millis,
     },
-    /// The answer to [`Message::AskClock`].
-    Clock {
+    /// The answer to [`Message::ClockRequest`].
+    ClockReply {
         /// The sender's steady clock from the request, echoed back.
-        asked: Millis,
+        sent_at: Millis,
         /// The wall clock of the node that answers.
         wall: Millis,
     },
@@ -193,19 +193,19 @@ pub enum JoinState {
 #[derive(Clone, PartialEq, Debug)]
 pub enum SyncBody {
     /// Rule 4a: the request for the entries that the asker lacks.
-    Ask(Ask),
+    Request(SyncRequest),
     /// The digest differs for some origins that the request omitted. The asker must ask again, and
     /// name all origins of these digest parts.
-    AskMore {
+    NeedOrigins {
         /// The parts of the digest that must be named in full.
         parts: Vec<u8>,
     },
     /// Rule 4b: the start of the response, with the responder's `seen` at the capture.
-    Begin(Begin),
+    Begin(SyncBegin),
     /// Rule 4c: one chunk of the entries that the asker lacks.
     Chunk(Chunk),
     /// Rule 4d: the end of the response.
-    Done(SyncEnd),
+    End(SyncEnd),
     /// Rule 18: the sender holds records that another node has reclaimed. The receiver should
     /// ask for a sync.
     Offer,
@@ -214,7 +214,7 @@ pub enum SyncBody {
     Cancel,
     /// Rule 19: the sender cannot merge the receiver's table, and holds its own apart from it. The
     /// receiver must do the same, until the sender attaches again.
-    Full {
+    OutOfMemory {
         /// Bytes by which the sender's memory limit is too low, at least. With 0 it has room again,
         /// and the table's declaration decides about the hold.
         missing: u64,
@@ -228,7 +228,7 @@ pub struct SyncEnd {
     /// reclaimed dots.
     pub live: Vec<LiveSet>,
     /// The dots that were removed ahead, which may be reclaimed ones.
-    pub removed_ahead: Dots,
+    pub pending_removals: Dots,
     /// The reclaimed dots (rule 18).
     pub reclaimed: Dots,
     /// The reclaimed records of leases that may be lost, and the forgotten members (rule 20).
@@ -251,7 +251,7 @@ impl SyncEnd {
     pub(crate) fn is_gone(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
         seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
-            || dot.is_in(&self.removed_ahead)
+            || dot.is_in(&self.pending_removals)
     }
 }
 
@@ -280,7 +280,7 @@ pub enum AtomicMessage {
         serial: u64,
     },
     /// The answer to [`AtomicMessage::Probe`].
-    Echo {
+    ProbeReply {
         /// The number that the probe had.
         serial: u64,
         /// True if the sender executes requests.
@@ -310,41 +310,41 @@ pub enum AtomicMessage {
 
 /// The request of a sync: the causal context of the asker.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Ask {
+pub struct SyncRequest {
     /// The asker's `seen`.
     pub seen: VersionVector,
-    /// The digest of the origins that `seen` and `sums` omit; `None` if no origin is omitted.
-    pub rest: Option<Rest>,
+    /// The digest of the origins that `seen` and `checksums` omit; `None` if no origin is omitted.
+    pub rest: Option<OriginDigest>,
     /// The asker's live dots that its `seen` does not cover.
     pub live_beyond: Dots,
     /// The checksums of the asker's live values, by origin; an absent origin has checksum 0.
-    pub sums: BTreeMap<Incarnation, u64>,
+    pub checksums: BTreeMap<Incarnation, u64>,
     /// The asker's reclaimed dots, which it wants back if they were kept alive (rule 18).
     pub reclaimed: Dots,
     /// The purpose of the response.
-    pub purpose: Purpose,
+    pub purpose: SyncPurpose,
 }
 
 /// Checksums over the origins that a sync request omits because they are gone for good. A table
 /// keeps thousands of such origins (rule 5), and two nodes nearly always agree about them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Rest {
+pub struct OriginDigest {
     /// The parts of the digest whose origins are all named in the request.
-    pub whole: Vec<u8>,
+    pub named_parts: Vec<u8>,
     /// One checksum for each of the 256 parts of the digest.
-    pub sums: Vec<u64>,
+    pub checksums: Vec<u64>,
 }
 
 /// The first message of a sync response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Begin {
+pub struct SyncBegin {
     /// The responder's `seen` at the capture (S of rule 4b), as the components that differ from the
     /// `seen` of the request. A component may also be lower than in the request.
     pub seen: BTreeMap<Incarnation, u64>,
     /// The responder's hybrid logical clock. `seen` may cover a delete whose tombstone is gone, so
     /// that no entry carries its stamp. The asker's next write must still be newer than that
     /// delete.
-    pub clock: Stamp,
+    pub clock: Timestamp,
     /// The responder's fingerprint at the capture. Together with `seen` it serves as a report.
     pub fingerprint: u64,
     /// Number of entries that the asker lacks, for showing the progress of the sync.
@@ -353,21 +353,21 @@ pub struct Begin {
 
 /// The purpose of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Purpose {
+pub enum SyncPurpose {
     /// Merges the responder's table into the asker's. From an asker that held its table apart, the
     /// request also ends the hold.
     #[default]
-    Join,
+    Merge,
     /// Fills an empty table from several peers at once. This peer sends the part `index` of `of`,
     /// by [`part_of`]. The asker's `seen` does not advance at the end.
-    Fill {
+    InitialSync {
         /// Number of the part, from 0.
         index: u32,
         /// Total number of parts.
         of: u32,
     },
     /// Previews a join, without merging anything.
-    Look,
+    Preview,
 }
 
 /// The part that `key` falls into when the keys are split into `of` parts, the same on every node.
@@ -403,7 +403,7 @@ pub struct Chunk {
     pub pages: Vec<ChunkPage>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in
     /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
-    pub requests: Vec<Remembered>,
+    pub requests: Vec<ExecutedRequest>,
 }
 
 /// The content of a key at the responder.

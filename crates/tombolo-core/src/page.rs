@@ -70,8 +70,8 @@ pub trait StoredPage {
     /// Returns the encoded key of the collection's TTL record, which need not exist.
     fn ttl_record(&self) -> Box<[u8]>;
 
-    /// Returns true if `holds` is true for the dot of every record.
-    fn all_dots(&self, holds: &mut dyn FnMut(Dot) -> bool) -> bool;
+    /// Returns true if `predicate` is true for the dot of every record.
+    fn all_dots(&self, predicate: &mut dyn FnMut(Dot) -> bool) -> bool;
 
     /// Copies the page.
     fn to_chunk_page(&self) -> ChunkPage;

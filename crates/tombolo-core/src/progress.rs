@@ -7,19 +7,19 @@ use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 /// Number of origins for which a link remembers the ops that were passed on.
-const MOST_RELAYED: usize = 64;
+const MAX_RELAYED_ORIGINS: usize = 64;
 
 /// The linked peers of one table.
 #[derive(Default, Debug)]
-pub struct Peers {
+pub struct PeerSet {
     /// The peers that our ops go to.
-    attached: BTreeMap<Incarnation, Progress>,
+    attached: BTreeMap<Incarnation, PeerProgress>,
     /// Peers that have attached to this node before this node attached to them.
-    early: BTreeMap<Incarnation, Progress>,
+    not_yet_attached: BTreeMap<Incarnation, PeerProgress>,
     /// Peers that no writer waits for, because they are silent or their links keep breaking.
-    doubted: BTreeSet<Incarnation>,
+    skipped: BTreeSet<Incarnation>,
     /// Peers in other sites, if the table is zonal (rule 21).
-    far: BTreeSet<Incarnation>,
+    remote: BTreeSet<Incarnation>,
     /// True while a linked peer may have another leader, because their merge has not ended.
     has_merging_peers: bool,
     /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
@@ -27,34 +27,34 @@ pub struct Peers {
     gap: VersionVector,
 }
 
-impl Peers {
+impl PeerSet {
     /// Sends our ops after `base` to `peer` from now on.
     pub fn attach(&mut self, peer: Incarnation, base: u64) {
         // The peer may have attached first. Keep its start number, or its first op would look like
         // a gap.
-        let early = self.early.remove(&peer);
-        self.attached.insert(peer, early.unwrap_or_default().starting_at(base));
+        let not_yet_attached = self.not_yet_attached.remove(&peer);
+        self.attached.insert(peer, not_yet_attached.unwrap_or_default().starting_at(base));
     }
 
     /// Forgets the progress of `peer`, whose link is gone.
     pub fn detach(&mut self, peer: Incarnation) {
         let attached = self.attached.remove(&peer);
-        let early = self.early.remove(&peer);
-        assert!(attached.is_none() || early.is_none(), "a peer has one progress");
+        let not_yet_attached = self.not_yet_attached.remove(&peer);
+        assert!(attached.is_none() || not_yet_attached.is_none(), "a peer has one progress");
     }
 
     /// The progress of `peer`, if our ops go there.
-    pub fn get(&self, peer: Incarnation) -> Option<&Progress> {
+    pub fn get(&self, peer: Incarnation) -> Option<&PeerProgress> {
         self.attached.get(&peer)
     }
 
     /// Mutable access to the progress of `peer`.
-    pub fn get_mut(&mut self, peer: Incarnation) -> Option<&mut Progress> {
+    pub fn get_mut(&mut self, peer: Incarnation) -> Option<&mut PeerProgress> {
         self.attached.get_mut(&peer)
     }
 
     /// The peers that our ops go to, with their progress.
-    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, &Progress)> {
+    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.attached.iter().map(|(peer, progress)| (*peer, progress))
     }
 
@@ -84,18 +84,18 @@ impl Peers {
     ) -> bool {
         let Some(progress) = self.attached.get_mut(&peer) else {
             // Keep the peer's start number until this node attaches too.
-            self.early.entry(peer).or_default().on_attach(seq);
+            self.not_yet_attached.entry(peer).or_default().on_attach(seq);
             return false;
         };
         let dropped = progress.on_attach(seq);
-        self.join_arrivals(peer, peer, replica);
+        self.advance_seen(peer, peer, replica);
         // A sync may have brought the dropped ops already.
         dropped && replica.origins().seen(peer) < seq
     }
 
     /// Advances `seen` by the ops of `origin` that arrived on the link to `peer`. Returns the
     /// origin's new component of `seen`.
-    pub fn join_arrivals<S: Store>(
+    pub fn advance_seen<S: Store>(
         &mut self,
         peer: Incarnation,
         origin: Incarnation,
@@ -103,26 +103,26 @@ impl Peers {
     ) -> u64 {
         let seen = replica.origins().seen(origin);
         let progress = self.attached.get_mut(&peer).map(|known| known.of_origin(peer, origin));
-        let reach = progress.map_or(seen, |progress| progress.join_prefix(seen));
-        replica.advance(origin, reach);
-        reach
+        let seen_seq = progress.map_or(seen, |progress| progress.extend_seen(seen));
+        replica.advance(origin, seen_seq);
+        seen_seq
     }
 
     /// Advances `seen` by the ops that came in on all links.
-    pub fn join_all_arrivals<S: Store>(&mut self, replica: &mut Replica<S>) {
+    pub fn advance_seen_for_all<S: Store>(&mut self, replica: &mut Replica<S>) {
         for (peer, progress) in &mut self.attached {
             // The sync may have filled the gap before ops that came in.
-            let reach = progress.join_prefix(replica.origins().seen(*peer));
-            replica.advance(*peer, reach);
+            let seen_seq = progress.extend_seen(replica.origins().seen(*peer));
+            replica.advance(*peer, seen_seq);
             for (origin, relayed) in &mut progress.relayed {
-                let reach = relayed.join_prefix(replica.origins().seen(*origin));
-                replica.advance(*origin, reach);
+                let seen_seq = relayed.extend_seen(replica.origins().seen(*origin));
+                replica.advance(*origin, seen_seq);
             }
         }
     }
 
     /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
-    pub fn has_taken_in<S: Store>(&self, dot: Dot, replica: &Replica<S>) -> bool {
+    pub fn has_applied<S: Store>(&self, dot: Dot, replica: &Replica<S>) -> bool {
         dot.seq <= replica.origins().seen(dot.origin)
             || self.get(dot.origin).is_some_and(|progress| progress.has_applied(dot.seq))
     }
@@ -132,14 +132,14 @@ impl Peers {
         self.iter().any(|(peer, progress)| {
             let of_origin =
                 if peer == dot.origin { Some(progress) } else { progress.relayed.get(&dot.origin) };
-            let arrivals = of_origin.and_then(|progress| progress.arrivals.as_ref());
-            arrivals.is_some_and(|arrivals| arrivals.first <= dot.seq)
+            let received = of_origin.and_then(|progress| progress.received.as_ref());
+            received.is_some_and(|received| received.first <= dot.seq)
         })
     }
 
     /// Sets the peers that no writer waits for.
-    pub fn set_doubted(&mut self, peers: BTreeSet<Incarnation>) {
-        self.doubted = peers;
+    pub fn set_skipped(&mut self, peers: BTreeSet<Incarnation>) {
+        self.skipped = peers;
     }
 
     /// Notes whether a linked peer may have another leader.
@@ -154,14 +154,14 @@ impl Peers {
     }
 
     /// Sets the peers in other sites of a zonal table.
-    pub fn set_far(&mut self, peers: BTreeSet<Incarnation>) {
-        self.far = peers;
+    pub fn set_remote(&mut self, peers: BTreeSet<Incarnation>) {
+        self.remote = peers;
     }
 
     /// The peers in other sites of a zonal table.
     #[inline]
-    pub fn far(&self) -> &BTreeSet<Incarnation> {
-        &self.far
+    pub fn remote(&self) -> &BTreeSet<Incarnation> {
+        &self.remote
     }
 
     /// Sets the writes that a peer may get only by a sync, behind later ops.
@@ -178,7 +178,7 @@ impl Peers {
     /// Returns true if writers wait for `peer` when it is linked.
     pub fn is_awaited(&self, peer: Incarnation) -> bool {
         let is_skipped = self.get(peer).is_some_and(|it| it.acked < it.skipped_until);
-        !is_skipped && !self.doubted.contains(&peer) && !self.far.contains(&peer)
+        !is_skipped && !self.skipped.contains(&peer) && !self.remote.contains(&peer)
     }
 
     /// The last op that is acknowledged by every peer for which writers wait. `None` if there is no
@@ -192,53 +192,53 @@ impl Peers {
 /// Replication progress of one peer: our ops that the peer acknowledged, and its ops that arrived
 /// here. The state lasts as long as the link.
 #[derive(Clone, Default, Debug)]
-pub struct Progress {
+pub struct PeerProgress {
     /// Our last op before the peer was attached. The peer need not acknowledge ops up to this one.
     base: u64,
     /// The last op of ours that the peer acknowledged (rule 6).
     acked: u64,
     /// Our last op that the peer's reported `seen` covers.
-    held: u64,
+    reported: u64,
     /// Writers do not wait for the peer until it has acknowledged this op.
     skipped_until: u64,
-    /// Our last op at the last call of [`Progress::has_caught_up`].
-    mark: u64,
+    /// Our last op at the last call of [`PeerProgress::has_caught_up`].
+    last_at_previous_check: u64,
     /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
     /// start.
-    arrivals: Option<Arrivals>,
+    received: Option<ReceivedRange>,
     /// The origins whose ops the peer has passed on (rules 12 and 21), and those that arrived.
-    relayed: BTreeMap<Incarnation, Progress>,
+    relayed: BTreeMap<Incarnation, PeerProgress>,
 }
 
 /// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
 #[derive(Clone, Debug)]
-struct Arrivals {
+struct ReceivedRange {
     /// The start of the link's first interval. Unlike `from`, it stays when ops are dropped.
     first: u64,
     from: u64,
     to: u64,
     /// True if the interval reaches back to the start of the link, or to `seen`. Otherwise ops were
     /// dropped, and the ops after the gap are not acknowledged yet.
-    unbroken: bool,
+    is_contiguous: bool,
     /// The last sequence number that was acknowledged to the peer.
     ack: u64,
 }
 
-impl Progress {
+impl PeerProgress {
     /// Starts tracking acknowledgements of our ops after `base`, and keeps the record of the peer's
     /// ops.
-    fn starting_at(self, base: u64) -> Progress {
+    fn starting_at(self, base: u64) -> PeerProgress {
         // A sync brings the older ops, so no writer waits for their acknowledgement.
-        Progress { base, acked: base, held: 0, mark: base, ..self }
+        PeerProgress { base, acked: base, reported: 0, last_at_previous_check: base, ..self }
     }
 
     /// The record of the ops of `origin` that arrive from `peer`, whose progress this is.
-    fn of_origin(&mut self, peer: Incarnation, origin: Incarnation) -> &mut Progress {
+    fn of_origin(&mut self, peer: Incarnation, origin: Incarnation) -> &mut PeerProgress {
         if origin == peer {
             return self;
         }
         // Nothing but a sync is lost with an interval.
-        if self.relayed.len() >= MOST_RELAYED && !self.relayed.contains_key(&origin) {
+        if self.relayed.len() >= MAX_RELAYED_ORIGINS && !self.relayed.contains_key(&origin) {
             self.relayed.clear();
         }
         self.relayed.entry(origin).or_default()
@@ -252,20 +252,20 @@ impl Progress {
     /// Our last op that the peer has acknowledged, or that predates the link and needs no
     /// acknowledgement.
     pub fn acked(&self) -> u64 {
-        debug_assert!(self.base.max(self.held) <= self.acked);
+        debug_assert!(self.base.max(self.reported) <= self.acked);
         self.acked
     }
 
     /// Returns true if the peer is known to have our op `seq`.
     pub fn has(&self, seq: u64) -> bool {
         // `acked` starts at `base`, but the peer acknowledged nothing up to there.
-        seq <= self.held || (self.base < seq && seq <= self.acked)
+        seq <= self.reported || (self.base < seq && seq <= self.acked)
     }
 
     /// Returns true if the peer has acknowledged every op that existed at the previous call. `last`
     /// is our latest op.
     pub(crate) fn has_caught_up(&mut self, last: u64) -> bool {
-        let marked = core::mem::replace(&mut self.mark, last);
+        let marked = core::mem::replace(&mut self.last_at_previous_check, last);
         self.acked >= marked
     }
 
@@ -280,98 +280,103 @@ impl Progress {
     }
 
     /// Notes that the peer has reported seeing our ops up to `seq`.
-    pub(crate) fn on_held(&mut self, seq: u64) {
-        self.held = self.held.max(seq);
+    pub(crate) fn on_reported(&mut self, seq: u64) {
+        self.reported = self.reported.max(seq);
         self.acked = self.acked.max(seq);
     }
 
     /// Notes that the peer's ops on this link continue after `seq`. Returns true if ops were
     /// dropped.
     fn on_attach(&mut self, seq: u64) -> bool {
-        match &mut self.arrivals {
+        match &mut self.received {
             None => {
-                self.arrivals = Some(Arrivals {
+                self.received = Some(ReceivedRange {
                     first: seq.saturating_add(1),
                     from: seq.saturating_add(1),
                     to: seq,
-                    unbroken: true,
+                    is_contiguous: true,
                     ack: seq,
                 });
                 false
             }
-            Some(arrivals) => arrivals.skip_to(seq),
+            Some(received) => received.skip_to(seq),
         }
     }
 
     /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
     fn on_op(&mut self, seq: u64) -> bool {
-        let Some(arrivals) = &mut self.arrivals else {
+        let Some(received) = &mut self.received else {
             // No `Attach` precedes ops that are passed on. Treating all earlier ops as dropped is
             // always safe.
-            self.arrivals =
-                Some(Arrivals { first: seq, from: seq, to: seq, unbroken: false, ack: 0 });
+            self.received = Some(ReceivedRange {
+                first: seq,
+                from: seq,
+                to: seq,
+                is_contiguous: false,
+                ack: 0,
+            });
             return true;
         };
-        let dropped = arrivals.skip_to(seq.saturating_sub(1));
-        arrivals.to = arrivals.to.max(seq);
+        let dropped = received.skip_to(seq.saturating_sub(1));
+        received.to = received.to.max(seq);
         dropped
     }
 
     /// Returns true if the peer's op `seq` is in the interval that arrived on this link.
     fn has_applied(&self, seq: u64) -> bool {
-        self.arrivals.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
+        self.received.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
     }
 
     /// Extends `seen` by the interval of arrived ops, if no gap lies between them. Returns the new
     /// `seen`.
-    fn join_prefix(&mut self, seen: u64) -> u64 {
-        match &mut self.arrivals {
+    fn extend_seen(&mut self, seen: u64) -> u64 {
+        match &mut self.received {
             // The interval adjoins or overlaps `seen`, so no op is missing in between.
-            Some(arrivals) if arrivals.from <= seen.saturating_add(1) => {
-                arrivals.unbroken = true;
-                seen.max(arrivals.to)
+            Some(received) if received.from <= seen.saturating_add(1) => {
+                received.is_contiguous = true;
+                seen.max(received.to)
             }
             _ => seen,
         }
     }
 
     /// Returns true if no gap precedes the ops that arrived, so that no sync is needed.
-    pub fn is_unbroken(&self) -> bool {
-        self.arrivals.as_ref().is_some_and(|arrivals| arrivals.unbroken)
+    pub fn is_contiguous(&self) -> bool {
+        self.received.as_ref().is_some_and(|received| received.is_contiguous)
     }
 
     /// Returns true if no op of the peer is missing between `seen` and those of this link.
     pub(crate) fn continues(&self, seen: u64) -> bool {
-        self.arrivals.as_ref().is_some_and(|arrivals| arrivals.from <= seen.saturating_add(1))
+        self.received.as_ref().is_some_and(|received| received.from <= seen.saturating_add(1))
     }
 
     /// The sequence number to acknowledge to the peer.
     pub(crate) fn ack(&mut self) -> u64 {
-        self.arrivals.as_mut().map_or(0, |arrivals| {
-            debug_assert!(arrivals.ack <= arrivals.to, "an acknowledgement is never taken back");
+        self.received.as_mut().map_or(0, |received| {
+            debug_assert!(received.ack <= received.to, "an acknowledgement is never taken back");
             // After a gap, the last acknowledgement is repeated until a sync has filled the gap
             // (rule 6).
-            if arrivals.unbroken {
-                arrivals.ack = arrivals.to;
+            if received.is_contiguous {
+                received.ack = received.to;
             }
-            arrivals.ack
+            received.ack
         })
     }
 }
 
-impl Arrivals {
+impl ReceivedRange {
     /// Notes that the next op comes after `seq`. If that leaves a gap, the interval restarts after
     /// the gap, which a sync must fill. Returns true for a gap.
     fn skip_to(&mut self, seq: u64) -> bool {
         debug_assert!(self.from <= self.to.saturating_add(1), "the interval is at worst empty");
-        let hole = seq > self.to;
-        if hole {
+        let is_gap = seq > self.to;
+        if is_gap {
             // One interval is enough: the sync that fills this gap also covers the ops before it.
             self.from = seq.saturating_add(1);
             self.to = seq;
-            self.unbroken = false;
+            self.is_contiguous = false;
         }
-        hole
+        is_gap
     }
 }
 
@@ -380,28 +385,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ops_after_a_hole_are_acknowledged_once_the_prefix_reaches_them() {
-        let mut progress = Progress::default();
+    fn ops_after_a_gap_are_acknowledged_once_the_prefix_reaches_them() {
+        let mut progress = PeerProgress::default();
         assert!(!progress.on_attach(10));
         assert!(!progress.on_op(11));
         assert_eq!(progress.ack(), 11);
         assert!(progress.on_attach(20));
         assert!(!progress.on_op(21));
         assert_eq!(progress.ack(), 11, "12 to 20 never came");
-        assert_eq!(progress.join_prefix(15), 15);
+        assert_eq!(progress.extend_seen(15), 15);
         assert_eq!(progress.ack(), 11);
-        assert_eq!(progress.join_prefix(20), 21);
+        assert_eq!(progress.extend_seen(20), 21);
         assert_eq!(progress.ack(), 21);
     }
 
     #[test]
     fn a_peer_that_linked_later_is_not_taken_for_one_that_has_the_write() {
-        let mut progress = Progress::default().starting_at(7);
+        let mut progress = PeerProgress::default().starting_at(7);
         assert!(progress.acked() >= 7, "nobody waits for it");
         assert!(!progress.has(7), "but it does not count as a copy");
         progress.on_ack(8);
         assert!(progress.has(8));
-        progress.on_held(9);
+        progress.on_reported(9);
         assert!(progress.has(7) && progress.has(9));
     }
 }

@@ -10,7 +10,7 @@ pub struct Roster {
     /// node has never heard of them.
     pub may_run: BTreeSet<Incarnation>,
     /// Number of members, this node included.
-    pub members: u16,
+    pub nodes: u16,
     /// The largest size of an earlier cluster of which no node is missing: the members, and those
     /// that said goodbye. While a member is forgotten, goodbyes do not make up for it.
     pub accounted: u16,
@@ -20,13 +20,13 @@ impl Roster {
     /// Returns true if a process was forgotten, which may be running on another island.
     #[inline]
     pub fn has_forgotten(&self) -> bool {
-        self.may_run.len() >= usize::from(self.members)
+        self.may_run.len() >= usize::from(self.nodes)
     }
 }
 
 impl Default for Roster {
     /// The roster of a node that is alone.
     fn default() -> Roster {
-        Roster { may_run: BTreeSet::new(), members: 1, accounted: 1 }
+        Roster { may_run: BTreeSet::new(), nodes: 1, accounted: 1 }
     }
 }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 /// The fitness of a node to lead. The lowest standing leads, and among equals the lowest id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Standing {
+pub enum LeaderPriority {
     /// The node serves clients whose requests not every node can execute.
     Preferred,
     /// The standing of a node that has announced nothing else.
@@ -21,7 +21,7 @@ pub struct Route {
     /// The leader.
     pub leader: NodeId,
     /// The leader's standing.
-    pub standing: Standing,
+    pub priority: LeaderPriority,
     /// The leader's [`Following::serial`] when it began to lead. A lease for an earlier term is
     /// void.
     pub term: u64,

@@ -11,13 +11,13 @@ use alloc::collections::{BTreeMap, BTreeSet};
 #[derive(Default, Debug)]
 pub struct Stability {
     /// The other members. A dot is stable when a counted report of each of them covers it.
-    members: BTreeSet<Incarnation>,
-    reports: BTreeMap<Incarnation, Reports>,
+    nodes: BTreeSet<Incarnation>,
+    reports: BTreeMap<Incarnation, NodeReports>,
 }
 
 /// The reports of one other member's `seen`, in the order in which they arrived.
 #[derive(Default, Debug)]
-struct Reports {
+struct NodeReports {
     /// The reported version vector that counts for stability, because our own `seen` covers it.
     counted: VersionVector,
     /// The oldest reported changes that our `seen` does not cover yet. Waiting only for the newest
@@ -31,11 +31,11 @@ struct Reports {
     fingerprint: u64,
 }
 
-impl Reports {
+impl NodeReports {
     /// The sequence number up to which the member has seen `origin`.
-    fn reach(&self, origin: Incarnation) -> u64 {
-        let newer = self.later.reach(origin).max(self.waiting.reach(origin));
-        self.counted.reach(origin).max(newer)
+    fn seq_of(&self, origin: Incarnation) -> u64 {
+        let newer = self.later.seq_of(origin).max(self.waiting.seq_of(origin));
+        self.counted.seq_of(origin).max(newer)
     }
 
     /// The member's complete `seen`, as last reported.
@@ -49,7 +49,7 @@ impl Reports {
     fn add(&mut self, changes: &VersionVector, fingerprint: u64, now: Millis) {
         // Reports may be reordered or relayed by several nodes, so drop the components that are
         // known already.
-        let news = changes.iter().filter(|(origin, seq)| *seq > self.reach(*origin));
+        let news = changes.iter().filter(|(origin, seq)| *seq > self.seq_of(*origin));
         let news: VersionVector = news.collect();
         self.fingerprint = fingerprint;
         if self.waiting.is_empty() {
@@ -75,15 +75,15 @@ impl Reports {
 
 impl Stability {
     /// Sets the other members of the cluster.
-    pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
-        self.reports.retain(|member, _| others.contains(member));
-        self.members = others;
+    pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
+        self.reports.retain(|node, _| others.contains(node));
+        self.nodes = others;
     }
 
     /// The other members of the cluster.
     #[inline]
-    pub fn members(&self) -> &BTreeSet<Incarnation> {
-        &self.members
+    pub fn nodes(&self) -> &BTreeSet<Incarnation> {
+        &self.nodes
     }
 
     /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
@@ -106,39 +106,39 @@ impl Stability {
         }
     }
 
-    /// The `seen` and the fingerprint that `member` reported last.
-    pub fn reported(&self, member: Incarnation) -> Option<(VersionVector, u64)> {
-        self.reports.get(&member).map(|reports| (reports.latest(), reports.fingerprint))
+    /// The `seen` and the fingerprint that `node` reported last.
+    pub fn reported(&self, node: Incarnation) -> Option<(VersionVector, u64)> {
+        self.reports.get(&node).map(|reports| (reports.latest(), reports.fingerprint))
     }
 
-    /// Sequence number up to which `member` has seen the writes of `origin`, by its reports.
-    pub fn reach(&self, member: Incarnation, origin: Incarnation) -> u64 {
-        self.reports.get(&member).map_or(0, |reports| reports.reach(origin))
+    /// Sequence number up to which `node` has seen the writes of `origin`, by its reports.
+    pub fn seq_of(&self, node: Incarnation, origin: Incarnation) -> u64 {
+        self.reports.get(&node).map_or(0, |reports| reports.seq_of(origin))
     }
 
-    /// Milliseconds for which `member` is known to have been ahead of this node. In a healthy table
+    /// Milliseconds for which `node` is known to have been ahead of this node. In a healthy table
     /// that is the latency of an op.
-    pub fn behind(&self, member: Incarnation, now: Millis) -> u64 {
-        let reports = self.reports.get(&member).filter(|reports| !reports.waiting.is_empty());
+    pub fn behind(&self, node: Incarnation, now: Millis) -> u64 {
+        let reports = self.reports.get(&node).filter(|reports| !reports.waiting.is_empty());
         reports.map_or(0, |reports| now.since(reports.waiting_since))
     }
 
-    /// Returns true if `member` is known to have seen an event that we have not.
-    pub fn is_behind(&self, member: Incarnation) -> bool {
-        self.reports.get(&member).is_some_and(|reports| !reports.waiting.is_empty())
+    /// Returns true if `node` is known to have seen an event that we have not.
+    pub fn is_behind(&self, node: Incarnation) -> bool {
+        self.reports.get(&node).is_some_and(|reports| !reports.waiting.is_empty())
     }
 
-    /// The difference between the fingerprints of `member` and this table, if both have seen
+    /// The difference between the fingerprints of `node` and this table, if both have seen
     /// exactly the same writes and yet their fingerprints differ. Fingerprints are sums, so writes
     /// that both have taken in do not change the difference.
-    pub fn difference<S: Store>(&self, member: Incarnation, replica: &Replica<S>) -> Option<u64> {
+    pub fn difference<S: Store>(&self, node: Incarnation, replica: &Replica<S>) -> Option<u64> {
         let origins = replica.origins();
-        let reports = self.reports.get(&member)?;
+        let reports = self.reports.get(&node)?;
         let difference = reports.fingerprint.wrapping_sub(origins.fingerprint());
         // While one of the two has seen more than the other, different fingerprints are normal.
         let differs = difference != 0
             && reports.waiting.is_empty()
-            && origins.all_seen(|origin, seq| reports.counted.reach(origin) == seq);
+            && origins.all_seen(|origin, seq| reports.counted.seq_of(origin) == seq);
         differs.then_some(difference)
     }
 
@@ -155,9 +155,9 @@ impl Stability {
         replica: &Replica<S>,
     ) -> u64 {
         // A member that has never reported counts as 0, so no dot becomes stable.
-        let members = self.members.iter().filter(|member| awaited(**member));
-        let counted = members
-            .map(|member| self.reports.get(member).map_or(0, |known| known.counted.reach(origin)));
+        let nodes = self.nodes.iter().filter(|node| awaited(**node));
+        let counted = nodes
+            .map(|node| self.reports.get(node).map_or(0, |known| known.counted.seq_of(origin)));
         counted.fold(replica.origins().seen(origin), u64::min)
     }
 }

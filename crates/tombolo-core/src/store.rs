@@ -2,7 +2,7 @@
 
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
-use crate::entry::{Entry, EntryRef, Original};
+use crate::entry::{Entry, EntryRef, OriginalWrite};
 use crate::id::Incarnation;
 use crate::key_cursor::{KeyCursor, RecordKey};
 use crate::page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
@@ -16,7 +16,7 @@ use core::ops::ControlFlow;
 pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
 /// Bytes that a record which lies by itself takes at least, beside its key and value.
-const OVERHEAD: usize = 48;
+const SINGLE_RECORD_OVERHEAD: usize = 48;
 
 /// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
 const LEASE_OVERHEAD: usize = 64;
@@ -37,7 +37,8 @@ impl Replacement<'_> {
     pub fn growth_as_record<S: Store + ?Sized>(&self, store: &S) -> i64 {
         let size = |entry: &EntryRef<'_>| {
             let indexed = LeaseId::of_entry(entry).map_or(0, |_| self.key.len() + LEASE_OVERHEAD);
-            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD + indexed) as i64
+            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + SINGLE_RECORD_OVERHEAD + indexed)
+                as i64
         };
         let mut growth = self.new.iter().map(size).sum();
         store.entries(self.key, &mut |entry| {
@@ -49,20 +50,20 @@ impl Replacement<'_> {
 
 /// The place at which a walk over a store goes on. The default is the beginning.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Cursor {
+pub struct WalkCursor {
     /// A number that never falls during a walk. Only the store knows its meaning.
-    pub place: u64,
+    pub position: u64,
     /// The last key that was visited at that place, if more may follow there.
     pub after: Option<Box<[u8]>>,
 }
 
-impl Cursor {
+impl WalkCursor {
     /// The beginning of a walk.
-    pub const START: Cursor = Cursor::at(0);
+    pub const START: WalkCursor = WalkCursor::at(0);
 
-    /// Returns the cursor before the first key at `place`.
-    pub const fn at(place: u64) -> Cursor {
-        Cursor { place, after: None }
+    /// Returns the cursor before the first key at `position`.
+    pub const fn at(position: u64) -> WalkCursor {
+        WalkCursor { position, after: None }
     }
 }
 
@@ -90,8 +91,8 @@ impl BatchKind {
     /// with values of so many `bytes`.
     #[inline]
     pub fn of(records: usize, bytes: usize) -> BatchKind {
-        let is_short = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
-        if is_short { BatchKind::Short } else { BatchKind::Long }
+        let is_under_pressure = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
+        if is_under_pressure { BatchKind::Short } else { BatchKind::Long }
     }
 
     /// Does [`BatchKind::of`] for a batch that writes these values. `None` is a delete.
@@ -104,15 +105,15 @@ impl BatchKind {
 }
 
 /// A function that gets the key of a record and one of its entries, and may end the walk.
-pub type SeeEntry<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
+pub type EntryVisitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
 
 /// The in-memory store of one table, with a single writer.
 ///
 /// A walk over all records is made of steps that are short however many records there are, and the
 /// store may change between two of them.
 pub trait Store {
-    /// Calls `see` for every entry of `key`.
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` for every entry of `key`.
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// Splits the encoded key of a record into the key of clients, a role and a name.
     fn locate(encoded: &[u8]) -> RecordKey<'_>
@@ -154,22 +155,26 @@ pub trait Store {
     /// this any more. The store wakes the clients that wait for the key.
     fn note_change(&mut self, _key: &[u8], _value: Option<&[u8]>) {}
 
-    /// Does one step of a walk, starting at `from`: calls `see` for some keys, with all entries of
+    /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries of
     /// a key in a row. Returns the start of the next step, or `None` at the end.
     ///
     /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
     /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor>;
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor>;
 
     /// Does [`Store::walk`], but first passes some pages of collections to `offer`, which chooses
-    /// if `see` gets their records too. No record of such a page has a sibling.
+    /// if `visit` gets their records too. No record of such a page has a sibling.
     fn walk_pages(
         &self,
-        from: &Cursor,
+        from: &WalkCursor,
         _offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
-    ) -> Option<Cursor> {
-        self.walk(from, see)
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
+        self.walk(from, visit)
     }
 
     /// Replaces the content of `records` by the records of `page`.
@@ -194,20 +199,20 @@ pub trait Store {
     }
 
     /// Does all steps of a walk at once. The time grows with the size of the store.
-    fn walk_all(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
-        let mut next = Some(Cursor::START);
+    fn walk_all(&self, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
+        let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
-            next = self.walk(&from, see);
+            next = self.walk(&from, visit);
         }
     }
 
-    /// Calls `see` for the entries of all records of the clients' key `key`, until it breaks. The
+    /// Calls `visit` for the entries of all records of the clients' key `key`, until it breaks. The
     /// entries of one record come in a row, and a TTL record comes before the elements.
-    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+    fn walk_key(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         let mut flow = ControlFlow::Continue(());
         self.entries(key, &mut |entry| {
             if flow.is_continue() {
-                flow = see(key, entry);
+                flow = visit(key, entry);
             }
         });
         flow
@@ -224,12 +229,12 @@ pub trait Store {
 
     /// The keys of the clear markers: records that delete the events of other records (rule 15).
     /// The store knows which events those are, and hides them from readers.
-    fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
+    fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
         NO_KEYS
     }
 
     /// For each origin, the last dot that the clear marker with this key deletes.
-    fn reach_of(&self, _marker: &[u8]) -> VersionVector {
+    fn tombstone_range(&self, _range_tombstone: &[u8]) -> VersionVector {
         VersionVector::default()
     }
 
@@ -251,28 +256,28 @@ pub trait Store {
 
     /// The key of clients that gains something when the record `key` gets `value`. `None` if no
     /// client that watches a key would count that as a write.
-    fn gaining<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
+    fn key_gaining_from<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
         Some(key)
     }
 
     /// The key of the record that may hide the member with this key. `None` if it is no member.
-    fn lifetime_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+    fn ttl_record_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None
     }
 
-    /// Returns the entry that counts among those of the record `lifetime`, as its dot and original.
-    /// `None` if that has expired at `time`, or hides `member`.
-    fn lifetime_showing(
+    /// Returns the entry that counts among those of the record `ttl_record`, as its dot and original.
+    /// `None` if that has expired at `time`, or hides `element`.
+    fn ttl_record_showing(
         &self,
-        _lifetime: &[u8],
-        _member: &EntryRef<'_>,
+        _ttl_record: &[u8],
+        _node: &EntryRef<'_>,
         _time: Millis,
-    ) -> Option<(Dot, Original)> {
+    ) -> Option<(Dot, OriginalWrite)> {
         None
     }
 
-    /// Returns the entry that counts among those of the record `lifetime`, if it has siblings.
-    fn winner_of(&self, _lifetime: &[u8]) -> Option<Dot> {
+    /// Returns the entry that counts among those of the record `ttl_record`, if it has siblings.
+    fn winner_of(&self, _ttl_record: &[u8]) -> Option<Dot> {
         None
     }
 
@@ -282,20 +287,20 @@ pub trait Store {
         None
     }
 
-    /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline.
-    fn hides_members(&self, _lifetime: &[u8], _time: Millis) -> bool {
+    /// Returns true if the record `ttl_record` hides a member at `time`, or will at its deadline.
+    fn hides_elements(&self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
 
     /// Returns the record with the lifetime of the collection that a write of `key` may replace.
-    fn lifetime_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+    fn ttl_record_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None
     }
 
-    /// Stops counting the collection of the record `lifetime` as a key, if it has expired at
+    /// Stops counting the collection of the record `ttl_record` as a key, if it has expired at
     /// `time`. Returns true only once for each expiry, and only if the collection had members and
     /// no string lasted as long, which has an expiry of its own.
-    fn note_expiry(&mut self, _lifetime: &[u8], _time: Millis) -> bool {
+    fn note_expiry(&mut self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
 
@@ -345,7 +350,7 @@ pub trait Store {
     /// Tells concurrent readers if the table is catching up (rule 16).
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 
-    /// Updates the store's own indexes for up to `most` records whose owners were hidden or shown.
+    /// Updates the store's own indexes for up to `limit` records whose owners were hidden or shown.
     /// Returns true if more such records are left.
     fn reindex_step(&mut self, _most: usize) -> bool {
         false
@@ -368,18 +373,18 @@ fn reference_step(key: &[u8]) -> u64 {
 
 /// The reference store keeps each record by itself, so it is the cursor of all its keys.
 impl KeyCursor for &mut BTreeStore {
-    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.entries(record.encoded, see);
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.entries(record.encoded, visit);
     }
 
     fn exchange(
         &mut self,
         record: &RecordKey<'_>,
-        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        mut should_remove: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
         let mut entries = self.keys.remove(record.encoded).unwrap_or_default();
-        entries.retain(|entry| !takes(&entry.as_ref()));
+        entries.retain(|entry| !should_remove(&entry.as_ref()));
         entries.extend(new.map(|entry| entry.to_entry()));
         if !entries.is_empty() {
             self.keys.insert(record.encoded.into(), entries);
@@ -388,9 +393,9 @@ impl KeyCursor for &mut BTreeStore {
 }
 
 impl Store for BTreeStore {
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
         for entry in self.keys.get(key).into_iter().flatten() {
-            see(entry.as_ref());
+            visit(entry.as_ref());
         }
     }
 
@@ -398,13 +403,18 @@ impl Store for BTreeStore {
         self
     }
 
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
-        for (key, entries) in self.keys.iter().filter(|(key, _)| reference_step(key) == from.place)
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
+        for (key, entries) in
+            self.keys.iter().filter(|(key, _)| reference_step(key) == from.position)
         {
             for entry in entries {
-                see(key, entry.as_ref());
+                visit(key, entry.as_ref());
             }
         }
-        Some(from.place + 1).filter(|next| *next < REFERENCE_STEPS).map(Cursor::at)
+        Some(from.position + 1).filter(|next| *next < REFERENCE_STEPS).map(WalkCursor::at)
     }
 }

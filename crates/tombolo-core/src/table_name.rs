@@ -13,18 +13,18 @@ use alloc::string::String;
 
 /// Separator between a table name and a generation number. Names that users choose have no control
 /// characters, so they cannot collide with the full name of another table.
-const GENERATION: char = '\u{2}';
+const GENERATION_SEPARATOR: char = '\u{2}';
 
 /// Lowest generation of a table that the log of the strict tables creates. The generations of all
 /// other tables are lower, so the two kinds never share an id (rule 17).
-pub const FIRST_LOGGED: u32 = 1 << 31;
+pub const FIRST_STRICT_GENERATION: u32 = 1 << 31;
 
 /// Longest name of a table, in bytes.
-const LONGEST: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// Returns true if `name` is a valid table name for users.
 pub fn is_table_name(name: &str) -> bool {
-    (1..=LONGEST).contains(&name.len()) && !name.chars().any(char::is_control)
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
 /// Returns true if `name` is a valid full name.
@@ -34,12 +34,12 @@ pub fn is_full_name(name: &str) -> bool {
 
 /// Returns the full name of one generation of the table that users call `base`.
 pub fn full_name(base: &str, generation: u32) -> String {
-    if generation == 0 { base.into() } else { format!("{base}{GENERATION}{generation}") }
+    if generation == 0 { base.into() } else { format!("{base}{GENERATION_SEPARATOR}{generation}") }
 }
 
 /// Splits a full name into table name and generation: the inverse of [`full_name`].
 pub fn split_name(name: &str) -> (&str, u32) {
-    let Some((base, number)) = name.rsplit_once(GENERATION) else { return (name, 0) };
+    let Some((base, number)) = name.rsplit_once(GENERATION_SEPARATOR) else { return (name, 0) };
     let generation = number.parse().unwrap_or(0);
     // Accept only the canonical spelling of the number, so that each table has one full name.
     if full_name(base, generation) == name { (base, generation) } else { (name, 0) }

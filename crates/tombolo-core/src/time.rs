@@ -27,9 +27,9 @@ impl Millis {
 /// Stamps order concurrent writes. They are used for nothing else. So a wrong clock may let the
 /// wrong one of two concurrent writes win, but it never loses or revives a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Stamp(pub u64);
+pub struct Timestamp(pub u64);
 
-impl Stamp {
+impl Timestamp {
     /// The wall-clock part of the stamp.
     #[inline]
     pub fn millis(self) -> Millis {

@@ -8,7 +8,7 @@
 //!    clocks agree, they are right: a node whose own clock is among them follows its own clock, any
 //!    other node follows their median.
 //! 2. If that majority differs from the time in use, somebody set the clocks, or a fault moved
-//!    them. The time in use continues for [`PATIENCE`] while the clock of any linked node still
+//!    them. The time in use continues for [`CLOCK_MAJORITY_DELAY`] while the clock of any linked node still
 //!    agrees with it, and is given up at once if none does. So two machines that jump together do
 //!    not move the others, and a cluster whose machines are all set follows within a second.
 //! 3. Without such a majority (two nodes, one of which jumped) the time in use continues.
@@ -30,15 +30,15 @@ use alloc::vec::Vec;
 
 /// Milliseconds for which a node keeps its time against a majority of the clocks, as long as the
 /// clock of a linked node still agrees with that time.
-const PATIENCE: u64 = 600_000;
+const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
 /// Milliseconds for which the time of a process that refused to link counts as a vote. The address
 /// of that process is dialled at shorter intervals.
-const REFUSAL: u64 = 60_000;
+const CLOCK_REFUSAL_LIFETIME: u64 = 60_000;
 
 /// The wall clock of a peer.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct PeerClock {
     /// Offset of the peer's wall clock from this node's steady clock, in milliseconds.
     ahead: i64,
     linked: bool,
@@ -53,12 +53,12 @@ pub struct ClusterClock {
     ahead: i64,
     /// Offset of this node's wall clock from the steady clock, in milliseconds.
     own: i64,
-    peers: BTreeMap<Incarnation, Reading>,
+    peers: BTreeMap<Incarnation, PeerClock>,
     /// The times of the processes that refused to link, by address: the offset from the steady
     /// clock, and the time of the refusal.
     refusals: BTreeMap<String, (i64, Millis)>,
     /// The time since which a majority of the clocks has disagreed with the cluster time.
-    left_since: Option<Millis>,
+    outvoted_since: Option<Millis>,
 }
 
 impl ClusterClock {
@@ -71,18 +71,18 @@ impl ClusterClock {
             own: 0,
             peers: BTreeMap::new(),
             refusals: BTreeMap::new(),
-            left_since: None,
+            outvoted_since: None,
         }
     }
 
-    /// The cluster time, when the steady clock shows `steady`.
-    pub fn time(&self, steady: Millis) -> Millis {
-        moved(steady, self.ahead)
+    /// The cluster time, when the steady clock shows `monotonic`.
+    pub fn time(&self, monotonic: Millis) -> Millis {
+        shifted(monotonic, self.ahead)
     }
 
     /// This node's wall clock, assuming that nobody has set the clock since the last tick.
-    pub fn wall(&self, steady: Millis) -> Millis {
-        moved(steady, self.own)
+    pub fn wall(&self, monotonic: Millis) -> Millis {
+        shifted(monotonic, self.own)
     }
 
     /// Offset of the cluster time from the steady clock, in milliseconds.
@@ -91,27 +91,33 @@ impl ClusterClock {
     }
 
     /// Records that this node's wall clock shows `wall`, and chooses the cluster time again.
-    pub fn tick(&mut self, steady: Millis, wall: Millis) {
-        self.own = apart(wall, steady);
-        self.choose(steady);
+    pub fn tick(&mut self, monotonic: Millis, wall: Millis) {
+        self.own = offset_between(wall, monotonic);
+        self.choose(monotonic);
     }
 
-    /// Forgets the clocks of processes that are neither linked nor among `members`.
-    pub fn keep(&mut self, members: &BTreeSet<Incarnation>) {
-        self.peers.retain(|peer, reading| reading.linked || members.contains(peer));
+    /// Forgets the clocks of processes that are neither linked nor among `nodes`.
+    pub fn retain_nodes(&mut self, nodes: &BTreeSet<Incarnation>) {
+        self.peers.retain(|peer, reading| reading.linked || nodes.contains(peer));
     }
 
-    /// Records a measurement of the clock of `peer`: the request left at `asked`, the peer's wall
-    /// clock showed `wall`, and the reply arrived at `steady`. The error may be half of the round
+    /// Records a measurement of the clock of `peer`: the request left at `sent_at`, the peer's wall
+    /// clock showed `wall`, and the reply arrived at `monotonic`. The error may be half of the round
     /// trip, so a slow measurement is dropped.
-    pub fn measured(&mut self, peer: Incarnation, asked: Millis, steady: Millis, wall: Millis) {
-        let round_trip = steady.since(asked);
+    pub fn measured(
+        &mut self,
+        peer: Incarnation,
+        sent_at: Millis,
+        monotonic: Millis,
+        wall: Millis,
+    ) {
+        let round_trip = monotonic.since(sent_at);
         if 2 * round_trip <= self.max_drift {
             // The peer read its clock during the round trip. The midpoint is off by at most half of
             // the round trip.
-            let ahead = apart(wall, asked.plus(round_trip / 2));
-            self.peers.insert(peer, Reading { ahead, linked: true });
-            self.choose(steady);
+            let ahead = offset_between(wall, sent_at.plus(round_trip / 2));
+            self.peers.insert(peer, PeerClock { ahead, linked: true });
+            self.choose(monotonic);
         }
     }
 
@@ -135,12 +141,12 @@ impl ClusterClock {
 
     /// Counts the time of the process at the address `by`, which refused to link because it is
     /// `ahead` milliseconds ahead of this node's.
-    pub fn count(&mut self, by: &str, ahead: i64, steady: Millis) {
-        self.refusals.retain(|_, (_, at)| steady.since(*at) < REFUSAL);
+    pub fn count_refusal(&mut self, by: &str, ahead: i64, monotonic: Millis) {
+        self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
         // The refusal compares with the time in use. All clocks are kept relative to the steady
         // clock.
-        self.refusals.insert(by.to_owned(), (self.ahead.saturating_add(ahead), steady));
-        self.choose(steady);
+        self.refusals.insert(by.to_owned(), (self.ahead.saturating_add(ahead), monotonic));
+        self.choose(monotonic);
     }
 
     fn is_linked(&self) -> bool {
@@ -151,7 +157,7 @@ impl ClusterClock {
     /// time. The handshake counts as a measurement until there is a better one, so that a jump of
     /// the peer's clock is noticed from the start.
     pub fn linked(&mut self, peer: Incarnation) {
-        let agreed = Reading { ahead: self.ahead, linked: true };
+        let agreed = PeerClock { ahead: self.ahead, linked: true };
         self.peers.entry(peer).or_insert(agreed).linked = true;
     }
 
@@ -161,7 +167,8 @@ impl ClusterClock {
             reading.linked = false;
             // Nobody would see a wrong clock being set right. It could form a majority with
             // another that jumps much later. A clock of the present majority may be right.
-            if self.left_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift {
+            if self.outvoted_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift
+            {
                 reading.ahead = self.ahead;
             }
         }
@@ -188,12 +195,12 @@ impl ClusterClock {
         error.unsigned_abs() > self.max_drift
     }
 
-    fn choose(&mut self, steady: Millis) {
+    fn choose(&mut self, monotonic: Millis) {
         // Two nodes that never met, and refuse each other, would otherwise keep two wrong times.
-        let Some(middle) = self.majority(steady).or(self.peers.is_empty().then_some(self.own))
+        let Some(middle) = self.majority(monotonic).or(self.peers.is_empty().then_some(self.own))
         else {
-            // The wait of `PATIENCE` restarts whenever there is no majority.
-            self.left_since = None;
+            // The wait of `CLOCK_MAJORITY_DELAY` restarts whenever there is no majority.
+            self.outvoted_since = None;
             return;
         };
         let own = self.own.abs_diff(middle) <= self.max_drift;
@@ -201,13 +208,13 @@ impl ClusterClock {
         let chosen = if own { self.own } else { middle };
         let off = chosen.abs_diff(self.ahead);
         // Rule 2 above: delay a large step while a linked clock still shows the old time.
-        if off > 2 * self.max_drift && self.is_kept_to() {
-            let since = *self.left_since.get_or_insert(steady);
-            if steady.since(since) < PATIENCE {
+        if off > 2 * self.max_drift && self.has_clock_on_cluster_time() {
+            let since = *self.outvoted_since.get_or_insert(monotonic);
+            if monotonic.since(since) < CLOCK_MAJORITY_DELAY {
                 return;
             }
         }
-        self.left_since = None;
+        self.outvoted_since = None;
         // Ignore measurement noise, so that the time does not jitter. Two local readings may differ
         // by a millisecond, and a peer's clock is measured less exactly.
         let noise = if own { 1 } else { self.max_drift / 4 };
@@ -217,13 +224,16 @@ impl ClusterClock {
     }
 
     /// The median of the clocks that agree, if they are the majority.
-    fn majority(&self, steady: Millis) -> Option<i64> {
+    fn majority(&self, monotonic: Millis) -> Option<i64> {
         let mut clocks: Vec<i64> = self.peers.values().map(|reading| reading.ahead).collect();
         clocks.push(self.own);
         // Refusals count only without links: new processes with wrong clocks must not outvote
         // measured peers.
         if !self.is_linked() {
-            let fresh = self.refusals.values().filter(|(_, at)| steady.since(*at) < REFUSAL);
+            let fresh = self
+                .refusals
+                .values()
+                .filter(|(_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
             clocks.extend(fresh.map(|(ahead, _)| ahead));
         }
         clocks.sort_unstable();
@@ -238,7 +248,7 @@ impl ClusterClock {
 
     /// True if this node has a link, and its own or a linked clock still agrees with the cluster
     /// time. A node without links has no peers to stay in step with.
-    fn is_kept_to(&self) -> bool {
+    fn has_clock_on_cluster_time(&self) -> bool {
         let linked = self.peers.values().filter(|reading| reading.linked);
         let mut clocks = linked.map(|reading| reading.ahead).chain([self.own]);
         self.is_linked() && clocks.any(|clock| clock.abs_diff(self.ahead) <= self.max_drift)
@@ -246,13 +256,13 @@ impl ClusterClock {
 }
 
 /// Milliseconds by which `one` is ahead of `other`.
-fn apart(one: Millis, other: Millis) -> i64 {
+fn offset_between(one: Millis, other: Millis) -> i64 {
     let span = i64::try_from(one.0.abs_diff(other.0)).unwrap_or(i64::MAX);
     if one < other { -span } else { span }
 }
 
 /// The moment that lies `by` milliseconds after `at`, or before it.
-fn moved(at: Millis, by: i64) -> Millis {
+fn shifted(at: Millis, by: i64) -> Millis {
     Millis(at.0.saturating_add_signed(by))
 }
 
@@ -264,18 +274,19 @@ mod tests {
     const DRIFT: u64 = 1_000;
 
     /// Clocks that are set at will, as one node measures them.
-    struct Bench {
+    struct TestClocks {
         clock: ClusterClock,
-        steady: Millis,
+        monotonic: Millis,
         own: i64,
         peers: BTreeMap<Incarnation, i64>,
     }
 
-    impl Bench {
-        fn new(peers: u64) -> Bench {
+    impl TestClocks {
+        fn new(peers: u64) -> TestClocks {
             let peers = (1..=peers).map(|peer| (Incarnation(peer), 0)).collect();
-            let steady = Millis(1_000 * HOUR);
-            let mut bench = Bench { clock: ClusterClock::new(DRIFT), steady, own: 0, peers };
+            let monotonic = Millis(1_000 * HOUR);
+            let mut bench =
+                TestClocks { clock: ClusterClock::new(DRIFT), monotonic, own: 0, peers };
             bench.pass(DRIFT);
             bench
         }
@@ -283,12 +294,12 @@ mod tests {
         /// Every second each clock is read.
         fn pass(&mut self, span: u64) {
             for _ in 0..span.div_ceil(1_000) {
-                self.steady = self.steady.plus(1_000);
-                self.clock.tick(self.steady, moved(self.steady, self.own));
+                self.monotonic = self.monotonic.plus(1_000);
+                self.clock.tick(self.monotonic, shifted(self.monotonic, self.own));
                 for (peer, ahead) in &self.peers {
-                    let asked = Millis(self.steady.0 - 20);
-                    let wall = moved(self.steady, *ahead - 10);
-                    self.clock.measured(*peer, asked, self.steady, wall);
+                    let sent_at = Millis(self.monotonic.0 - 20);
+                    let wall = shifted(self.monotonic, *ahead - 10);
+                    self.clock.measured(*peer, sent_at, self.monotonic, wall);
                 }
             }
         }
@@ -302,14 +313,14 @@ mod tests {
     fn one_clock_that_jumps_moves_nobody_and_is_named() {
         for jump in [3_000, -3_000, HOUR as i64, -(HOUR as i64), 240 * HOUR as i64] {
             for peers in [1, 2, 4] {
-                let mut mine = Bench::new(peers);
+                let mut mine = TestClocks::new(peers);
                 mine.own = jump;
                 mine.pass(2 * HOUR);
                 assert!(mine.ahead().abs() <= 250, "the node whose clock jumped");
                 assert!(mine.clock.is_wrong(mine.clock.own_error()));
                 assert!(mine.clock.errors().all(|(_, error)| !mine.clock.is_wrong(error)));
 
-                let mut healthy = Bench::new(peers);
+                let mut healthy = TestClocks::new(peers);
                 healthy.peers.insert(Incarnation(1), jump);
                 healthy.pass(2 * HOUR);
                 assert!(healthy.ahead().abs() <= 250, "a node beside it");
@@ -321,21 +332,21 @@ mod tests {
 
     #[test]
     fn two_of_three_that_jump_together_are_not_followed_for_a_while() {
-        let mut bench = Bench::new(2);
+        let mut bench = TestClocks::new(2);
         bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
-        bench.pass(PATIENCE - 10_000);
+        bench.pass(CLOCK_MAJORITY_DELAY - 10_000);
         assert_eq!(bench.ahead(), 0);
         bench.pass(20_000);
         assert_eq!(bench.ahead(), HOUR as i64);
     }
 
     #[test]
-    fn the_patience_begins_anew_with_each_majority() {
-        let mut bench = Bench::new(2);
+    fn the_delay_begins_anew_with_each_majority() {
+        let mut bench = TestClocks::new(2);
         bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
         bench.pass(10_000);
         bench.peers.insert(Incarnation(1), 2 * HOUR as i64);
-        bench.pass(PATIENCE);
+        bench.pass(CLOCK_MAJORITY_DELAY);
         bench.peers.insert(Incarnation(1), HOUR as i64);
         bench.pass(10_000);
         assert_eq!(bench.ahead(), 0);
@@ -343,7 +354,7 @@ mod tests {
 
     #[test]
     fn all_that_are_set_one_after_the_other_are_followed_at_once() {
-        let mut bench = Bench::new(2);
+        let mut bench = TestClocks::new(2);
         bench.peers.insert(Incarnation(1), -5_000_000);
         bench.pass(3_000);
         bench.own = -5_000_000;
@@ -356,51 +367,51 @@ mod tests {
 
     #[test]
     fn a_node_that_is_cut_off_goes_by_what_it_measured_last() {
-        let mut bench = Bench::new(2);
+        let mut bench = TestClocks::new(2);
         bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
-        let later = bench.steady.plus(HOUR);
+        let later = bench.monotonic.plus(HOUR);
         bench.clock.tick(later, later.plus(HOUR));
         assert_eq!(bench.ahead(), 0);
         // Once the others are forgotten there is nothing but the own clock.
-        bench.clock.keep(&BTreeSet::new());
+        bench.clock.retain_nodes(&BTreeSet::new());
         bench.clock.tick(later, later.plus(HOUR));
         assert_eq!(bench.ahead(), HOUR as i64);
     }
 
     #[test]
     fn a_machine_that_was_suspended_finds_back() {
-        let mut bench = Bench::new(2);
+        let mut bench = TestClocks::new(2);
         bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
         // Its steady clock stood still for an hour, so that all other clocks moved on.
-        let resumed = bench.steady.plus(HOUR);
-        bench.clock.tick(bench.steady, resumed);
+        let resumed = bench.monotonic.plus(HOUR);
+        bench.clock.tick(bench.monotonic, resumed);
         assert_eq!(bench.ahead(), 0);
         bench.clock.refused(-5_000);
         assert_eq!(bench.ahead(), 0, "the other's time is not what the wall clock shows");
         bench.clock.refused(HOUR as i64);
-        bench.clock.tick(bench.steady, resumed);
+        bench.clock.tick(bench.monotonic, resumed);
         assert_eq!(bench.ahead(), HOUR as i64);
     }
 
     #[test]
     fn a_node_that_began_with_a_wrong_clock_gives_way_to_two_others() {
-        let mut bench = Bench::new(0);
+        let mut bench = TestClocks::new(0);
         bench.own = HOUR as i64;
         bench.pass(1_000);
         assert_eq!(bench.ahead(), HOUR as i64, "it knows no other clock");
-        bench.clock.count("a:1", -(HOUR as i64), bench.steady);
+        bench.clock.count_refusal("a:1", -(HOUR as i64), bench.monotonic);
         assert_eq!(bench.ahead(), HOUR as i64, "one against one");
-        bench.clock.count("b:1", -(HOUR as i64), bench.steady);
+        bench.clock.count_refusal("b:1", -(HOUR as i64), bench.monotonic);
         assert_eq!(bench.ahead(), 0);
         assert!(bench.clock.is_wrong(bench.clock.own_error()));
     }
 
     #[test]
     fn a_lone_node_follows_its_corrected_clock_although_another_refuses_it() {
-        let mut bench = Bench::new(0);
+        let mut bench = TestClocks::new(0);
         bench.own = HOUR as i64;
         bench.pass(1_000);
-        bench.clock.count("a:1", -2 * HOUR as i64, bench.steady);
+        bench.clock.count_refusal("a:1", -2 * HOUR as i64, bench.monotonic);
         bench.own = 0;
         bench.pass(1_000);
         assert_eq!(bench.ahead(), 0);
@@ -408,19 +419,19 @@ mod tests {
 
     #[test]
     fn a_survivor_does_not_follow_new_processes_with_wrong_clocks() {
-        let mut bench = Bench::new(2);
+        let mut bench = TestClocks::new(2);
         bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
         for address in ["a:1", "b:1", "a:1"] {
-            bench.clock.count(address, HOUR as i64, bench.steady);
+            bench.clock.count_refusal(address, HOUR as i64, bench.monotonic);
         }
         assert_eq!(bench.ahead(), 0);
     }
 
     #[test]
-    fn a_slow_answer_tells_nothing() {
-        let mut bench = Bench::new(1);
-        let late = bench.steady.plus(DRIFT + 1);
-        bench.clock.measured(Incarnation(1), bench.steady, late, bench.steady);
+    fn a_slow_reply_tells_nothing() {
+        let mut bench = TestClocks::new(1);
+        let late = bench.monotonic.plus(DRIFT + 1);
+        bench.clock.measured(Incarnation(1), bench.monotonic, late, bench.monotonic);
         assert!(bench.clock.errors().all(|(_, error)| error == 0));
     }
 }

@@ -8,10 +8,10 @@ use roaring::{RoaringBitmap, RoaringTreemap};
 pub type DotSet = RoaringTreemap;
 
 /// Number of removals that are applied to the set together.
-const GATHERED: usize = 64;
+const REMOVAL_BATCH: usize = 64;
 
 /// Number of the latest sequence numbers that are kept as plain bits.
-const RECENT: u64 = 4_096;
+const RECENT_WINDOW: u64 = 4_096;
 
 /// The sequence numbers of an origin's live dots, tombstones included.
 ///
@@ -24,7 +24,7 @@ pub(super) struct LiveDots {
     set: DotSet,
     /// Numbers that were removed, and may still be in `set`.
     removed: Vec<u64>,
-    /// Invariant: `first` is a multiple of [`RECENT`].
+    /// Invariant: `first` is a multiple of [`RECENT_WINDOW`].
     first: u64,
     /// A bit for each number from `first` on.
     recent: Vec<u64>,
@@ -35,20 +35,20 @@ impl LiveDots {
     pub(super) fn insert(&mut self, seq: u64) {
         match self.recent_word(seq) {
             Some(at) => self.recent[at] |= bit(seq),
-            None => self.insert_apart(seq),
+            None => self.insert_outside_window(seq),
         }
     }
 
-    fn insert_apart(&mut self, seq: u64) {
+    fn insert_outside_window(&mut self, seq: u64) {
         if seq < self.first {
             self.set.insert(seq);
             // A repair removes a dot and adds it again. Cancel that removal, or it would delete the
             // new dot later.
             return self.removed.retain(|removed| *removed != seq);
         }
-        if seq - self.first >= RECENT {
+        if seq - self.first >= RECENT_WINDOW {
             self.move_recent_to_set();
-            self.first = seq / RECENT * RECENT;
+            self.first = seq / RECENT_WINDOW * RECENT_WINDOW;
         }
         self.recent.resize(((seq - self.first) / 64) as usize, 0);
         self.recent.push(bit(seq));
@@ -59,8 +59,8 @@ impl LiveDots {
         let bytes: Vec<u8> = self.recent.drain(..).flat_map(u64::to_le_bytes).collect();
         // For exactly 4,096 numbers, `from_lsb0_bytes` builds a container that is not equal to the
         // usual one. Half of the recent numbers are always fewer.
-        let step = RECENT as usize / 2;
-        for (half, offset) in bytes.chunks(step / 8).zip((0..RECENT as u32).step_by(step)) {
+        let step = RECENT_WINDOW as usize / 2;
+        for (half, offset) in bytes.chunks(step / 8).zip((0..RECENT_WINDOW as u32).step_by(step)) {
             let bitmap = RoaringBitmap::from_lsb0_bytes(self.first as u32 + offset, half);
             if !bitmap.is_empty() {
                 self.set |= &DotSet::from_bitmaps([((self.first >> 32) as u32, bitmap)]);
@@ -81,7 +81,7 @@ impl LiveDots {
             self.recent[at] &= !bit(seq);
         } else if seq < self.first {
             self.removed.push(seq);
-            if self.removed.len() == GATHERED {
+            if self.removed.len() == REMOVAL_BATCH {
                 self.apply_removals();
             }
         }
@@ -143,17 +143,17 @@ impl LiveDots {
 
     /// Returns true if a copy of the set would take less than half of its memory.
     fn is_wasteful(&self) -> bool {
-        let mut room = 0;
+        let mut allocated = 0;
         let mut needed = 0;
         for part in self.set.bitmaps().map(|(_, bitmap)| bitmap.statistics()) {
             // The library counts 4 bytes for a place in an array, which takes 2.
-            room += part.n_bytes_array_containers / 2;
+            allocated += part.n_bytes_array_containers / 2;
             needed += 2 * u64::from(part.n_values_array_containers);
             let bitsets = u64::from(part.n_bitset_containers) << 13;
-            room += bitsets;
+            allocated += bitsets;
             needed += bitsets;
         }
-        room > 2 * needed
+        allocated > 2 * needed
     }
 
     fn apply_removals(&mut self) {
@@ -183,7 +183,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_few_survivors_do_not_keep_the_room_of_all_writes() {
+    fn a_few_survivors_do_not_keep_the_memory_of_all_writes() {
         let mut live = LiveDots::default();
         (1..200_000).for_each(|seq| live.insert(seq));
         assert!(!live.is_wasteful());
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn full_runs_of_recent_numbers_equal_the_plain_set() {
-        for first in [1, RECENT, 1 << 16, (1 << 32) - RECENT - 1] {
-            for length in [RECENT, RECENT + 1, 3 * RECENT] {
+        for first in [1, RECENT_WINDOW, 1 << 16, (1 << 32) - RECENT_WINDOW - 1] {
+            for length in [RECENT_WINDOW, RECENT_WINDOW + 1, 3 * RECENT_WINDOW] {
                 let mut live = LiveDots::default();
                 let numbers = (first..first + length).chain([1 << 40]);
                 numbers.clone().for_each(|seq| live.insert(seq));
@@ -230,7 +230,7 @@ mod tests {
                 }
                 prop_assert_eq!(live.contains(seq), plain.contains(seq));
                 prop_assert_eq!(live.len(), plain.len());
-                prop_assert!(live.removed.len() < GATHERED);
+                prop_assert!(live.removed.len() < REMOVAL_BATCH);
             }
             prop_assert_eq!(&live.to_set(), &plain);
             for seq in [200, 390, 399].map(|seq| seq * gap) {

@@ -9,7 +9,7 @@ mod vector;
 
 pub use cluster::ClusterClock;
 pub use dot::Dot;
-pub use hlc::Clock;
+pub use hlc::HybridClock;
 pub use live::DotSet;
 pub(crate) use origins::unite;
 pub use origins::{DIGEST_PARTS, Dots, Origins, digest_part};

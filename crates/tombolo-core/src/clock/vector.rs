@@ -18,26 +18,26 @@ impl VersionVector {
     }
 
     /// The sequence number up to which the vector covers the dots of `origin`.
-    pub fn reach(&self, origin: Incarnation) -> u64 {
+    pub fn seq_of(&self, origin: Incarnation) -> u64 {
         self.0.get(&origin).copied().unwrap_or(0)
     }
 
     /// Returns true if the vector covers `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.seq <= self.reach(dot.origin)
+        dot.seq <= self.seq_of(dot.origin)
     }
 
     /// Returns true if this vector covers everything that `other` covers.
     pub fn includes(&self, other: &VersionVector) -> bool {
-        other.iter().all(|(origin, seq)| seq <= self.reach(origin))
+        other.iter().all(|(origin, seq)| seq <= self.seq_of(origin))
     }
 
     /// Raises the component of `origin` to at least `seq`.
     pub fn raise(&mut self, origin: Incarnation, seq: u64) {
         // Zeros are not stored, so that vectors which cover the same dots compare equal.
         if seq > 0 {
-            let reach = self.0.entry(origin).or_insert(0);
-            *reach = (*reach).max(seq);
+            let seen_seq = self.0.entry(origin).or_insert(0);
+            *seen_seq = (*seen_seq).max(seq);
         }
     }
 
@@ -50,17 +50,17 @@ impl VersionVector {
 
     /// The components of this vector that are higher than in `base`.
     pub fn beyond(&self, base: &VersionVector) -> VersionVector {
-        self.iter().filter(|(origin, seq)| *seq > base.reach(*origin)).collect()
+        self.iter().filter(|(origin, seq)| *seq > base.seq_of(*origin)).collect()
     }
 
     /// The changes that turn `base` into this vector: each component that differs, with its value
     /// here, which may be lower.
     pub fn changes_from(&self, base: &VersionVector) -> BTreeMap<Incarnation, u64> {
         let mut changes: BTreeMap<Incarnation, u64> =
-            self.iter().filter(|(origin, seq)| *seq != base.reach(*origin)).collect();
+            self.iter().filter(|(origin, seq)| *seq != base.seq_of(*origin)).collect();
         // A component that is missing here must be sent as 0, or the receiver keeps the value from
         // `base`.
-        let lower = base.0.keys().filter(|origin| self.reach(**origin) == 0);
+        let lower = base.0.keys().filter(|origin| self.seq_of(**origin) == 0);
         changes.extend(lower.map(|origin| (*origin, 0)));
         changes
     }

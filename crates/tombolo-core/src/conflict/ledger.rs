@@ -49,7 +49,7 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    fn name(&self) -> u64 {
+    fn compute_id(&self) -> u64 {
         let dots = self.kept.iter().chain(&self.lost).map(|entry| entry.dot);
         // The id is a sum, so it is the same in whatever order a node met the events.
         dots.fold(self.outcome as u64, |id, dot| id.wrapping_add(mix(dot.origin.0 ^ mix(dot.seq))))
@@ -63,7 +63,7 @@ impl Conflict {
 
 /// The newest conflicts of one table, up to a memory limit.
 #[derive(Default, Debug)]
-pub struct Ledger {
+pub struct ConflictLog {
     limit: usize,
     bytes: usize,
     /// Number of conflicts ever noted, and so the position of the next one.
@@ -76,9 +76,9 @@ pub struct Ledger {
     discarded: BTreeMap<Dot, u64>,
 }
 
-impl Ledger {
-    pub(crate) fn new(limit: usize) -> Ledger {
-        Ledger { limit, ..Ledger::default() }
+impl ConflictLog {
+    pub(crate) fn new(limit: usize) -> ConflictLog {
+        ConflictLog { limit, ..ConflictLog::default() }
     }
 
     /// The conflicts, oldest first.
@@ -123,7 +123,7 @@ impl Ledger {
     }
 
     pub(crate) fn note(&mut self, mut conflict: Conflict) {
-        conflict.id = conflict.name();
+        conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
         // Only discards can be retracted later. An outcome replaced its siblings on purpose.
         if conflict.outcome == Outcome::Discarded {
@@ -148,7 +148,7 @@ impl Ledger {
         conflict.lost.retain(|lost| lost.dot != dot);
         // The id is a sum over the events. Recompute it to match nodes that never recorded the
         // retracted event.
-        conflict.id = conflict.name();
+        conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
         if conflict.lost.is_empty() {
             self.remove(at);
@@ -184,16 +184,16 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::Mark;
+    use crate::entry::WriteMeta;
     use crate::id::Incarnation;
-    use crate::time::Stamp;
+    use crate::time::Timestamp;
     use alloc::vec;
 
     fn entry(seq: u64, size: usize) -> Entry {
         Entry {
             dot: Dot { origin: Incarnation(1), seq },
-            stamp: Stamp(seq),
-            mark: Mark::default(),
+            timestamp: Timestamp(seq),
+            meta: WriteMeta::default(),
             expires: None,
             value: Some(vec![7; size].into()),
         }
@@ -213,41 +213,47 @@ mod tests {
     }
 
     #[test]
-    fn older_conflicts_make_room_and_are_counted() {
-        let mut ledger = Ledger::new(5_000);
+    fn older_conflicts_are_evicted_and_are_counted() {
+        let mut conflict_log = ConflictLog::new(5_000);
         for at in 0..20 {
-            ledger.note(conflict(2 * at + 1, 2 * at, 500));
+            conflict_log.note(conflict(2 * at + 1, 2 * at, 500));
         }
-        assert!(ledger.bytes().0 <= 5_000 && ledger.len() >= 3);
-        assert_eq!(ledger.noted(), 20);
-        assert_eq!(ledger.dropped() as usize, 20 - ledger.len());
-        assert_eq!(ledger.discarded.len(), ledger.len());
-        ledger.note(conflict(100, 99, 10_000));
-        assert!(ledger.is_empty() && ledger.bytes().0 == 0, "larger than all there is room for");
+        assert!(conflict_log.bytes().0 <= 5_000 && conflict_log.len() >= 3);
+        assert_eq!(conflict_log.noted(), 20);
+        assert_eq!(conflict_log.dropped() as usize, 20 - conflict_log.len());
+        assert_eq!(conflict_log.discarded.len(), conflict_log.len());
+        conflict_log.note(conflict(100, 99, 10_000));
+        assert!(
+            conflict_log.is_empty() && conflict_log.bytes().0 == 0,
+            "larger than all there is room for"
+        );
     }
 
     #[test]
     fn retracting_the_only_losing_value_removes_the_conflict() {
-        let mut ledger = Ledger::new(5_000);
-        ledger.note(conflict(2, 1, 10));
-        ledger.retract(entry(2, 10).dot);
-        assert_eq!(ledger.len(), 1);
-        ledger.retract(entry(1, 10).dot);
-        assert!(ledger.is_empty() && ledger.dropped() == 0 && ledger.bytes().0 == 0);
+        let mut conflict_log = ConflictLog::new(5_000);
+        conflict_log.note(conflict(2, 1, 10));
+        conflict_log.retract(entry(2, 10).dot);
+        assert_eq!(conflict_log.len(), 1);
+        conflict_log.retract(entry(1, 10).dot);
+        assert!(
+            conflict_log.is_empty() && conflict_log.dropped() == 0 && conflict_log.bytes().0 == 0
+        );
     }
 
     #[test]
     fn retracting_one_losing_value_keeps_the_others() {
-        let mut ledger = Ledger::new(5_000);
+        let mut conflict_log = ConflictLog::new(5_000);
         let mut two = conflict(3, 1, 10);
         two.lost.push(entry(2, 10));
-        ledger.note(two);
-        ledger.retract(entry(2, 10).dot);
-        let left: Vec<u64> = ledger.iter().flat_map(|c| &c.lost).map(|lost| lost.dot.seq).collect();
-        assert_eq!((left, ledger.noted()), (vec![1], 1));
-        let mut alone = Ledger::new(5_000);
+        conflict_log.note(two);
+        conflict_log.retract(entry(2, 10).dot);
+        let left: Vec<u64> =
+            conflict_log.iter().flat_map(|c| &c.lost).map(|lost| lost.dot.seq).collect();
+        assert_eq!((left, conflict_log.noted()), (vec![1], 1));
+        let mut alone = ConflictLog::new(5_000);
         alone.note(conflict(3, 1, 10));
-        assert_eq!(ledger.iter().next(), alone.iter().next());
-        assert_eq!(ledger.bytes(), alone.bytes());
+        assert_eq!(conflict_log.iter().next(), alone.iter().next());
+        assert_eq!(conflict_log.bytes(), alone.bytes());
     }
 }

@@ -4,8 +4,8 @@
 mod ledger;
 mod siblings;
 
-pub use ledger::{Conflict, Ledger, Outcome};
-pub use siblings::{Resolvable, Resolved, Unresolved};
+pub use ledger::{Conflict, ConflictLog, Outcome};
+pub use siblings::{Resolution, ResolvableKey, Unresolved};
 
 use crate::clock::Dot;
 use crate::declaration::TableConfig;
@@ -23,25 +23,25 @@ use siblings::Siblings;
 #[derive(Debug)]
 pub struct Conflicts {
     siblings: Siblings,
-    ledger: Ledger,
+    conflict_log: ConflictLog,
     /// The table's policy as text, for ledger entries.
     policy: Arc<str>,
 }
 
 impl Conflicts {
     /// Creates an empty record of conflicts, whose ledger keeps at most `conflict_log_bytes`.
-    pub fn new(conflict_log_bytes: usize, declaration: &TableConfig) -> Conflicts {
+    pub fn new(conflict_log_bytes: usize, config: &TableConfig) -> Conflicts {
         Conflicts {
             siblings: Siblings::default(),
-            ledger: Ledger::new(conflict_log_bytes),
-            policy: declaration.policy.to_string().into(),
+            conflict_log: ConflictLog::new(conflict_log_bytes),
+            policy: config.policy.to_string().into(),
         }
     }
 
     /// Applies an altered declaration at `time`. A new policy clears all alarms, because it may
     /// decide conflicts that the old policy left unresolved.
-    pub fn adopt(&mut self, declaration: &TableConfig, time: Millis) {
-        let policy = declaration.policy.to_string();
+    pub fn adopt(&mut self, config: &TableConfig, time: Millis) {
+        let policy = config.policy.to_string();
         if *policy == *self.policy {
             return;
         }
@@ -52,13 +52,13 @@ impl Conflicts {
     /// Ends all alarms, so that the policy judges their keys again.
     pub fn end_alarms(&mut self, time: Millis) {
         for key in self.siblings.end_alarms() {
-            self.ledger.settle(&key, time);
+            self.conflict_log.settle(&key, time);
         }
     }
 
     /// The conflict ledger.
-    pub fn ledger(&self) -> &Ledger {
-        &self.ledger
+    pub fn conflict_log(&self) -> &ConflictLog {
+        &self.conflict_log
     }
 
     /// The keys that hold more than one value.
@@ -72,9 +72,9 @@ impl Conflicts {
         replica: &Replica<S>,
         is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
         now: Millis,
-        most: usize,
-    ) -> Vec<Resolvable> {
-        self.siblings.resolvable(replica, is_stable, now, most)
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
+        self.siblings.resolvable(replica, is_stable, now, limit)
     }
 
     /// Updates the sibling index and the ledger after the replica has changed `key`.
@@ -87,7 +87,7 @@ impl Conflicts {
         // Most changes concern a key with one value, and need no lookup in the sibling index.
         let delta = replica.delta();
         if delta.touches_siblings() && self.siblings.count(key, delta.values_after()) {
-            self.ledger.settle(key, time);
+            self.conflict_log.settle(key, time);
         }
     }
 
@@ -99,15 +99,15 @@ impl Conflicts {
             self.note(op.key, Outcome::Overruled, kept, Vec::new(), replica.time());
         }
         // Most ledgers are empty, and looking up each dot would slow every op down.
-        if !self.ledger.is_empty() {
-            op.replaces.iter().for_each(|dot| self.ledger.retract(*dot));
+        if !self.conflict_log.is_empty() {
+            op.replaces.iter().for_each(|dot| self.conflict_log.retract(*dot));
         }
     }
 
     /// Records in the ledger the events that were discarded at `time`.
     pub fn note_discarded(&mut self, key: &[u8], discarded: Discarded, time: Millis) {
-        let Discarded { kept, lost, by_outcome } = discarded;
-        let outcome = if by_outcome { Outcome::Collapsed } else { Outcome::Discarded };
+        let Discarded { kept, lost, by_resolution } = discarded;
+        let outcome = if by_resolution { Outcome::Collapsed } else { Outcome::Discarded };
         self.note(key, outcome, kept, lost, time);
     }
 
@@ -116,7 +116,7 @@ impl Conflicts {
     pub fn alarm<S: Store>(
         &mut self,
         replica: &Replica<S>,
-        resolvable: &Resolvable,
+        resolvable: &ResolvableKey,
         now: Millis,
         cause: &str,
     ) -> bool {
@@ -140,8 +140,8 @@ impl Conflicts {
         lost: Vec<Entry>,
         time: Millis,
     ) {
-        self.ledger.note(Conflict {
-            // `Ledger::note` computes the id.
+        self.conflict_log.note(Conflict {
+            // `ConflictLog::note` computes the id.
             id: 0,
             at: time,
             key: key.into(),
@@ -160,7 +160,7 @@ fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
     let origins = replica.origins();
     let is_dead = |dot: &Dot| dot.seq <= origins.seen(dot.origin) && !origins.is_live(*dot);
     // The key was deleted here if it is empty, and every dot that the outcome replaces is dead.
-    op.entry.mark.outcome
+    op.entry.meta.is_resolution
         && op.entry.value.is_some()
         && !origins.refuses(op.entry.dot)
         && !op.replaces.is_empty()

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 /// Bytes of copied values after which [`Siblings::resolvable`] examines no further key.
-const COPIED: usize = 1 << 20;
+const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// The keys that hold more than one value.
 #[derive(Default, Debug)]
@@ -27,14 +27,14 @@ type Alarm = Option<(Millis, Box<str>)>;
 
 /// A key whose siblings are all stable, so that its conflict may be resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Resolvable {
+pub struct ResolvableKey {
     /// The key that holds the siblings.
     pub key: Box<[u8]>,
     /// The visible values of the key, the newest last.
     pub siblings: Vec<Entry>,
 }
 
-impl Resolvable {
+impl ResolvableKey {
     /// Returns true if all siblings have the same value: there is no conflict, and any of them can
     /// take the place of all.
     pub fn agree(&self) -> bool {
@@ -55,7 +55,7 @@ pub struct Unresolved {
 
 /// The outcome of a conflict, which takes the place of siblings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Resolved<'a> {
+pub enum Resolution<'a> {
     /// Replaces the siblings with a value.
     Value {
         /// The value that replaces the siblings.
@@ -76,13 +76,13 @@ pub enum Resolved<'a> {
     Keep(&'a Entry),
 }
 
-impl<'a> Resolved<'a> {
+impl<'a> Resolution<'a> {
     /// The value to write and its expiry; none if nothing is written.
     pub(crate) fn value(self) -> (Option<&'a [u8]>, Option<Millis>) {
         match self {
-            Resolved::Value { value, expires } => (Some(value), expires),
-            Resolved::Amend { value, sibling } => (Some(value), sibling.expires),
-            Resolved::Delete | Resolved::Keep(_) => (None, None),
+            Resolution::Value { value, expires } => (Some(value), expires),
+            Resolution::Amend { value, sibling } => (Some(value), sibling.expires),
+            Resolution::Delete | Resolution::Keep(_) => (None, None),
         }
     }
 }
@@ -133,14 +133,14 @@ impl Siblings {
         Some(is_new)
     }
 
-    /// At most `most` keys that wait for a decision, starting at the key `from`.
-    pub fn unresolved(&self, from: &[u8], most: usize) -> Vec<Unresolved> {
+    /// At most `limit` keys that wait for a decision, starting at the key `from`.
+    pub fn unresolved(&self, from: &[u8], limit: usize) -> Vec<Unresolved> {
         let range = (Bound::Included(from), Bound::Unbounded);
         let found = self.keys.range::<[u8], _>(range).filter_map(|(key, alarm)| {
             let (since, cause) = alarm.clone()?;
             Some(Unresolved { key: key.clone(), since, cause })
         });
-        found.take(most).collect()
+        found.take(limit).collect()
     }
 
     /// Returns the alarm of `key`, if the key waits for a decision.
@@ -150,18 +150,18 @@ impl Siblings {
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
+    /// and raise no alarm. Examines at most `limit` keys, and fewer if their values are large.
     pub(super) fn resolvable<S: Store>(
         &mut self,
         replica: &Replica<S>,
         mut is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
         now: Millis,
-        most: usize,
-    ) -> Vec<Resolvable> {
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
         let from = self.cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         let range = (from.as_ref().map(|key| &**key), Bound::Unbounded);
         let next: Vec<(&Box<[u8]>, &Alarm)> =
-            self.keys.range::<[u8], _>(range).take(most).collect();
+            self.keys.range::<[u8], _>(range).take(limit).collect();
         let mut found = Vec::new();
         let mut bytes = 0;
         for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
@@ -171,19 +171,19 @@ impl Siblings {
             let all_stable = siblings.iter().all(|entry| is_stable(replica, entry.dot));
             // Two leaders may both have written an outcome. If outcomes were resolved again, the
             // leaders would overwrite each other for ever (rule 8).
-            let settled = siblings.iter().all(|entry| entry.mark.outcome);
+            let settled = siblings.iter().all(|entry| entry.meta.is_resolution);
             if siblings.len() > 1 && all_stable && !settled {
                 let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
                 bytes += values.map(<[u8]>::len).sum::<usize>();
-                found.push(Resolvable { key: (*key).clone(), siblings });
+                found.push(ResolvableKey { key: (*key).clone(), siblings });
             }
-            if bytes >= COPIED {
+            if bytes >= MAX_COPIED_BYTES {
                 self.cursor = Some((*key).clone());
                 return found;
             }
         }
-        // Fewer than `most` keys means that the scan is complete, and the next call starts over.
-        let last = next.last().filter(|_| next.len() == most).map(|(key, _)| (*key).clone());
+        // Fewer than `limit` keys means that the scan is complete, and the next call starts over.
+        let last = next.last().filter(|_| next.len() == limit).map(|(key, _)| (*key).clone());
         self.cursor = last;
         found
     }

@@ -1,7 +1,7 @@
 //! The changes of a table's content that client leases cause: events for their keys, and the
 //! reclaiming and restoring of their entries. `replica/leases` explains the rules.
 
-use super::{Content, Kept};
+use super::{RestoreSyncs, TableContent};
 use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::entry::EntryRef;
@@ -15,7 +15,7 @@ const INLINE_KEYS: usize = 16;
 /// Bytes of events after which that write leaves the other keys to later steps.
 const INLINE_BYTES: usize = 32 << 10;
 
-impl<S: Store> Content<S> {
+impl<S: Store> TableContent<S> {
     /// Publishes what readers have already seen of `key`: the end or the return of its leases.
     /// This must precede every change of the key.
     #[inline]
@@ -81,14 +81,14 @@ impl<S: Store> Content<S> {
     pub(super) fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         self.reclaim_lease_entry(id, key, dot, false);
         // The lease may be live on the other nodes, so the dot must not die of age here.
-        self.replica.reclaimed_mut().disturb();
-        self.ask_for_reclaimed();
+        self.replica.reclaimed_mut().note_possibly_shared();
+        self.request_reclaimed();
     }
 
     /// Decides about an entry of the lease `id` that a peer has reclaimed.
     pub(super) fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         match self.replica.lease(id).map(|lease| lease.phase) {
-            Some(LeasePhase::Live) => self.note_kept(Kept::Offers),
+            Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
             // Without an offer, because two such nodes would offer each other syncs for ever. This
             // node frees the lease by itself, unless a renewal arrives.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
@@ -103,16 +103,16 @@ impl<S: Store> Content<S> {
         }
         self.settle_before_change(key);
         self.replica.restore(key, entry);
-        self.follow_event(key, &entry);
+        self.follow_version(key, &entry);
         // Other peers may have reclaimed the lease too, and may have no other source.
         if self.replica.lease(id).is_some_and(|lease| lease.phase == LeasePhase::Live) {
-            self.note_kept(Kept::Offers);
+            self.schedule_restore_syncs(RestoreSyncs::Offer);
         }
     }
 
     /// Makes the table ask all peers for a sync, because one of them may have live records that
     /// this node has reclaimed.
-    pub fn ask_for_reclaimed(&mut self) {
-        self.note_kept(Kept::OffersAndAsks);
+    pub fn request_reclaimed(&mut self) {
+        self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
     }
 }

@@ -3,7 +3,7 @@
 mod epochs;
 mod policy;
 
-pub use epochs::{Epochs, Past};
+pub use epochs::{ConfigHistory, PastConfig};
 pub use policy::{Arguments, Policy, PolicyFacts, Versioned};
 
 use crate::word::words;

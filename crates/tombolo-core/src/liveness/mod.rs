@@ -66,7 +66,7 @@
 //! # What is not decided here
 //!
 //! The driver only measures: it timestamps arriving bytes, and notices pauses of its own process.
-//! Being down does not end a membership; [`Members`](crate::Members) keeps the list of members.
+//! Being down does not end a membership; [`MembershipList`](crate::MembershipList) keeps the list of members.
 //! The Raft group of the strict tables has its own election timer.
 
 mod flapping;
@@ -76,7 +76,7 @@ mod tests;
 mod timeouts;
 
 use crate::id::{Incarnation, NodeId};
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::time::Millis;
 use crate::word::words;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -189,7 +189,7 @@ impl Evidence {
 
 /// What the status shows about the liveness of one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MemberLiveness {
+pub struct NodeLiveness {
     /// The reported state.
     pub state: NodeState,
     /// The time at which the member entered `state`.
@@ -212,7 +212,7 @@ struct Peer {
     id: NodeId,
     state: PeerState,
     /// False for a linked process that a newer process of its name has superseded.
-    is_member: bool,
+    is_node: bool,
     has_left: bool,
     /// The state that [`Liveness::update`] has last returned.
     reported: Option<NodeState>,
@@ -248,7 +248,7 @@ impl Peer {
         Peer {
             id,
             state: PeerState::Unreachable,
-            is_member: false,
+            is_node: false,
             has_left: false,
             reported: None,
             since: now,
@@ -308,7 +308,7 @@ impl Peer {
 
     /// Returns the change of the reported state since the last call, if there is one.
     fn take_change(&mut self, now: Millis) -> Option<StateChange> {
-        let after = self.is_member.then_some(match self.state.is_up() {
+        let after = self.is_node.then_some(match self.state.is_up() {
             _ if self.has_left => NodeState::Left,
             true => NodeState::Up,
             false => NodeState::Down,
@@ -451,22 +451,21 @@ impl Liveness {
         }
     }
 
-    /// Applies the current list of the other `members`, with their lists of links. Returns the
+    /// Applies the current list of the other `nodes`, with their lists of links. Returns the
     /// changes of the reported states, as [`Liveness::advance`] does.
     pub(crate) fn update<'m>(
         &mut self,
-        members: impl Iterator<Item = &'m Member>,
+        nodes: impl Iterator<Item = &'m NodeInfo>,
         now: Millis,
     ) -> Vec<StateChange> {
-        self.peers.values_mut().for_each(|peer| peer.is_member = false);
+        self.peers.values_mut().for_each(|peer| peer.is_node = false);
         let mut links = BTreeMap::new();
-        for member in members {
-            let process = member.id.incarnation();
-            let peer =
-                self.peers.entry(process).or_insert_with(|| Peer::new(member.id.clone(), now));
-            peer.is_member = true;
-            peer.has_left = member.left;
-            links.insert(process, &member.linked_to[..]);
+        for node in nodes {
+            let process = node.id.incarnation();
+            let peer = self.peers.entry(process).or_insert_with(|| Peer::new(node.id.clone(), now));
+            peer.is_node = true;
+            peer.has_left = node.left;
+            links.insert(process, &node.linked_to[..]);
         }
         let previous_hops = self.find_paths(&links);
         self.paths_changed |= previous_hops != self.previous_hops;
@@ -492,7 +491,7 @@ impl Liveness {
         let mut lost = Vec::new();
         let mut remaining = 1;
         for (process, peer) in &mut self.peers {
-            if !peer.is_member || peer.has_left {
+            if !peer.is_node || peer.has_left {
                 peer.was_lost_with_majority = false;
             } else if self.previous_hops.contains_key(process) {
                 peer.was_lost_with_majority = false;
@@ -520,15 +519,15 @@ impl Liveness {
         let mut queue: VecDeque<Incarnation> = self.linked().map(NodeId::incarnation).collect();
         let mut previous_hops: BTreeMap<_, _> = queue.iter().map(|it| (*it, self.me)).collect();
         let mut missing: BTreeSet<Incarnation> =
-            links.keys().copied().filter(|member| !previous_hops.contains_key(member)).collect();
+            links.keys().copied().filter(|node| !previous_hops.contains_key(node)).collect();
         // In a full mesh no member is missing, and no list is read.
         while !missing.is_empty()
             && let Some(near) = queue.pop_front()
         {
-            for far in links.get(&near).copied().unwrap_or_default() {
-                if missing.remove(far) {
-                    previous_hops.insert(*far, near);
-                    queue.push_back(*far);
+            for remote in links.get(&near).copied().unwrap_or_default() {
+                if missing.remove(remote) {
+                    previous_hops.insert(*remote, near);
+                    queue.push_back(*remote);
                 }
             }
         }
@@ -543,7 +542,7 @@ impl Liveness {
         self.peers.retain(|process, peer| {
             peer.advance(self.previous_hops.contains_key(process), &self.timeouts, now);
             changes.extend(peer.take_change(now));
-            peer.is_member || peer.state.is_linked()
+            peer.is_node || peer.state.is_linked()
         });
         changes.sort_by(|a, b| (a.after.is_some(), &a.node).cmp(&(b.after.is_some(), &b.node)));
         changes
@@ -649,7 +648,7 @@ impl Liveness {
         process: Incarnation,
         witness: Incarnation,
     ) -> bool {
-        let Some(peer) = self.peers.get(&process).filter(|it| it.is_member && !it.has_left) else {
+        let Some(peer) = self.peers.get(&process).filter(|it| it.is_node && !it.has_left) else {
             return true;
         };
         let last_seen = self.peers.get(&witness).map(|it| it.last_seen);
@@ -660,20 +659,20 @@ impl Liveness {
             && peer.unlinked_at.zip(last_seen).is_some_and(is_unnoticed)
     }
 
-    /// Returns what the status shows about `member`, which may also be this node, or a node that
+    /// Returns what the status shows about `node`, which may also be this node, or a node that
     /// left before this node started.
-    pub fn report(&self, member: &Member) -> MemberLiveness {
-        let process = member.id.incarnation();
+    pub fn report(&self, node: &NodeInfo) -> NodeLiveness {
+        let process = node.id.incarnation();
         if let Some(Peer { reported: Some(state), since, evidence, .. }) = self.peers.get(&process)
         {
-            return MemberLiveness { state: *state, since: *since, evidence: *evidence };
+            return NodeLiveness { state: *state, since: *since, evidence: *evidence };
         }
-        let state = match member.left {
+        let state = match node.left {
             _ if process == self.me => NodeState::Up,
             true => NodeState::Left,
             false => NodeState::Down,
         };
-        MemberLiveness { state, since: self.started, evidence: Evidence::None }
+        NodeLiveness { state, since: self.started, evidence: Evidence::None }
     }
 
     /// Returns the processes that are reported as up, including this one.
@@ -685,7 +684,7 @@ impl Liveness {
     /// Returns true if nothing more is to be expected from `process`: it is `Ended`, has said
     /// goodbye, or is no longer a member.
     pub fn has_ended(&self, process: Incarnation) -> bool {
-        let is_gone = |peer: &Peer| !peer.is_member || peer.has_left;
+        let is_gone = |peer: &Peer| !peer.is_node || peer.has_left;
         self.state(process) == PeerState::Ended || self.peers.get(&process).is_some_and(is_gone)
     }
 
@@ -707,9 +706,9 @@ impl Liveness {
     ///
     /// All members count that have not said goodbye, even those that have ended.
     pub fn is_linked_with_majority(&self, my_name: &str) -> bool {
-        let members = self.peers.values().filter(|peer| peer.is_member && !peer.has_left);
+        let nodes = self.peers.values().filter(|peer| peer.is_node && !peer.has_left);
         let (linked, absent): (Vec<&Peer>, Vec<&Peer>) =
-            members.partition(|peer| peer.state.is_linked());
+            nodes.partition(|peer| peer.state.is_linked());
         let lowest = linked.iter().map(|peer| peer.id.name.as_str()).fold(my_name, Ord::min);
         let has_lowest = absent.iter().all(|peer| lowest < peer.id.name.as_str());
         (linked.len() + 1, has_lowest) > (absent.len(), false)
@@ -750,13 +749,13 @@ impl Liveness {
 
     /// Returns the name of each member that is up, but that writers skip because it is flapping,
     /// with the number of times that its link broke. The names are sorted.
-    pub fn flapping_members(&self) -> Vec<(String, u32)> {
+    pub fn flapping_nodes(&self) -> Vec<(String, u32)> {
         let up = self.peers.values().filter(|peer| peer.reported == Some(NodeState::Up));
         let skipped = up.filter(|peer| peer.history.is_skipped_by_writers());
-        let mut members: Vec<_> =
+        let mut nodes: Vec<_> =
             skipped.map(|peer| (peer.id.name.clone(), peer.history.breaks())).collect();
-        members.sort();
-        members
+        nodes.sort();
+        nodes
     }
 
     /// Returns the names of the members to forget: those that went down or left at least

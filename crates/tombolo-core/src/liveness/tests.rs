@@ -14,7 +14,7 @@ fn process(name: &str) -> Incarnation {
 /// Node `a`, with the default timeouts.
 struct Observer {
     liveness: Liveness,
-    members: BTreeMap<String, Member>,
+    nodes: BTreeMap<String, NodeInfo>,
     now: Millis,
     changes: Vec<StateChange>,
 }
@@ -24,22 +24,24 @@ impl Observer {
         let damping = FlapDamping { redial: 100, stable_after: 60_000 };
         let liveness = Liveness::new(process("a"), LivenessTimeouts::default(), damping, Millis(0));
         let mut a =
-            Observer { liveness, members: BTreeMap::new(), now: Millis(0), changes: Vec::new() };
+            Observer { liveness, nodes: BTreeMap::new(), now: Millis(0), changes: Vec::new() };
         peers.iter().for_each(|peer| a.link(peer));
         a.changes.clear();
         a
     }
 
     fn update(&mut self) {
-        self.changes.extend(self.liveness.update(self.members.values(), self.now));
+        self.changes.extend(self.liveness.update(self.nodes.values(), self.now));
     }
 
-    fn member(&mut self, name: &str) -> &mut Member {
-        self.members.entry(name.into()).or_insert_with(|| Member::unheard(id(name), String::new()))
+    fn node(&mut self, name: &str) -> &mut NodeInfo {
+        self.nodes
+            .entry(name.into())
+            .or_insert_with(|| NodeInfo::with_address(id(name), String::new()))
     }
 
     fn link(&mut self, name: &str) {
-        self.member(name);
+        self.node(name);
         self.liveness.link_up(&id(name), self.now);
         self.update();
     }
@@ -62,8 +64,8 @@ impl Observer {
     }
 
     fn hears_links_of(&mut self, name: &str, links: &[&str]) {
-        links.iter().for_each(|other| _ = self.member(other));
-        self.member(name).linked_to = links.iter().map(|other| process(other)).collect();
+        links.iter().for_each(|other| _ = self.node(other));
+        self.node(name).linked_to = links.iter().map(|other| process(other)).collect();
         self.update();
     }
 
@@ -180,13 +182,13 @@ fn a_pause_does_not_extend_a_suspicion_that_began_after_it() {
 }
 
 #[test]
-fn half_of_the_members_are_a_majority_only_with_the_lowest_name() {
+fn half_of_the_nodes_are_a_majority_only_with_the_lowest_name() {
     let mut a = Observer::linked_to(&["b", "c", "d"]);
     a.unlink("b");
     assert!(a.liveness.is_linked_with_majority("z"));
     a.unlink("c");
     assert!(a.liveness.is_linked_with_majority("a") && !a.liveness.is_linked_with_majority("z"));
-    a.member("b").left = true;
+    a.node("b").left = true;
     a.update();
     assert!(a.liveness.is_linked_with_majority("z"));
     a.unlink("d");
@@ -194,7 +196,7 @@ fn half_of_the_members_are_a_majority_only_with_the_lowest_name() {
 }
 
 #[test]
-fn unreachable_members_do_not_keep_each_other_up() {
+fn unreachable_nodes_do_not_keep_each_other_up() {
     let mut a = Observer::linked_to(&["b"]);
     a.hears_links_of("b", &["c"]);
     a.hears_links_of("c", &["b", "d"]);
@@ -268,7 +270,7 @@ fn peers_that_are_killed_one_after_the_other_have_surely_ended() {
 #[test]
 fn a_goodbye_is_reported_once_and_never_as_down() {
     let mut a = Observer::linked_to(&["b"]);
-    a.member("b").left = true;
+    a.node("b").left = true;
     a.update();
     assert!(a.state("b") == Connected && a.liveness.has_ended(process("b")));
     a.unlink("b");
@@ -281,7 +283,7 @@ fn a_process_goes_before_its_successor_comes() {
     let mut a = Observer::linked_to(&["b"]);
     a.unlink("b");
     let successor = NodeId { started: 2, ..id("b") };
-    a.member("b").id = successor.clone();
+    a.node("b").id = successor.clone();
     a.liveness.link_up(&successor, a.now);
     a.update();
     assert_eq!((a.state("b"), a.reported()), (Ended, vec![None, Some(Up)]));
@@ -326,7 +328,7 @@ fn a_peer_gets_a_new_link_only_if_its_skipped_backlog_drains_slowly() {
 }
 
 #[test]
-fn a_link_fails_only_if_the_peer_had_to_answer() {
+fn a_link_fails_only_if_the_peer_had_to_reply() {
     let mut a = Observer::linked_to(&["b"]);
     let idle = LinkSample { silent_for: 20_000, data_silent_for: 20_000, ..Default::default() };
     assert_eq!(a.sample("b", idle), None);
@@ -405,7 +407,7 @@ fn a_link_that_another_one_replaces_did_not_break() {
 }
 
 #[test]
-fn a_member_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
+fn a_node_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
     let mut a = Observer::linked_to(&["b", "c"]);
     a.unlink("b");
     a.wait(2_400);
@@ -414,10 +416,10 @@ fn a_member_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
 }
 
 #[test]
-fn only_the_latest_members_that_left_stay_listed() {
+fn only_the_latest_nodes_that_left_stay_listed() {
     let mut a = Observer::linked_to(&[]);
     for number in 0..MAX_LEFT_LISTED + 2 {
-        a.member(&format!("pod-{number}")).left = true;
+        a.node(&format!("pod-{number}")).left = true;
         a.update();
         a.wait(1);
     }

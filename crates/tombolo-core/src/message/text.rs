@@ -1,6 +1,6 @@
 //! Messages in one line of text, for traces of the protocol.
 
-use super::{AtomicMessage, JoinState, Message, Purpose, SyncBody, SyncEnd};
+use super::{AtomicMessage, JoinState, Message, SyncBody, SyncEnd, SyncPurpose};
 use crate::id::TableId;
 use alloc::string::String;
 use core::fmt;
@@ -14,14 +14,14 @@ impl Message {
             | Message::Ack { table, .. }
             | Message::Sync { table, .. }
             | Message::Report { table, .. }
-            | Message::Apart { table, .. }
+            | Message::MergeBlocked { table, .. }
             | Message::Atomic { table, .. } => Some(*table),
             Message::Dropped(_)
             | Message::Join(_)
             | Message::Released
-            | Message::Members(_)
-            | Message::AskClock { .. }
-            | Message::Clock { .. } => None,
+            | Message::Membership(_)
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => None,
         }
     }
 }
@@ -29,8 +29,8 @@ impl Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Message::Declare { name, declaration, .. } => {
-                write!(f, "declare {name}: {declaration}")
+            Message::Declare { name, config, .. } => {
+                write!(f, "declare {name}: {config}")
             }
             Message::Dropped(tables) => write!(f, "dropped {} tables", tables.len()),
             Message::Attach { seq, .. } => write!(f, "attach: my ops follow after {seq}"),
@@ -39,8 +39,8 @@ impl fmt::Display for Message {
             Message::Report { seen, .. } => {
                 write!(f, "report: `seen` moved for {} origins", seen.iter().count())
             }
-            Message::Apart { members, lowest, .. } => {
-                write!(f, "held apart by the island of {lowest}, {members} nodes")
+            Message::MergeBlocked { nodes, lowest, .. } => {
+                write!(f, "held apart by the island of {lowest}, {nodes} nodes")
             }
             Message::Atomic { body, .. } => write!(f, "atomic operations: {body}"),
             Message::Join(state) => f.write_str(match state {
@@ -48,14 +48,14 @@ impl fmt::Display for Message {
                 JoinState::Joining => "I am joining",
                 JoinState::Joined => "I have joined",
             }),
-            Message::Members(members) => {
+            Message::Membership(nodes) => {
                 let names: alloc::vec::Vec<String> =
-                    members.iter().map(|member| alloc::format!("{}", member.id)).collect();
+                    nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
                 write!(f, "members: {}", names.join(", "))
             }
             Message::Released => f.write_str("my requests do not need you any more"),
-            Message::AskClock { .. } => f.write_str("which time does your wall clock show?"),
-            Message::Clock { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
+            Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
+            Message::ClockReply { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
         }
     }
 }
@@ -63,16 +63,18 @@ impl fmt::Display for Message {
 impl fmt::Display for SyncBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SyncBody::Ask(ask) => {
+            SyncBody::Request(ask) => {
                 let origins = ask.seen.iter().count();
                 let purpose = match ask.purpose {
-                    Purpose::Join => "join",
-                    Purpose::Fill { .. } => "fill a part of an empty table",
-                    Purpose::Look => "preview",
+                    SyncPurpose::Merge => "join",
+                    SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
+                    SyncPurpose::Preview => "preview",
                 };
                 write!(f, "request ({purpose}), `seen` names {origins} origins")
             }
-            SyncBody::AskMore { parts } => write!(f, "name more origins, {} parts", parts.len()),
+            SyncBody::NeedOrigins { parts } => {
+                write!(f, "name more origins, {} parts", parts.len())
+            }
             SyncBody::Begin(begin) => write!(f, "begin, you lack {} records", begin.lacking),
             SyncBody::Chunk(chunk) => {
                 let entries = chunk.entries();
@@ -82,11 +84,11 @@ impl fmt::Display for SyncBody {
                 }
                 write!(f, " with {entries} records")
             }
-            SyncBody::Full { missing } => write!(f, "I lack {missing} bytes to merge"),
+            SyncBody::OutOfMemory { missing } => write!(f, "I lack {missing} bytes to merge"),
             SyncBody::Cancel => f.write_str("stop the response"),
             SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
-            SyncBody::Done(SyncEnd { live, removed_ahead, .. }) => {
-                let ahead: u64 = removed_ahead.values().map(|dots| dots.len()).sum();
+            SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
+                let ahead: u64 = pending_removals.values().map(|dots| dots.len()).sum();
                 write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
             }
         }
@@ -109,8 +111,8 @@ impl fmt::Display for AtomicMessage {
                 None => f.write_str("I follow nobody"),
             },
             AtomicMessage::Probe { .. } => f.write_str("do you execute requests?"),
-            AtomicMessage::Echo { serves: true, .. } => f.write_str("I execute requests"),
-            AtomicMessage::Echo { serves: false, .. } => f.write_str("I execute no requests"),
+            AtomicMessage::ProbeReply { serves: true, .. } => f.write_str("I execute requests"),
+            AtomicMessage::ProbeReply { serves: false, .. } => f.write_str("I execute no requests"),
             AtomicMessage::Relayed { body, .. } => write!(f, "relayed: {body}"),
             AtomicMessage::Request(request) => write!(f, "request {}", request.id.number),
             AtomicMessage::Reply { id, attempt, .. } => {

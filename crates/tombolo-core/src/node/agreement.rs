@@ -2,8 +2,8 @@
 
 use super::context::Context;
 use super::event::Notice;
-use super::host::Tables;
-use crate::declaration::{Epochs, TableConfig};
+use super::host::TableHost;
+use crate::declaration::{ConfigHistory, TableConfig};
 use crate::id::Incarnation;
 
 /// The result of comparing two declarations of a table.
@@ -19,18 +19,18 @@ pub(super) enum Agreement {
 
 /// Compares the declaration that the peer `from` has of the table `name` with this node's.
 pub(super) fn agree(
-    cx: &mut Context<impl Tables>,
+    cx: &mut Context<impl TableHost>,
     from: Incarnation,
     name: &str,
-    declaration: &TableConfig,
-    epochs: &Epochs,
+    config: &TableConfig,
+    history: &ConfigHistory,
 ) -> Agreement {
     let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
     let known = &cx.catalog[id];
-    let fits = known.declaration.can_become(declaration);
-    if !epochs.outlasts(declaration, &known.epochs, &known.declaration) {
-        let may_give_way = fits || !epochs.is_settled();
-        if known.epochs.is_settled() && known.declaration != *declaration && may_give_way {
+    let fits = known.config.can_become(config);
+    if !history.wins_over(config, &known.history, &known.config) {
+        let may_give_way = fits || !history.is_settled();
+        if known.history.is_settled() && known.config != *config && may_give_way {
             // Declare again: the peer may have received our declaration before it was in use, and
             // so believe that its own declaration wins.
             cx.effects.send(from, known.declare());
@@ -38,20 +38,20 @@ pub(super) fn agree(
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
     }
     // The table was in use here, and its records do not fit the peer's declaration.
-    if !fits && known.epochs.is_settled() {
+    if !fits && known.history.is_settled() {
         return Agreement::Mismatch;
     }
-    if known.declaration == *declaration && known.epochs.past() == epochs.past() {
+    if known.config == *config && known.history.past() == history.past() {
         // The declarations are equal. The only new fact is that the declaration is in use.
         cx.catalog.settle(id);
         return Agreement::Reached;
     }
-    if !epochs.knew(&known.declaration) {
-        cx.effects.notify(Notice::Overruled(known.mismatch(cx.links.name(from), declaration)));
+    if !history.contains_config(&known.config) {
+        cx.effects.notify(Notice::Overruled(known.mismatch(cx.links.name(from), config)));
     }
     if !fits {
         return Agreement::Replace;
     }
-    cx.adopt(id, declaration, epochs);
+    cx.adopt(id, config, history);
     Agreement::Reached
 }

@@ -12,11 +12,11 @@ use alloc::vec::Vec;
 
 /// Most tables that one tick looks at. A new link wakes all tables. If each tick looked at
 /// thousands of them, no time would be left for their syncs.
-const ATTENDED: usize = 512;
+const MAX_TABLES_PER_TICK: usize = 512;
 
 /// The tables that need attention.
 #[derive(Debug)]
-pub(super) struct Attention {
+pub(super) struct ActiveTables {
     /// The tables that ticks look at.
     awake: BTreeSet<TableId>,
     /// The tables that something happened to since the node last took steps that follow from it.
@@ -27,9 +27,14 @@ pub(super) struct Attention {
     last_round: Millis,
 }
 
-impl Attention {
-    pub(super) fn new(now: Millis) -> Attention {
-        Attention { awake: BTreeSet::new(), concerned: BTreeSet::new(), turn: 0, last_round: now }
+impl ActiveTables {
+    pub(super) fn new(now: Millis) -> ActiveTables {
+        ActiveTables {
+            awake: BTreeSet::new(),
+            concerned: BTreeSet::new(),
+            turn: 0,
+            last_round: now,
+        }
     }
 
     /// Notes that something happened to a table.
@@ -55,9 +60,9 @@ impl Attention {
 
     /// Returns the tables that are awake and have their turn, for a tick.
     pub(super) fn attend(&mut self) -> Vec<TableId> {
-        let first = TableId(if self.awake.len() > ATTENDED { self.turn } else { 0 });
+        let first = TableId(if self.awake.len() > MAX_TABLES_PER_TICK { self.turn } else { 0 });
         let in_turn = self.awake.range(first..).chain(self.awake.range(..first));
-        let attended: Vec<TableId> = in_turn.take(ATTENDED).copied().collect();
+        let attended: Vec<TableId> = in_turn.take(MAX_TABLES_PER_TICK).copied().collect();
         self.concerned.extend(&attended);
         attended
     }

@@ -1,15 +1,15 @@
 //! The tables that are declared on this node, and the names that were dropped (rule 14).
 
-use super::host::{NewTable, Tables};
-use crate::declaration::{Epochs, OwnerDown, TableConfig};
-use crate::error::{MOST_DROPPED, TableConfigMismatch};
+use super::host::{NewTable, TableHost};
+use crate::declaration::{ConfigHistory, OwnerDown, TableConfig};
+use crate::error::{MAX_DROPPED_NAMES, TableConfigMismatch};
 use crate::id::{Incarnation, TableId};
 use crate::liveness::Liveness;
-use crate::members::Members;
+use crate::members::MembershipList;
 use crate::message::{Dropped, Message};
 use crate::roster::Roster;
 use crate::table::Table;
-use crate::table_name::{FIRST_LOGGED, full_name};
+use crate::table_name::{FIRST_STRICT_GENERATION, full_name};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -19,16 +19,16 @@ use core::ops::Index;
 
 /// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
 /// exhausting the range.
-const LAST_GENERATION: u32 = FIRST_LOGGED - 1;
+const LAST_GENERATION: u32 = FIRST_STRICT_GENERATION - 1;
 
 /// A declared table. Only the [`Catalog`] changes these fields.
 #[derive(Debug)]
-pub(super) struct Declared {
+pub(super) struct CatalogEntry {
     pub(super) name: String,
     generation: u32,
 
-    pub(super) declaration: TableConfig,
-    pub(super) epochs: Epochs,
+    pub(super) config: TableConfig,
+    pub(super) history: ConfigHistory,
     pub(super) created: Millis,
     /// True if the table was declared after this node had joined.
     pub(super) is_late: bool,
@@ -46,19 +46,19 @@ pub(super) struct Mismatch {
     pub(super) lasts: bool,
 }
 
-impl Declared {
+impl CatalogEntry {
     /// Returns true for a new zonal table, whose first client must not wait for other sites. Their
     /// records follow, like all their writes (rule 21).
     pub(super) fn opens_in_its_site(&self) -> bool {
-        self.is_late && self.declaration.is_zonal()
+        self.is_late && self.config.is_zonal()
     }
 
     /// The message that declares this table to a peer.
     pub(super) fn declare(&self) -> Message {
         Message::Declare {
             name: full_name(&self.name, self.generation),
-            declaration: self.declaration.clone(),
-            epochs: self.epochs.clone(),
+            config: self.config.clone(),
+            history: self.history.clone(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Declared {
         TableConfigMismatch {
             table: self.name.clone(),
             peer: peer.into(),
-            ours: self.declaration.clone(),
+            ours: self.config.clone(),
             theirs: theirs.clone(),
         }
     }
@@ -76,7 +76,7 @@ impl Declared {
 /// The declared tables, and the host that holds their content.
 pub(super) struct Catalog<T> {
     host: T,
-    tables: BTreeMap<TableId, Declared>,
+    tables: BTreeMap<TableId, CatalogEntry>,
     /// By name of a table that was ever dropped: the number of drops.
     dropped: BTreeMap<String, u32>,
     /// The members that the tables were last told to wait for.
@@ -85,14 +85,14 @@ pub(super) struct Catalog<T> {
 }
 
 impl<T> Index<TableId> for Catalog<T> {
-    type Output = Declared;
+    type Output = CatalogEntry;
 
-    fn index(&self, id: TableId) -> &Declared {
+    fn index(&self, id: TableId) -> &CatalogEntry {
         &self.tables[&id]
     }
 }
 
-impl<T: Tables> Catalog<T> {
+impl<T: TableHost> Catalog<T> {
     pub(super) fn new(host: T) -> Catalog<T> {
         Catalog {
             host,
@@ -112,11 +112,11 @@ impl<T: Tables> Catalog<T> {
         self.host.with(id, step)
     }
 
-    pub(super) fn take_stirred(&mut self) -> Vec<TableId> {
-        self.host.take_stirred()
+    pub(super) fn take_dirty(&mut self) -> Vec<TableId> {
+        self.host.take_dirty()
     }
 
-    pub(super) fn get(&self, id: TableId) -> Option<&Declared> {
+    pub(super) fn get(&self, id: TableId) -> Option<&CatalogEntry> {
         self.tables.get(&id)
     }
 
@@ -140,7 +140,7 @@ impl<T: Tables> Catalog<T> {
         self.tables.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (TableId, &Declared)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (TableId, &CatalogEntry)> {
         self.tables.iter().map(|(id, known)| (*id, known))
     }
 
@@ -158,22 +158,22 @@ impl<T: Tables> Catalog<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: &TableConfig,
-        epochs: &Epochs,
+        config: &TableConfig,
+        history: &ConfigHistory,
         is_late: bool,
     ) -> TableId {
         let generation = self.generation(name);
         let id = self.id_of(name);
-        self.host.create(NewTable { id, name, generation, declaration, epochs });
+        self.host.create(NewTable { id, name, generation, config, history });
         self.host.with(id, |table| {
-            table.set_members(self.awaited.clone());
+            table.set_nodes(self.awaited.clone());
             table.set_roster(Arc::clone(&self.roster));
         });
-        let declared = Declared {
+        let declared = CatalogEntry {
             name: name.into(),
             generation,
-            declaration: declaration.clone(),
-            epochs: epochs.clone(),
+            config: config.clone(),
+            history: history.clone(),
             created: now,
             is_late,
             writable: false,
@@ -189,20 +189,20 @@ impl<T: Tables> Catalog<T> {
         self.host.remove(id);
     }
 
-    fn of(&mut self, id: TableId) -> &mut Declared {
+    fn of(&mut self, id: TableId) -> &mut CatalogEntry {
         self.tables.get_mut(&id).expect("the table is declared")
     }
 
     /// Gives a table a new declaration.
-    pub(super) fn alter(&mut self, id: TableId, declaration: &TableConfig, epochs: &Epochs) {
+    pub(super) fn alter(&mut self, id: TableId, config: &TableConfig, history: &ConfigHistory) {
         let known = self.of(id);
-        known.declaration.clone_from(declaration);
-        known.epochs.clone_from(epochs);
+        known.config.clone_from(config);
+        known.history.clone_from(history);
     }
 
     /// Notes that the declaration of a table is in use, here or elsewhere.
     pub(super) fn settle(&mut self, id: TableId) {
-        self.of(id).epochs.settle();
+        self.of(id).history.settle();
     }
 
     /// Lets a table accept writes.
@@ -210,7 +210,7 @@ impl<T: Tables> Catalog<T> {
         let known = self.of(id);
         assert!(!known.writable, "a table opens once");
         known.writable = true;
-        known.epochs.settle();
+        known.history.settle();
         self.with(id, |table| table.open());
     }
 
@@ -229,13 +229,13 @@ impl<T: Tables> Catalog<T> {
     }
 
     /// Makes stability wait for the members `awaited`. Returns true if they have changed.
-    pub(super) fn set_members(&mut self, awaited: &BTreeSet<Incarnation>) -> bool {
+    pub(super) fn set_nodes(&mut self, awaited: &BTreeSet<Incarnation>) -> bool {
         // While many nodes link, most news concern only their links, which no table depends on.
         if *awaited == self.awaited {
             return false;
         }
         self.awaited.clone_from(awaited);
-        self.ids().for_each(|id| self.with(id, |table| table.set_members(awaited.clone())));
+        self.ids().for_each(|id| self.with(id, |table| table.set_nodes(awaited.clone())));
         true
     }
 
@@ -248,13 +248,13 @@ impl<T: Tables> Catalog<T> {
     }
 
     /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
-    pub(super) fn show_owners(&self, id: TableId, members: &Members, liveness: &Liveness) {
-        let hides = self[id].declaration.owner_down == OwnerDown::Hide;
+    pub(super) fn show_owners(&self, id: TableId, nodes: &MembershipList, liveness: &Liveness) {
+        let hides = self[id].config.owner_down == OwnerDown::Hide;
         let up = hides.then(|| liveness.up());
         self.with(id, |table| {
             table.set_owners(up);
             if hides {
-                members.superseded().iter().for_each(|owner| table.supersede(*owner));
+                nodes.superseded().iter().for_each(|owner| table.supersede(*owner));
             }
         });
     }
@@ -270,8 +270,8 @@ impl<T: Tables> Catalog<T> {
     }
 
     /// Returns true if a drop of `name` can be remembered.
-    pub(super) fn has_room_for_drop(&self, name: &str) -> bool {
-        self.dropped.contains_key(name) || self.dropped.len() < MOST_DROPPED
+    pub(super) fn can_remember_drop(&self, name: &str) -> bool {
+        self.dropped.contains_key(name) || self.dropped.len() < MAX_DROPPED_NAMES
     }
 
     /// Remembers a drop. Returns the id that the name had, or `None` if the drop is ignored.
@@ -279,7 +279,7 @@ impl<T: Tables> Catalog<T> {
         // Ignore known drops and implausibly high generations: the next drop must still have a
         // number.
         let is_new = *generations > self.generation(name) && *generations <= LAST_GENERATION;
-        if !is_new || !self.has_room_for_drop(name) {
+        if !is_new || !self.can_remember_drop(name) {
             return None;
         }
         let id = self.id_of(name);

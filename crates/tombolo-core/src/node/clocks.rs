@@ -20,14 +20,14 @@ use alloc::vec::Vec;
 
 /// Number of peers that an idle node probes in one interval, if it probes them in turn. It is
 /// probed as often by others, and each probe serves both directions.
-const PROBES: u64 = 4;
+const IDLE_PROBES_PER_INTERVAL: u64 = 4;
 
 /// Largest number of peers that an idle node probes in every interval.
-const FEW_PEERS: usize = 2 * PROBES as usize;
+const MAX_PEERS_PROBED_ALL: usize = 2 * IDLE_PROBES_PER_INTERVAL as usize;
 
 /// The last question for the clock of one peer.
 #[derive(Clone, Copy, Debug)]
-struct Probe {
+struct ClockProbe {
     sent: Millis,
     /// Time of the oldest question that the peer has not answered.
     unanswered: Option<Millis>,
@@ -35,28 +35,28 @@ struct Probe {
 
 /// The cluster time, the probes that measure it, and the clocks that were reported as wrong.
 #[derive(Debug)]
-pub(super) struct Clocks {
+pub(super) struct ClockMonitor {
     me: NodeId,
     /// Milliseconds between two probes of a peer.
     interval: u64,
     time: ClusterClock,
     /// One for each link.
-    probes: BTreeMap<Incarnation, Probe>,
-    last_judged: Millis,
-    /// The last of the [`PROBES`] parts of an interval in which a peer had its turn.
+    probes: BTreeMap<Incarnation, ClockProbe>,
+    last_checked: Millis,
+    /// The last of the [`IDLE_PROBES_PER_INTERVAL`] parts of an interval in which a peer had its turn.
     last_turn: u64,
     /// The nodes that were named because their clocks are wrong.
     wrong: BTreeSet<NodeId>,
 }
 
-impl Clocks {
-    pub(super) fn new(settings: &Settings, now: Millis) -> Clocks {
-        Clocks {
+impl ClockMonitor {
+    pub(super) fn new(settings: &Settings, now: Millis) -> ClockMonitor {
+        ClockMonitor {
             me: settings.id.clone(),
             interval: settings.clock_interval,
             time: ClusterClock::new(settings.max_drift),
             probes: BTreeMap::new(),
-            last_judged: now,
+            last_checked: now,
             last_turn: 0,
             wrong: BTreeSet::new(),
         }
@@ -74,9 +74,9 @@ impl Clocks {
     }
 
     pub(super) fn linked(&mut self, now: Millis, peer: Incarnation, effects: &mut Effects) {
-        self.probes.insert(peer, Probe { sent: now, unanswered: None });
+        self.probes.insert(peer, ClockProbe { sent: now, unanswered: None });
         self.time.linked(peer);
-        self.ask(now, peer, effects);
+        self.send_probe(now, peer, effects);
     }
 
     pub(super) fn unlinked(&mut self, peer: Incarnation) {
@@ -84,9 +84,9 @@ impl Clocks {
         self.time.unlinked(peer);
     }
 
-    /// Forgets the clocks of processes that are neither linked nor among `members`.
-    pub(super) fn keep(&mut self, members: &BTreeSet<Incarnation>) {
-        self.time.keep(members);
+    /// Forgets the clocks of processes that are neither linked nor among `nodes`.
+    pub(super) fn retain_nodes(&mut self, nodes: &BTreeSet<Incarnation>) {
+        self.time.retain_nodes(nodes);
     }
 
     /// Notes that the process at `address` refused to link, because its time is `ahead` of the one
@@ -106,7 +106,7 @@ impl Clocks {
         // A process that has joined takes the other's time into account. Otherwise a process that
         // began a cluster alone, with a wrong clock, would keep the others from joining.
         if has_joined {
-            self.time.count(address, ahead, now);
+            self.time.count_refusal(address, ahead, now);
         }
     }
 
@@ -123,11 +123,11 @@ impl Clocks {
         assert_eq!(self.probes.len(), links.len(), "every link is probed");
         self.time.tick(now, wall);
         for peer in self.take_due_probes(now, is_at_rest) {
-            self.ask(now, peer, effects);
+            self.send_probe(now, peer, effects);
         }
-        if now.since(self.last_judged) >= self.interval {
-            self.last_judged = now;
-            self.name_wrong_clocks(links, effects);
+        if now.since(self.last_checked) >= self.interval {
+            self.last_checked = now;
+            self.report_wrong_clocks(links, effects);
         }
     }
 
@@ -137,7 +137,7 @@ impl Clocks {
         if !(is_at_rest && self.trusts_many_peers(now)) {
             return due.map(|(peer, _)| *peer).collect();
         }
-        let turn = now.0 / (self.interval / PROBES).max(1);
+        let turn = now.0 / (self.interval / IDLE_PROBES_PER_INTERVAL).max(1);
         if core::mem::replace(&mut self.last_turn, turn) == turn {
             return Vec::new();
         }
@@ -151,50 +151,50 @@ impl Clocks {
     /// Returns true if the node has many peers, and no reason to doubt any of them.
     fn trusts_many_peers(&self, now: Millis) -> bool {
         let is_late = |sent: Millis| 2 * now.since(sent) >= self.interval;
-        self.probes.len() > FEW_PEERS
+        self.probes.len() > MAX_PEERS_PROBED_ALL
             && self.wrong.is_empty()
             // One silent peer may be the first sign of a split.
             && !self.probes.values().any(|probe| probe.unanswered.is_some_and(is_late))
     }
 
-    fn probe(&mut self, peer: Incarnation) -> &mut Probe {
+    fn probe(&mut self, peer: Incarnation) -> &mut ClockProbe {
         self.probes.get_mut(&peer).expect("the peer is linked")
     }
 
-    fn ask(&mut self, now: Millis, to: Incarnation, effects: &mut Effects) {
+    fn send_probe(&mut self, now: Millis, to: Incarnation, effects: &mut Effects) {
         let probe = self.probe(to);
         probe.sent = now;
         probe.unanswered.get_or_insert(now);
-        effects.send(to, Message::AskClock { asked: now });
+        effects.send(to, Message::ClockRequest { sent_at: now });
     }
 
-    pub(super) fn on_ask(
+    pub(super) fn on_request(
         &mut self,
         now: Millis,
         from: Incarnation,
-        asked: Millis,
+        sent_at: Millis,
         effects: &mut Effects,
     ) {
         // The wall clock, not the cluster time: nodes would otherwise confirm each other's errors.
-        effects.send(from, Message::Clock { asked, wall: self.time.wall(now) });
+        effects.send(from, Message::ClockReply { sent_at, wall: self.time.wall(now) });
         // The own question goes with the answer, so that three packets do for both directions.
         if 2 * now.since(self.probe(from).sent) >= self.interval {
-            self.ask(now, from, effects);
+            self.send_probe(now, from, effects);
         }
     }
 
-    pub(super) fn on_answer(
+    pub(super) fn on_reply(
         &mut self,
         now: Millis,
         from: Incarnation,
-        asked: Millis,
+        sent_at: Millis,
         wall: Millis,
     ) {
         self.probe(from).unanswered = None;
-        self.time.measured(from, asked, now, wall);
+        self.time.measured(from, sent_at, now, wall);
     }
 
-    fn name_wrong_clocks(&mut self, links: &Links, effects: &mut Effects) {
+    fn report_wrong_clocks(&mut self, links: &Links, effects: &mut Effects) {
         let errors = self.errors(links);
         for (node, ahead) in &errors {
             let known = self.wrong.contains(node);
@@ -221,7 +221,7 @@ mod tests {
     fn a_node_that_was_cut_off_while_all_clocks_were_set_keeps_the_time_of_those_who_refuse_it() {
         let now = Millis(1_000_000);
         let id = NodeId { name: "a".into(), started: 1 };
-        let mut clocks = Clocks::new(&Settings::new(id, "a:1".into()), now);
+        let mut clocks = ClockMonitor::new(&Settings::new(id, "a:1".into()), now);
         for peer in [Incarnation(2), Incarnation(3)] {
             clocks.time.linked(peer);
             clocks.time.unlinked(peer);

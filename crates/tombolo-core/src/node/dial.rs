@@ -1,24 +1,24 @@
 //! The addresses to dial, and the result of the last attempt at each.
 
-use super::event::Met;
-use super::settings::BeginRule;
-use super::view::Unready;
+use super::event::DialResult;
+use super::settings::BootstrapRule;
+use super::view::UnreadyReason;
 use crate::id::NodeId;
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::time::Millis;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 /// Number of addresses of forgotten members that are still dialled.
-const FORGOTTEN: usize = 16;
+const MAX_FORGOTTEN_ADDRESSES: usize = 16;
 
 /// Maximum number of concurrent dial attempts. Members may advertise addresses where nobody
 /// listens.
-const ATTEMPTS: usize = 64;
+const MAX_CONCURRENT_DIALS: usize = 64;
 
 /// Factor by which the longest dial backoff grows for the address of a forgotten member.
-const RARELY: u64 = 20;
+const FORGOTTEN_BACKOFF_FACTOR: u64 = 20;
 
 /// The addresses that this node wants to link to.
 ///
@@ -32,13 +32,13 @@ pub(super) struct Dials {
     pause: (u64, u64),
     /// See [`Settings::reconnect`](super::Settings::reconnect).
     reconnect: Option<u64>,
-    addresses: BTreeMap<String, Dial>,
+    addresses: BTreeMap<String, AddressState>,
     /// True once every discovery back-end has answered.
     complete: bool,
 }
 
 #[derive(Debug)]
-struct Dial {
+struct AddressState {
     /// True if discovery lists the address.
     discovered: bool,
     /// The member that advertises this address, or that answered there.
@@ -52,22 +52,22 @@ struct Dial {
     reconnect: Option<u64>,
     dialling: bool,
     /// The outcome of the last attempt; none before the first has ended.
-    met: Option<Met>,
+    met: Option<DialResult>,
     /// The last time that another process answered at the address, or else the time that the
     /// address became known.
-    met_process: Millis,
+    process_found_at: Millis,
     /// The last time that a dial found anything other than a closed port or this node itself, or
     /// else the time that the address became known.
-    met_other: Millis,
-    /// The last time that a dial ended in [`Met::Refusal`].
+    other_found_at: Millis,
+    /// The last time that a dial ended in [`DialResult::Refusal`].
     refused_at: Option<Millis>,
     pause: u64,
     next: Millis,
 }
 
-impl Dial {
-    fn new(pause: u64, now: Millis) -> Dial {
-        Dial {
+impl AddressState {
+    fn new(pause: u64, now: Millis) -> AddressState {
+        AddressState {
             discovered: false,
             owner: None,
             advertised: false,
@@ -76,8 +76,8 @@ impl Dial {
             reconnect: None,
             dialling: false,
             met: None,
-            met_process: now,
-            met_other: now,
+            process_found_at: now,
+            other_found_at: now,
             refused_at: None,
             pause,
             next: now,
@@ -100,19 +100,24 @@ impl Dial {
     }
 
     /// True if a cluster may be behind the address, so that this node must not begin another.
-    fn is_obstacle(&self, me: &NodeId, rule: &BeginRule, now: Millis) -> bool {
-        let long = rule.after.is_some_and(|after| now.since(self.met_process) >= after);
-        let closed = rule.after.is_some() && now.since(self.met_other) >= rule.after_closed;
+    fn is_obstacle(&self, me: &NodeId, rule: &BootstrapRule, now: Millis) -> bool {
+        let long = rule.after.is_some_and(|after| now.since(self.process_found_at) >= after);
+        let closed = rule.after.is_some() && now.since(self.other_found_at) >= rule.after_closed;
         match &self.met {
             // Operators forget members that will not come back. Their addresses must not hold up a
             // new cluster.
             _ if self.is_abandoned() => false,
             None => true,
             Some(_) if rule.at_once => false,
-            Some(Met::Silence) => !long,
-            Some(Met::Closed) => !long && !closed,
-            Some(Met::Node(peer)) if *peer == *me => !long && !closed,
-            Some(Met::Process | Met::Refusal | Met::Stranger | Met::Node(_)) => true,
+            Some(DialResult::NoResponse) => !long,
+            Some(DialResult::Closed) => !long && !closed,
+            Some(DialResult::Node(peer)) if *peer == *me => !long && !closed,
+            Some(
+                DialResult::Process
+                | DialResult::Refusal
+                | DialResult::NotTombolo
+                | DialResult::Node(_),
+            ) => true,
         }
     }
 }
@@ -143,45 +148,44 @@ impl Dials {
         }
         for address in addresses.into_iter().filter(|address| *address != self.own) {
             let entry = self.addresses.entry(address);
-            entry.or_insert_with(|| Dial::new(self.pause.0, now)).discovered = true;
+            entry.or_insert_with(|| AddressState::new(self.pause.0, now)).discovered = true;
         }
         self.addresses.retain(|_, dial| dial.is_wanted());
     }
 
     /// Records the address that a member advertises.
-    pub(super) fn member(&mut self, member: &Member, now: Millis) {
-        if member.id.name == self.me.name || member.address == self.own || member.address.is_empty()
-        {
+    pub(super) fn add_node(&mut self, node: &NodeInfo, now: Millis) {
+        if node.id.name == self.me.name || node.address == self.own || node.address.is_empty() {
             return;
         }
         // Every peer gossips about every member, so most calls bring nothing new.
-        let is_current = |dial: &Dial| {
-            dial.owner.as_ref() == Some(&member.id) && dial.advertised && !dial.forgotten
+        let is_current = |dial: &AddressState| {
+            dial.owner.as_ref() == Some(&node.id) && dial.advertised && !dial.forgotten
         };
-        if !member.left && self.addresses.get(&member.address).is_some_and(is_current) {
+        if !node.left && self.addresses.get(&node.address).is_some_and(is_current) {
             return;
         }
         // The address of a superseded process no longer counts as advertised.
         for dial in self.addresses.values_mut() {
-            if dial.owner.as_ref().is_some_and(|owner| member.id.supersedes(owner)) {
+            if dial.owner.as_ref().is_some_and(|owner| node.id.supersedes(owner)) {
                 dial.advertised = false;
             }
         }
         self.addresses.retain(|_, dial| dial.is_wanted() || dial.dialling);
-        let entry = self.addresses.entry(member.address.clone());
-        let dial = entry.or_insert_with(|| Dial::new(self.pause.0, now));
+        let entry = self.addresses.entry(node.address.clone());
+        let dial = entry.or_insert_with(|| AddressState::new(self.pause.0, now));
         // A report about an older process may arrive late, and must not replace the address's newer
         // owner.
         let newer = dial
             .owner
             .as_ref()
-            .is_none_or(|owner| owner.name != member.id.name || member.id.started >= owner.started);
+            .is_none_or(|owner| owner.name != node.id.name || node.id.started >= owner.started);
         if newer {
-            dial.advertised = !member.left;
+            dial.advertised = !node.left;
             dial.forgotten = false;
             // If the owner changes, the existing link belongs to the previous owner of the address.
-            dial.linked &= dial.owner.as_ref() == Some(&member.id);
-            dial.owner = Some(member.id.clone());
+            dial.linked &= dial.owner.as_ref() == Some(&node.id);
+            dial.owner = Some(node.id.clone());
         }
     }
 
@@ -195,8 +199,8 @@ impl Dials {
         // discovery stay, because discovery reports them only when its answer changes.
         let known = self.addresses.iter();
         let forgotten = known.filter(|(_, dial)| dial.is_abandoned());
-        let started = |dial: &Dial| dial.owner.as_ref().map_or(0, |owner| owner.started);
-        if forgotten.clone().count() > FORGOTTEN
+        let started = |dial: &AddressState| dial.owner.as_ref().map_or(0, |owner| owner.started);
+        if forgotten.clone().count() > MAX_FORGOTTEN_ADDRESSES
             && let Some((oldest, _)) = forgotten.min_by_key(|(_, dial)| started(dial))
         {
             let oldest = oldest.clone();
@@ -211,7 +215,7 @@ impl Dials {
                 dial.reconnect = None;
                 dial.pause = self.pause.0;
                 // An incoming link from the peer counts as a successful dial of its address.
-                dial.met.get_or_insert_with(|| Met::Node(peer.clone()));
+                dial.met.get_or_insert_with(|| DialResult::Node(peer.clone()));
             }
         }
     }
@@ -221,38 +225,38 @@ impl Dials {
             dial.linked = false;
             dial.reconnect = self.reconnect;
             dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
-            // A process was at this address until now, so the waiting times of `BeginRule` start
+            // A process was at this address until now, so the waiting times of `BootstrapRule` start
             // again.
-            dial.met_process = now;
-            dial.met_other = now;
+            dial.process_found_at = now;
+            dial.other_found_at = now;
         }
     }
 
     /// Records the result of a dial. A node that answered becomes the owner of the address, even if
     /// it is linked under another address, or is this node itself.
-    pub(super) fn ended(&mut self, address: &str, met: Met, linked: bool, now: Millis) {
+    pub(super) fn ended(&mut self, address: &str, met: DialResult, linked: bool, now: Millis) {
         let Some(dial) = self.addresses.get_mut(address) else {
             return;
         };
         // A forgotten member may live behind a long split, so its address is tried now and then.
         let rarely = dial.is_abandoned();
-        let longest = self.pause.1 * if rarely { RARELY } else { 1 };
+        let longest = self.pause.1 * if rarely { FORGOTTEN_BACKOFF_FACTOR } else { 1 };
         dial.dialling = false;
         dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
         // Exponential backoff: the doubled pause follows the next failure. A link resets the pause.
         dial.pause = (dial.pause * 2).min(longest);
         // An address that led back here may be a name that leads elsewhere next time.
-        let back = matches!(&met, Met::Node(peer) if *peer == self.me);
-        if !back && met != Met::Closed {
-            dial.met_other = now;
-            if met != Met::Silence {
-                dial.met_process = now;
+        let back = matches!(&met, DialResult::Node(peer) if *peer == self.me);
+        if !back && met != DialResult::Closed {
+            dial.other_found_at = now;
+            if met != DialResult::NoResponse {
+                dial.process_found_at = now;
             }
         }
-        if met == Met::Refusal {
+        if met == DialResult::Refusal {
             dial.refused_at = Some(now);
         }
-        if let Met::Node(peer) = &met {
+        if let DialResult::Node(peer) = &met {
             dial.linked = linked;
             dial.owner = Some(peer.clone());
         }
@@ -262,12 +266,13 @@ impl Dials {
     /// The addresses to dial now. An address is not returned again before its attempt has ended.
     pub(super) fn due(&mut self, now: Millis) -> Vec<String> {
         let under_way = self.addresses.values().filter(|dial| dial.dialling).count();
-        let is_due =
-            |dial: &Dial| dial.is_wanted() && !dial.linked && !dial.dialling && dial.next <= now;
+        let is_due = |dial: &AddressState| {
+            dial.is_wanted() && !dial.linked && !dial.dialling && dial.next <= now
+        };
         let mut due: Vec<_> = self.addresses.iter_mut().filter(|(_, dial)| is_due(dial)).collect();
         // Dial discovered addresses first: those that members advertise may be bogus.
         due.sort_by_key(|(_, dial)| (!dial.discovered, dial.next));
-        let now = due.into_iter().take(ATTEMPTS.saturating_sub(under_way));
+        let now = due.into_iter().take(MAX_CONCURRENT_DIALS.saturating_sub(under_way));
         now.map(|(address, dial)| {
             dial.dialling = true;
             address.clone()
@@ -277,9 +282,9 @@ impl Dials {
 
     /// True if every wanted address is linked, or has failed so often that its backoff is at the
     /// maximum.
-    pub(super) fn is_patient(&self) -> bool {
-        let is_wanted = |dial: &&Dial| dial.is_wanted() && !dial.linked;
-        let is_slow = |dial: &Dial| dial.reconnect.unwrap_or(dial.pause) >= self.pause.1;
+    pub(super) fn is_backed_off(&self) -> bool {
+        let is_wanted = |dial: &&AddressState| dial.is_wanted() && !dial.linked;
+        let is_slow = |dial: &AddressState| dial.reconnect.unwrap_or(dial.pause) >= self.pause.1;
         self.addresses.values().filter(is_wanted).all(is_slow)
     }
 
@@ -295,13 +300,13 @@ impl Dials {
 
     /// The addresses behind which a cluster may exist, and which so keep this node from beginning
     /// one.
-    pub(super) fn obstacles(&self, rule: &BeginRule, now: Millis) -> Vec<Unready> {
+    pub(super) fn obstacles(&self, rule: &BootstrapRule, now: Millis) -> Vec<UnreadyReason> {
         self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
     }
 
     /// Returns true if the last dial of an address that is not linked ended in a refusal.
     pub(super) fn is_refused(&self) -> bool {
-        self.unlinked_dials().any(|dial| dial.met == Some(Met::Refusal))
+        self.unlinked_dials().any(|dial| dial.met == Some(DialResult::Refusal))
     }
 
     /// Returns true if the addresses that are not linked look as they do in a network partition:
@@ -309,39 +314,44 @@ impl Dials {
     pub(super) fn are_unreachable(&self, timeout: u64, now: Millis) -> bool {
         self.unlinked_dials().all(|dial| match &dial.met {
             _ if dial.refused_at.is_some_and(|at| now.since(at) < timeout) => false,
-            None | Some(Met::Refusal) => false,
-            Some(Met::Node(peer)) => *peer == self.me,
-            Some(Met::Process | Met::Stranger | Met::Closed | Met::Silence) => true,
+            None | Some(DialResult::Refusal) => false,
+            Some(DialResult::Node(peer)) => *peer == self.me,
+            Some(
+                DialResult::Process
+                | DialResult::NotTombolo
+                | DialResult::Closed
+                | DialResult::NoResponse,
+            ) => true,
         })
     }
 
     /// The addresses at which a node is expected, and which are not linked.
-    fn unlinked_dials(&self) -> impl Iterator<Item = &Dial> {
+    fn unlinked_dials(&self) -> impl Iterator<Item = &AddressState> {
         let dials = self.addresses.values();
         dials.filter(|dial| dial.is_wanted() && !dial.linked && !dial.is_abandoned())
     }
 
     /// Returns true unless every address is linked, or is known to have no other process.
     pub(super) fn may_miss_nodes(&self) -> bool {
-        let may_run = |dial: &Dial| match &dial.met {
+        let may_run = |dial: &AddressState| match &dial.met {
             _ if dial.is_abandoned() => false,
-            Some(Met::Closed) => false,
-            Some(Met::Node(peer)) => *peer != self.me,
+            Some(DialResult::Closed) => false,
+            Some(DialResult::Node(peer)) => *peer != self.me,
             _ => true,
         };
         !self.complete || !self.unready(may_run).is_empty()
     }
 
     /// The addresses that are not linked.
-    pub(super) fn missing(&self) -> Vec<Unready> {
+    pub(super) fn missing(&self) -> Vec<UnreadyReason> {
         self.unready(|_| true)
     }
 
-    fn unready(&self, counts: impl Fn(&Dial) -> bool) -> Vec<Unready> {
+    fn unready(&self, counts: impl Fn(&AddressState) -> bool) -> Vec<UnreadyReason> {
         let unlinked = self.addresses.iter().filter(|(_, dial)| dial.is_wanted() && !dial.linked);
         let unready = unlinked.filter(|(_, dial)| counts(dial)).map(|(address, dial)| {
-            let met = !matches!(dial.met, None | Some(Met::Closed | Met::Silence));
-            Unready::Address { address: address.clone(), met }
+            let met = !matches!(dial.met, None | Some(DialResult::Closed | DialResult::NoResponse));
+            UnreadyReason::Address { address: address.clone(), met }
         });
         unready.collect()
     }
@@ -365,12 +375,12 @@ mod tests {
         assert!(dials.due(Millis(0)).is_empty() && !dials.all_tried());
         let mut now = Millis(0);
         for pause in [100, 200, 400, 400, 400] {
-            dials.ended("b:1", Met::Silence, false, now);
+            dials.ended("b:1", DialResult::NoResponse, false, now);
             assert!(dials.due(now.plus(pause - 1)).is_empty());
             now = now.plus(pause);
             assert_eq!(dials.due(now), ["b:1"]);
         }
-        dials.ended("b:1", Met::Silence, false, now);
+        dials.ended("b:1", DialResult::NoResponse, false, now);
         dials.discovered(vec![], true, now);
         assert!(dials.due(now.plus(10_000)).is_empty());
     }
@@ -381,12 +391,12 @@ mod tests {
         for number in 0..1_000 {
             let address = alloc::format!("nobody:{number}");
             let id = id(&address);
-            let member = Member::unheard(id, address);
-            dials.member(&member, Millis(0));
+            let node = NodeInfo::with_address(id, address);
+            dials.add_node(&node, Millis(0));
         }
         dials.discovered(vec!["real:1".to_string()], true, Millis(1));
         let due = dials.due(Millis(1));
-        assert_eq!((due.len(), &*due[0]), (ATTEMPTS, "real:1"));
+        assert_eq!((due.len(), &*due[0]), (MAX_CONCURRENT_DIALS, "real:1"));
         assert!(dials.due(Millis(1)).is_empty(), "the others wait for the end of these");
     }
 
@@ -395,7 +405,7 @@ mod tests {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["service:1".to_string()], true, Millis(0));
         dials.due(Millis(0));
-        dials.ended("service:1", Met::Node(id("me")), false, Millis(0));
+        dials.ended("service:1", DialResult::Node(id("me")), false, Millis(0));
         assert!(dials.all_tried() && dials.due(Millis(99)).is_empty());
         assert_eq!(dials.due(Millis(100)), ["service:1"]);
     }
@@ -405,7 +415,7 @@ mod tests {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["b:1".to_string()], true, Millis(0));
         dials.due(Millis(0));
-        dials.ended("b:1", Met::Node(id("b")), true, Millis(0));
+        dials.ended("b:1", DialResult::Node(id("b")), true, Millis(0));
         dials.linked(&id("b"));
         assert!(dials.due(Millis(60_000)).is_empty());
         dials.unlinked(&id("b"), Millis(60_000));
@@ -418,62 +428,63 @@ mod tests {
         let mut dials = dials.reconnecting(Some(5_000));
         dials.discovered(vec!["b:1".to_string()], true, Millis(0));
         dials.due(Millis(0));
-        dials.ended("b:1", Met::Node(id("b")), true, Millis(0));
+        dials.ended("b:1", DialResult::Node(id("b")), true, Millis(0));
         dials.unlinked(&id("b"), Millis(0));
         for now in [5_000, 10_000] {
             assert!(dials.due(Millis(now - 1)).is_empty());
             assert_eq!(dials.due(Millis(now)), ["b:1"]);
-            dials.ended("b:1", Met::Silence, false, Millis(now));
+            dials.ended("b:1", DialResult::NoResponse, false, Millis(now));
         }
         dials.reconnect(Millis(10_001));
         assert_eq!(dials.due(Millis(10_001)), ["b:1"]);
     }
 
     #[test]
-    fn an_address_holds_up_a_beginning_until_nobody_was_met_there_for_long_enough() {
-        let rule = BeginRule { after: Some(1_000), after_closed: 100, ..BeginRule::default() };
+    fn an_address_holds_up_a_bootstrap_until_nobody_was_met_there_for_long_enough() {
+        let rule =
+            BootstrapRule { after: Some(1_000), after_closed: 100, ..BootstrapRule::default() };
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["b:1".to_string()], true, Millis(0));
         let free = |dials: &Dials, now| dials.obstacles(&rule, Millis(now)).is_empty();
         assert!(!free(&dials, 5_000), "nobody has tried it");
-        dials.ended("b:1", Met::Closed, false, Millis(50));
+        dials.ended("b:1", DialResult::Closed, false, Millis(50));
         assert!(!free(&dials, 99) && free(&dials, 100));
-        dials.ended("b:1", Met::Silence, false, Millis(200));
+        dials.ended("b:1", DialResult::NoResponse, false, Millis(200));
         assert!(!free(&dials, 999) && free(&dials, 1_000), "a silent one takes the whole time");
-        dials.ended("b:1", Met::Process, false, Millis(2_000));
+        dials.ended("b:1", DialResult::Process, false, Millis(2_000));
         assert!(!free(&dials, 2_999), "somebody answered");
-        dials.ended("b:1", Met::Closed, false, Millis(2_050));
+        dials.ended("b:1", DialResult::Closed, false, Millis(2_050));
         assert!(!free(&dials, 2_099) && free(&dials, 2_100));
-        let never = BeginRule { after: None, ..rule.clone() };
+        let never = BootstrapRule { after: None, ..rule.clone() };
         assert_eq!(dials.obstacles(&never, Millis(90_000)).len(), 1);
-        let at_once = BeginRule { at_once: true, ..rule.clone() };
+        let at_once = BootstrapRule { at_once: true, ..rule.clone() };
         assert!(dials.obstacles(&at_once, Millis(2_051)).is_empty());
     }
 
     #[test]
-    fn a_discovered_address_is_dialled_however_many_members_are_forgotten() {
+    fn a_discovered_address_is_dialled_however_many_nodes_are_forgotten() {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["seed:1".to_string()], true, Millis(0));
         for number in 0..100 {
             // The seed is the oldest process, so its address would make room first.
             let name = if number == 0 { "seed".to_string() } else { alloc::format!("n{number}") };
             let id = NodeId { name: name.clone(), started: number };
-            let member = Member::unheard(id, alloc::format!("{name}:1"));
-            dials.member(&member, Millis(0));
-            dials.forget(&member.id);
+            let node = NodeInfo::with_address(id, alloc::format!("{name}:1"));
+            dials.add_node(&node, Millis(0));
+            dials.forget(&node.id);
         }
         let due = dials.due(Millis(0));
-        assert_eq!((due.len(), &*due[0]), (1 + FORGOTTEN, "seed:1"));
+        assert_eq!((due.len(), &*due[0]), (1 + MAX_FORGOTTEN_ADDRESSES, "seed:1"));
     }
 
     #[test]
     fn a_link_with_a_superseded_process_does_not_end_the_dialling_of_its_successor() {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         let next = NodeId { started: id("b").started + 1, ..id("b") };
-        dials.member(&Member::unheard(next, "b:1".to_string()), Millis(0));
+        dials.add_node(&NodeInfo::with_address(next, "b:1".to_string()), Millis(0));
         dials.linked(&id("b"));
         dials.unlinked(&id("b"), Millis(0));
-        assert_eq!(dials.obstacles(&BeginRule::default(), Millis(0)).len(), 1);
+        assert_eq!(dials.obstacles(&BootstrapRule::default(), Millis(0)).len(), 1);
         assert_eq!(dials.due(Millis(1_000)), ["b:1"]);
     }
 
@@ -482,7 +493,7 @@ mod tests {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         dials.discovered(vec!["name:1".to_string()], true, Millis(0));
         dials.due(Millis(0));
-        dials.ended("name:1", Met::Node(id("b")), true, Millis(0));
+        dials.ended("name:1", DialResult::Node(id("b")), true, Millis(0));
         dials.unlinked(&id("b"), Millis(0));
         // The next process dials by itself, and tells another address.
         let next = NodeId { started: id("b").started + 1, ..id("b") };

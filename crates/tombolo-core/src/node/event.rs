@@ -1,13 +1,13 @@
 //! The events that the node machine handles, and the effects that it returns.
 
-use super::view::Shortage;
+use super::view::MemoryShortfall;
 use crate::atomic::{Reply, Request, RequestId};
 use crate::clock::VersionVector;
-use crate::declaration::{Epochs, TableConfig, TableConfigError};
+use crate::declaration::{ConfigHistory, TableConfig, TableConfigError};
 use crate::error::TableConfigMismatch;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::{DownCause, LinkFailure, LinkSample};
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::message::Message;
 use crate::sync::{ExclusiveWrite, SyncReport};
 use crate::time::Millis;
@@ -24,7 +24,7 @@ pub enum Event {
         /// The [site](crate::Settings::site) of the peer.
         site: String,
         /// The members that the peer knows, itself included.
-        members: Vec<Member>,
+        nodes: Vec<NodeInfo>,
     },
     /// A link is gone.
     Unlinked {
@@ -74,7 +74,7 @@ pub enum Event {
         /// The address that was dialled.
         address: String,
         /// The outcome of the attempt.
-        met: Met,
+        met: DialResult,
     },
     /// The ops of a table go to a peer again, after the link's full queue has dropped some.
     Resumed {
@@ -84,7 +84,7 @@ pub enum Event {
         table: TableId,
     },
     /// This node, as leader of the table, has answered one of its own requests, or a relayed one.
-    Answered {
+    Replied {
         /// The table.
         table: TableId,
         /// The id of the request.
@@ -131,7 +131,7 @@ impl Event {
     /// Returns true if the event is only an atomic request or its reply.
     pub(super) fn is_request_or_reply(&self) -> bool {
         let body = match self {
-            Event::Answered { .. } => return true,
+            Event::Replied { .. } => return true,
             Event::Received { message: Message::Atomic { body, .. }, .. } => body,
             _ => return false,
         };
@@ -141,7 +141,7 @@ impl Event {
 
 /// The outcome of an attempt to dial an address.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Met {
+pub enum DialResult {
     /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
     Node(NodeId),
     /// Something accepted the connection, but the handshake did not end. It may be a node that
@@ -151,12 +151,12 @@ pub enum Met {
     /// differ. So the network works, and the set-up is wrong.
     Refusal,
     /// A process that is not a Tombolo node.
-    Stranger,
+    NotTombolo,
     /// A machine where no process listens at this port.
     Closed,
     /// No answer. A process may still be there: packets may be lost, or the host name may not
     /// resolve yet.
-    Silence,
+    NoResponse,
 }
 
 /// The effects of one step of the node, in their order.
@@ -236,15 +236,15 @@ pub enum Effect {
         /// The table.
         table: TableId,
         /// The new declaration.
-        declaration: TableConfig,
+        config: TableConfig,
         /// The earlier declarations of the table.
-        epochs: Epochs,
+        history: ConfigHistory,
     },
     /// Some keys of the table hold siblings. Ask the policy about those that can be resolved
     /// ([`Table::resolvable`](crate::Table::resolvable)). The node of rank 0 writes the outcome
     /// ([`Table::resolve`](crate::Table::resolve)). Where the policy does not decide, every node
     /// raises an alarm ([`Table::alarm`](crate::Table::alarm)).
-    Judge {
+    ResolveConflicts {
         /// The table.
         table: TableId,
         /// Number of linked nodes that come before this one as the writer of outcomes. `None` if
@@ -269,7 +269,7 @@ pub enum Effect {
     },
     /// Execute a request with the rules of the data types (`tombolo-data`), and wait for as many
     /// nodes as it asks for. Then reply to the asker: to a peer by
-    /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by [`Event::Answered`].
+    /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by [`Event::Replied`].
     Serve {
         /// The table.
         table: TableId,
@@ -278,13 +278,13 @@ pub enum Effect {
         /// The atomic request to execute.
         request: Request,
     },
-    /// A request of this node has ended. [`Reply::Again`] means that no leader took it in time.
-    Answered {
+    /// A request of this node has ended. [`Reply::Retry`] means that no leader took it in time.
+    Replied {
         /// The leader that may have executed the request.
-        asked: Option<Incarnation>,
+        executor: Option<Incarnation>,
         /// The id of the request.
         id: RequestId,
-        /// The answer; never [`Reply::Again`].
+        /// The answer; never [`Reply::Retry`].
         reply: Reply,
     },
     /// A notice for the operator.
@@ -378,7 +378,7 @@ pub enum Notice {
         peer: Incarnation,
     },
     /// This node's table was empty, and a peer has sent its part of the records.
-    Filled {
+    PartReceived {
         /// The table.
         table: TableId,
         /// The peer.
@@ -420,11 +420,11 @@ pub enum Notice {
         /// The table.
         table: TableId,
         /// The new declaration.
-        declaration: TableConfig,
+        config: TableConfig,
     },
     /// This node's island and the peer's island both wrote the table. The table is held apart until
     /// an operator or the policy decides.
-    Apart {
+    MergeBlocked {
         /// The table.
         table: TableId,
         /// The peer.
@@ -432,16 +432,16 @@ pub enum Notice {
     },
     /// A table is held apart from the peer's, because the memory of one of the two nodes is too
     /// small for both. They merge when there is room.
-    Short {
+    NotEnoughMemory {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
         /// The memory that is missing.
-        shortage: Shortage,
+        shortfall: MemoryShortfall,
     },
     /// A table that was held apart is merging with the peer's copy again.
-    Rejoined {
+    MergeUnblocked {
         /// The table.
         table: TableId,
         /// The peer.

@@ -8,7 +8,7 @@ use alloc::collections::BTreeSet;
 
 /// The progress of a table from empty to complete.
 #[derive(Default, Debug)]
-pub(super) struct Filling {
+pub(super) struct InitialSync {
     /// True once the filling has begun, or the table was restored from a snapshot.
     begun: bool,
     /// The peers that are still sending their part.
@@ -23,7 +23,7 @@ pub(super) struct Filling {
     skipped: BTreeSet<Incarnation>,
 }
 
-impl Filling {
+impl InitialSync {
     /// Begins the filling, with a part from each of `parts` if there are any.
     pub(super) fn begin(&mut self, parts: &[Incarnation]) {
         assert!(!self.begun && !self.synced, "a table is filled once");

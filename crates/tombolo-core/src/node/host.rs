@@ -1,6 +1,6 @@
 //! The tables as the driver holds them.
 
-use crate::declaration::{Epochs, TableConfig};
+use crate::declaration::{ConfigHistory, TableConfig};
 use crate::id::TableId;
 use crate::store::Store;
 use crate::sync::MemoryUse;
@@ -8,7 +8,7 @@ use crate::table::Table;
 use alloc::vec::Vec;
 
 /// The tables, each behind its lock, as the driver gives them to the node machine.
-pub trait Tables {
+pub trait TableHost {
     /// The store of the tables' records.
     type Store: Store;
 
@@ -33,9 +33,9 @@ pub trait Tables {
         0
     }
 
-    /// Returns the tables for which [`Table::take_stirred`] was true since the last call. The host
+    /// Returns the tables for which [`Table::take_dirty`] was true since the last call. The host
     /// must call that method after every step on a table.
-    fn take_stirred(&mut self) -> Vec<TableId>;
+    fn take_dirty(&mut self) -> Vec<TableId>;
 
     /// Runs a short step on a table that was created.
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
@@ -51,7 +51,7 @@ pub struct NewTable<'a> {
     /// Number of tables of this name that were dropped before this one.
     pub generation: u32,
     /// The declaration of the table.
-    pub declaration: &'a TableConfig,
+    pub config: &'a TableConfig,
     /// The earlier declarations of the table.
-    pub epochs: &'a Epochs,
+    pub history: &'a ConfigHistory,
 }

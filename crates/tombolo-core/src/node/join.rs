@@ -34,7 +34,7 @@ use super::dial::Dials;
 use super::event::Effects;
 use super::links::Links;
 use super::settings::Settings;
-use super::view::Unready;
+use super::view::UnreadyReason;
 use crate::id::{Incarnation, TableId};
 use crate::message::{JoinState, Message};
 use crate::time::Millis;
@@ -44,7 +44,7 @@ use alloc::vec::Vec;
 
 /// This node's way into its cluster.
 #[derive(Debug)]
-pub(super) struct Join {
+pub(super) struct JoinProgress {
     searching_since: Millis,
     /// Every address that was known at the start was tried, or the time for that is over.
     started: bool,
@@ -56,26 +56,26 @@ pub(super) struct Join {
     /// The table that last kept the node from joining.
     lacking: TableId,
     /// The state that each linked peer was told last.
-    told: BTreeMap<Incarnation, JoinState>,
+    last_sent: BTreeMap<Incarnation, JoinState>,
     /// The names that an operator has forgotten on this node before it joined. They are no longer
     /// expected. Members that are forgotten after a time do not count: they may be beyond a split.
-    given_up: BTreeSet<String>,
+    not_expected: BTreeSet<String>,
     /// True if a zonal table was restored from a snapshot.
     has_zonal_snapshot: bool,
     /// The last time that this node, while it had not joined, was linked with a joined peer.
     cluster_reached: Option<Millis>,
 }
 
-impl Join {
-    pub(super) fn new(now: Millis) -> Join {
-        Join {
+impl JoinProgress {
+    pub(super) fn new(now: Millis) -> JoinProgress {
+        JoinProgress {
             searching_since: now,
             started: false,
             joined: false,
             name_taken: false,
             lacking: TableId(0),
-            told: BTreeMap::new(),
-            given_up: BTreeSet::new(),
+            last_sent: BTreeMap::new(),
+            not_expected: BTreeSet::new(),
             has_zonal_snapshot: false,
             cluster_reached: None,
         }
@@ -113,7 +113,7 @@ impl Join {
     /// Lets tables be filled once all addresses were tried, so that several peers can send a part
     /// each. Returns true if that happens now.
     pub(super) fn start(&mut self, now: Millis, settings: &Settings, dials: &Dials) -> bool {
-        let waited = self.age(now) >= settings.patience;
+        let waited = self.age(now) >= settings.startup_timeout;
         let starts = !self.started && !self.name_taken && (waited || dials.all_tried());
         self.started |= starts;
         starts
@@ -125,9 +125,9 @@ impl Join {
     }
 
     /// Stops waiting for the node `name`, as long as it is not linked.
-    pub(super) fn give_up(&mut self, name: &str) {
+    pub(super) fn stop_expecting(&mut self, name: &str) {
         if self.is_pending() {
-            self.given_up.insert(name.into());
+            self.not_expected.insert(name.into());
         }
     }
 
@@ -148,10 +148,10 @@ impl Join {
 
     /// Sends the state to the peers that do not know it. Only a node that has joined fills others
     /// and writes outcomes.
-    pub(super) fn tell(&mut self, links: &Links, effects: &mut Effects) {
+    pub(super) fn announce(&mut self, links: &Links, effects: &mut Effects) {
         let state = self.state(links);
         for to in links.peers() {
-            if self.told.insert(to, state) != Some(state) {
+            if self.last_sent.insert(to, state) != Some(state) {
                 effects.send(to, Message::Join(state));
             }
         }
@@ -159,7 +159,7 @@ impl Join {
 
     /// Forgets what `peer` was told, because its link is gone or new.
     pub(super) fn forget(&mut self, peer: Incarnation) {
-        self.told.remove(&peer);
+        self.last_sent.remove(&peer);
     }
 
     /// Notes that a zonal table was restored from a snapshot.
@@ -204,27 +204,27 @@ impl Join {
         settings: &Settings,
         links: &Links,
         dials: &Dials,
-    ) -> Vec<Unready> {
+    ) -> Vec<UnreadyReason> {
         let rule = &settings.begin;
         let mut missing = Vec::new();
         if self.name_taken {
-            missing.push(Unready::NameTaken);
+            missing.push(UnreadyReason::NameTaken);
         }
         let here = links.len() + 1;
         let is_gone = |name: &&String| links.iter().all(|(_, link)| link.peer.name != **name);
-        let gone = self.given_up.iter().filter(is_gone).count();
+        let gone = self.not_expected.iter().filter(is_gone).count();
         match rule.expect.filter(|_| !rule.at_once).map(|all| all.saturating_sub(gone)) {
             Some(expected) if here < expected => {
-                missing.push(Unready::Expected { here, expected });
+                missing.push(UnreadyReason::Expected { here, expected });
                 missing.extend(dials.missing());
             }
             // All expected nodes are linked, so the other addresses do not matter.
             Some(_) => {}
             None => {
-                let waited = self.age(now) >= settings.patience;
-                let answered = dials.is_complete() || rule.at_once && waited;
-                if !answered {
-                    missing.push(Unready::Discovery);
+                let waited = self.age(now) >= settings.startup_timeout;
+                let has_discovered = dials.is_complete() || rule.at_once && waited;
+                if !has_discovered {
+                    missing.push(UnreadyReason::Discovery);
                 }
                 missing.extend(dials.obstacles(rule, now));
             }
@@ -232,7 +232,7 @@ impl Join {
         // A peer that has joined, or will soon, can fill this node. A second cluster would have to
         // merge.
         let unresolved = links.iter().filter(|(_, link)| link.join != Some(JoinState::Searching));
-        missing.extend(unresolved.map(|(_, link)| Unready::Peer(link.peer.clone())));
+        missing.extend(unresolved.map(|(_, link)| UnreadyReason::Peer(link.peer.clone())));
         missing
     }
 }

@@ -8,13 +8,13 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 
 /// Number of times that are kept. A lag of an hour is then known to about a fifth.
-const KEPT: usize = 64;
+const MAX_LAG_SAMPLES: usize = 64;
 
 /// The writes of a table that are not stable, by the time at which they came, the oldest first.
 #[derive(Default, Debug)]
-pub(super) struct Lag(Vec<(Millis, VersionVector)>);
+pub(super) struct LagHistory(Vec<(Millis, VersionVector)>);
 
-impl Lag {
+impl LagHistory {
     /// Notes the writes that `table` has got since the last call.
     pub(super) fn note<S: Store>(&mut self, table: &Table<S>, now: Millis, news: VersionVector) {
         let is_stable =
@@ -25,7 +25,7 @@ impl Lag {
 
     fn push(&mut self, now: Millis, news: VersionVector) {
         self.0.push((now, news));
-        if self.0.len() <= KEPT {
+        if self.0.len() <= MAX_LAG_SAMPLES {
             return;
         }
         // Writes that join earlier ones seem older. Choose those for which that matters least.
@@ -33,14 +33,14 @@ impl Lag {
             let [earlier, later] = [at - 1, at + 1].map(|at| now.since(self.0[at].0));
             (earlier << 10) / (later + 1)
         };
-        let at = (1..KEPT).min_by_key(error).expect("there are several");
+        let at = (1..MAX_LAG_SAMPLES).min_by_key(error).expect("there are several");
         let (_, writes) = self.0.remove(at);
         self.0[at - 1].1.join(&writes);
     }
 
-    /// Milliseconds for which `table` has had a write that `member` has not reported.
-    pub(super) fn of<S: Store>(&self, table: &Table<S>, member: Incarnation, now: Millis) -> u64 {
-        self.since(|dot| table.has_reported(member, dot)).map_or(0, |since| now.since(since))
+    /// Milliseconds for which `table` has had a write that `node` has not reported.
+    pub(super) fn of<S: Store>(&self, table: &Table<S>, node: Incarnation, now: Millis) -> u64 {
+        self.since(|dot| table.has_reported(node, dot)).map_or(0, |since| now.since(since))
     }
 
     fn since(&self, has: impl Fn(Dot) -> bool) -> Option<Millis> {
@@ -56,11 +56,11 @@ mod tests {
 
     #[test]
     fn a_short_lag_stays_exact_beside_one_of_an_hour() {
-        let mut lag = Lag::default();
+        let mut lag = LagHistory::default();
         for seq in 1..=36_000 {
             lag.push(Millis(100 * seq), [(Incarnation(1), seq)].into_iter().collect());
         }
-        assert_eq!(lag.0.len(), KEPT);
+        assert_eq!(lag.0.len(), MAX_LAG_SAMPLES);
         for lacked in [1, 10, 100, 3_000, 36_000] {
             let since = lag.since(|dot| dot.seq <= 36_000 - lacked).unwrap();
             let told = Millis(3_600_100).since(since);

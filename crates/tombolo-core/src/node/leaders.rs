@@ -1,22 +1,22 @@
-//! The node's side of rule 12: connects each table's [`Leadership`] and [`Requests`] with the
+//! The node's side of rule 12: connects each table's [`Election`] and [`Requests`] with the
 //! links, the members and the table itself.
 
 use super::context::Context;
 use super::event::{Effect, Effects};
-use super::host::Tables;
-use super::leadership::{Leadership, Surroundings};
+use super::host::TableHost;
+use super::leadership::{Election, ElectionInput};
 use super::merging::{MergingNode, Outbox, PeerMerges};
-use super::replication::{Replicated, Replication};
-use super::requests::{Requests, Witness};
+use super::replication::{Replication, TableReplication};
+use super::requests::{RequestFacts, Requests};
 use super::unresponsive::skippable_peers;
-use crate::atomic::{Asking, Reply, RequestId};
+use crate::atomic::{NewRequest, Reply, RequestId};
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
-use crate::lease::{Duty, Relay};
+use crate::lease::{LeaderRole, Relay};
 use crate::liveness::Liveness;
 use crate::message::{AtomicMessage, Message};
-use crate::route::Standing;
-use crate::sync::Aim;
+use crate::route::LeaderPriority;
+use crate::sync::SyncGoal;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -25,7 +25,7 @@ use alloc::vec::Vec;
 /// The leaders of all tables, and this node's requests to them.
 #[derive(Default, Debug)]
 pub(super) struct Leaders {
-    tables: BTreeMap<TableId, Led>,
+    tables: BTreeMap<TableId, TableLeadership>,
     last_request: u64,
     /// True if this node leads before those that are not preferred.
     is_preferred: bool,
@@ -35,12 +35,12 @@ pub(super) struct Leaders {
 
 /// The leadership of one table, and this node's requests to its leader.
 #[derive(Debug)]
-struct Led {
+struct TableLeadership {
     table: TableId,
-    leadership: Leadership,
+    election: Election,
     merges: PeerMerges,
     /// The duty that the table was given last.
-    duty: Duty,
+    role: LeaderRole,
     /// True if the table was last told that it has merging peers.
     has_merging_peers: bool,
     requests: Requests,
@@ -49,13 +49,13 @@ struct Led {
 }
 
 /// The members and one table, as its requests see them.
-struct Facts<'a, T> {
+struct TableFacts<'a, T> {
     host: &'a T,
     table: TableId,
     liveness: &'a Liveness,
 }
 
-impl<T: Tables> Witness for Facts<'_, T> {
+impl<T: TableHost> RequestFacts for TableFacts<'_, T> {
     fn has(&self, dot: Dot) -> bool {
         self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
     }
@@ -66,22 +66,22 @@ impl<T: Tables> Witness for Facts<'_, T> {
 }
 
 impl Leaders {
-    fn of(&mut self, table: TableId) -> &mut Led {
+    fn of(&mut self, table: TableId) -> &mut TableLeadership {
         self.tables.get_mut(&table).expect("the table is declared")
     }
 
     pub(super) fn add(&mut self, table: TableId) {
-        let leadership = Leadership::default();
-        let led = Led {
+        let election = Election::default();
+        let state = TableLeadership {
             table,
-            leadership,
+            election,
             merges: PeerMerges::default(),
-            duty: Duty::default(),
+            role: LeaderRole::default(),
             has_merging_peers: false,
             requests: Requests::new(table),
             is_overdue: false,
         };
-        self.tables.insert(table, led);
+        self.tables.insert(table, state);
     }
 
     /// Forgets a table, and ends its requests.
@@ -100,50 +100,50 @@ impl Leaders {
 
     /// Notes that this node's work on a table is overdue, or is so no longer.
     pub(super) fn set_overdue(&mut self, table: TableId, is_overdue: bool) {
-        self.tables.entry(table).and_modify(|led| led.is_overdue = is_overdue);
+        self.tables.entry(table).and_modify(|state| state.is_overdue = is_overdue);
     }
 
     /// Returns the test for a linked peer that has said that its copy of the table is open.
     pub(super) fn open_copies(&self, table: TableId) -> impl Fn(Incarnation) -> bool + '_ {
-        let leadership = &self.tables[&table].leadership;
-        |peer| leadership.is_ready(peer)
+        let election = &self.tables[&table].election;
+        |peer| election.is_ready(peer)
     }
 
     /// Adds a request to the leader of `table`, and returns its id.
     pub(super) fn request(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &Replication,
         now: Millis,
         table: TableId,
-        asking: Asking,
+        new_request: NewRequest,
     ) -> RequestId {
         let id = self.new_id(cx);
-        let Some(led) = self.tables.get_mut(&table) else {
-            cx.effects.push(Effect::Answered { id, reply: Reply::Again, asked: None });
+        let Some(state) = self.tables.get_mut(&table) else {
+            cx.effects.push(Effect::Replied { id, reply: Reply::Retry, executor: None });
             return id;
         };
-        if led.requests.is_empty() {
+        if state.requests.is_empty() {
             cx.wake(table);
         }
-        led.requests.add(now, id, asking, &mut cx.effects);
+        state.requests.add(now, id, new_request, &mut cx.effects);
         self.want(cx, replication, now, table);
         id
     }
 
-    pub(super) fn send_aside(
+    pub(super) fn send_unqueued(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         table: TableId,
         call: Arc<[u8]>,
     ) {
         let id = self.new_id(cx);
-        if let Some(led) = self.tables.get(&table) {
-            led.requests.send_aside(id, call, &mut cx.effects);
+        if let Some(state) = self.tables.get(&table) {
+            state.requests.send_unqueued(id, call, &mut cx.effects);
         }
     }
 
-    fn new_id(&mut self, cx: &Context<impl Tables>) -> RequestId {
+    fn new_id(&mut self, cx: &Context<impl TableHost>) -> RequestId {
         self.last_request += 1;
         RequestId { origin: cx.me(), number: self.last_request }
     }
@@ -151,23 +151,23 @@ impl Leaders {
     /// Makes the nodes choose a leader of `table`, unless they do so already.
     pub(super) fn want(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &Replication,
         now: Millis,
         table: TableId,
     ) {
-        let leadership = &mut self.of(table).leadership;
-        if !leadership.is_wanted() {
-            leadership.want();
+        let election = &mut self.of(table).election;
+        if !election.is_wanted() {
+            election.want();
             cx.wake(table);
             self.drive(cx, replication, now, &[table]);
         }
     }
 
     /// Drops a request, if its table still exists.
-    pub(super) fn give_up(&mut self, table: TableId, id: RequestId) {
-        if let Some(led) = self.tables.get_mut(&table) {
-            led.requests.give_up(id);
+    pub(super) fn cancel_request(&mut self, table: TableId, id: RequestId) {
+        if let Some(state) = self.tables.get_mut(&table) {
+            state.requests.cancel_request(id);
         }
     }
 
@@ -177,15 +177,15 @@ impl Leaders {
         id: RequestId,
         rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>,
     ) {
-        if let Some(led) = self.tables.get_mut(&table) {
-            led.requests.rewrite(id, rewrite);
+        if let Some(state) = self.tables.get_mut(&table) {
+            state.requests.rewrite(id, rewrite);
         }
     }
 
     /// Handles a message of rule 12 from the peer `from`.
     pub(super) fn on_message(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         from: Incarnation,
         table: TableId,
@@ -197,7 +197,7 @@ impl Leaders {
     /// Handles this node's own reply to a request.
     pub(super) fn on_reply(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         table: TableId,
         attempt: (RequestId, u32),
@@ -208,18 +208,18 @@ impl Leaders {
 
     /// Notes that a sync of `table` with `peer` is complete.
     pub(super) fn on_synced(&mut self, peer: Incarnation, table: TableId) {
-        self.of(table).leadership.on_synced(peer);
+        self.of(table).election.on_synced(peer);
     }
 
     /// Makes the requests due again that were given to `peer`, because its link is gone or has
     /// dropped messages.
-    pub(super) fn ask_again(&mut self, now: Millis, peer: Incarnation, table: TableId) {
+    pub(super) fn resend_requests(&mut self, now: Millis, peer: Incarnation, table: TableId) {
         self.of(table).requests.interrupt(now, peer);
     }
 
     /// Forgets the route and the lease of `peer`.
     pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
-        self.of(table).leadership.unlinked(peer);
+        self.of(table).election.unlinked(peer);
         self.of(table).merges.forget(peer);
     }
 
@@ -230,32 +230,32 @@ impl Leaders {
 
     /// Returns true if `peer` may serve a table without this node, or may be about to join a side
     /// that does.
-    pub(super) fn is_on_other_side(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
+    pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
         // A peer that waits in one table takes no clients, whatever it does in the other tables.
-        let defers = self.tables.values().any(|led| led.merges.is_deferred_to_by(peer));
-        self.tables.values().any(|led| {
+        let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
+        self.tables.values().any(|state| {
             // Such a peer counts for the side that it waits for, but not for two sides.
             let serves = |it| !(defers && it == peer);
-            led.merges.merging().any(|it| it == peer) && led.other_sides(cx).any(serves)
+            state.merges.merging().any(|it| it == peer) && state.other_sides(cx).any(serves)
         })
     }
 
     /// Returns true if `peer` is in another site, while this node's site has two leaders of a zonal
     /// table.
-    pub(super) fn is_between_sides(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
-        let has_two_sides = |led: &&Led| led.other_sides(cx).next().is_some();
-        self.tables.values().filter(has_two_sides).any(|led| cx.is_far(led.table, peer))
+    pub(super) fn is_between_sides(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        let has_two_sides = |state: &&TableLeadership| state.other_sides(cx).next().is_some();
+        self.tables.values().filter(has_two_sides).any(|state| cx.is_remote(state.table, peer))
     }
 
     /// Returns true if this node waits for a merge, while another side serves the table. With
     /// `in_site`, only the peers in this node's site count.
-    pub(super) fn defers(&self, cx: &Context<impl Tables>, in_site: bool) -> bool {
-        self.tables.values().any(|Led { table, merges, .. }| {
+    pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
+        self.tables.values().any(|TableLeadership { table, merges, .. }| {
             // A table that is created while the node runs opens a little later on some nodes. They
             // must not lose their majority for that moment.
             let is_new = cx.catalog[*table].is_late
                 && merges.merging().any(|peer| merges.awaits_first_merge(peer));
-            merges.deferred_to().any(|peer| !(in_site && cx.links.is_far(peer))) && !is_new
+            merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
         })
     }
 
@@ -267,24 +267,24 @@ impl Leaders {
     /// Takes the steps that follow from time and from a change of links, routes or tables.
     pub(super) fn drive(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &Replication,
         now: Millis,
         concerned: &[TableId],
     ) {
-        let standing = match self.is_preferred {
-            _ if cx.members.me().member.left || self.is_stalled => Standing::Leaving,
-            true => Standing::Preferred,
-            false => Standing::Ordinary,
+        let priority = match self.is_preferred {
+            _ if cx.nodes.me().node.left || self.is_stalled => LeaderPriority::Leaving,
+            true => LeaderPriority::Preferred,
+            false => LeaderPriority::Ordinary,
         };
         for table in concerned.iter().copied() {
-            self.of(table).drive(cx, now, standing, &replication[table]);
+            self.of(table).drive(cx, now, priority, &replication[table]);
         }
     }
 
     /// Tells each peer that has said goodbye when no request depends on the peer any more.
-    pub(super) fn release(&self, cx: &mut Context<impl Tables>) {
-        let is_free = |peer| !self.tables.values().any(|led| led.requests.needs(peer));
+    pub(super) fn release(&self, cx: &mut Context<impl TableHost>) {
+        let is_free = |peer| !self.tables.values().any(|state| state.requests.needs(peer));
         for peer in cx.links.take_leaving(is_free) {
             cx.effects.send(peer, Message::Released);
         }
@@ -292,47 +292,49 @@ impl Leaders {
 
     /// Returns true if this node executes the requests of any table.
     pub(super) fn serves_any(&self) -> bool {
-        self.tables.values().any(|led| led.leadership.serves())
+        self.tables.values().any(|state| state.election.serves())
     }
 
     /// Returns true if an election of `table` may be waiting for a peer, or follows a merge that is
     /// under way.
-    pub(super) fn is_electing(&self, cx: &Context<impl Tables>, table: TableId) -> bool {
-        let Some(led @ Led { leadership, .. }) = self.tables.get(&table) else { return false };
-        led.merges.merging().next().is_some()
-            || leadership.is_wanted() && !leadership.following().lease && !led.side(cx).is_empty()
+    pub(super) fn is_electing(&self, cx: &Context<impl TableHost>, table: TableId) -> bool {
+        let Some(state @ TableLeadership { election, .. }) = self.tables.get(&table) else {
+            return false;
+        };
+        state.merges.merging().next().is_some()
+            || election.is_wanted() && !election.following().lease && !state.side(cx).is_empty()
     }
 
     /// Returns true if only another event can give this part anything to do for a table.
     pub(super) fn is_at_rest(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         replication: &Replication,
         table: TableId,
     ) -> bool {
-        let Led { leadership, requests, .. } = &self.tables[&table];
+        let TableLeadership { election, requests, .. } = &self.tables[&table];
         // Routes change when a peer is trusted again, or when an unresponsive one can be skipped.
         let trusts_all = || {
-            let doubted = cx.liveness.flapping();
-            let is_trusted = |peer| !doubted.contains(&peer) && !cx.liveness.is_unresponsive(peer);
+            let flapping = cx.liveness.flapping();
+            let is_trusted = |peer| !flapping.contains(&peer) && !cx.liveness.is_unresponsive(peer);
             replication[table].peers().all(is_trusted)
         };
         requests.is_empty()
-            && leadership.former().is_none()
+            && election.former().is_none()
             && !self.is_electing(cx, table)
-            && (!leadership.is_wanted() || trusts_all())
+            && (!election.is_wanted() || trusts_all())
     }
 }
 
-impl Led {
+impl TableLeadership {
     /// The merging peers that belong to another side of a network partition.
     ///
     /// A table that is created while the node runs opens on one node after the other. That is no
     /// partition, so the first merges of such a table must not cost a node its majority.
-    fn other_sides(&self, cx: &Context<impl Tables>) -> impl Iterator<Item = Incarnation> {
-        let Led { table, leadership, merges, .. } = self;
+    fn other_sides(&self, cx: &Context<impl TableHost>) -> impl Iterator<Item = Incarnation> {
+        let TableLeadership { table, election, merges, .. } = self;
         let is_new = move |peer| merges.was_met_while_closed(peer) && cx.catalog[*table].is_late;
-        merges.merging().filter(move |it| merges.is_other_side(*it, leadership) && !is_new(*it))
+        merges.merging().filter(move |it| merges.is_other_side(*it, election) && !is_new(*it))
     }
 
     fn send(&self, to: Incarnation, body: AtomicMessage, effects: &mut Effects) {
@@ -341,13 +343,13 @@ impl Led {
 
     fn on_message(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         from: Incarnation,
         body: AtomicMessage,
     ) {
         match body {
-            AtomicMessage::Ready => self.leadership.on_ready(from),
+            AtomicMessage::Ready => self.election.on_ready(from),
             AtomicMessage::Defer { defers } => self.merges.on_defer(from, defers),
             AtomicMessage::CaughtUp { wants_reply } => {
                 if self.merges.on_caught_up(from) && wants_reply {
@@ -355,12 +357,14 @@ impl Led {
                     self.send(from, reply, &mut cx.effects);
                 }
             }
-            AtomicMessage::Following(following) => self.leadership.on_following(from, following),
+            AtomicMessage::Following(following) => self.election.on_following(from, following),
             AtomicMessage::Probe { serial } => {
-                let serves = self.leadership.serves();
-                self.send(from, AtomicMessage::Echo { serial, serves }, &mut cx.effects);
+                let serves = self.election.serves();
+                self.send(from, AtomicMessage::ProbeReply { serial, serves }, &mut cx.effects);
             }
-            AtomicMessage::Echo { serial, serves } => self.requests.on_echo(now, serial, serves),
+            AtomicMessage::ProbeReply { serial, serves } => {
+                self.requests.on_echo(now, serial, serves)
+            }
             // The table tells the asker to retry if this node does not serve.
             AtomicMessage::Request(request) => {
                 cx.effects.push(Effect::Serve { table: self.table, to: from, request });
@@ -370,11 +374,11 @@ impl Led {
             }
             AtomicMessage::Relayed { path, serial, body } => {
                 // This check also ends a message whose path has a circle.
-                let place = path.iter().position(|node| *node == cx.me());
-                let Some(place) = place.filter(|at| path[..*at].last() == Some(&from)) else {
+                let position = path.iter().position(|node| *node == cx.me());
+                let Some(position) = position.filter(|at| path[..*at].last() == Some(&from)) else {
                     return;
                 };
-                match path.get(place + 1).copied() {
+                match path.get(position + 1).copied() {
                     Some(next) => {
                         let relayed = AtomicMessage::Relayed { path, serial, body };
                         self.send(next, relayed, &mut cx.effects);
@@ -388,22 +392,26 @@ impl Led {
     /// Handles a message that has reached the end of its path.
     fn on_relayed(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         path: &[Incarnation],
         serial: u64,
         body: AtomicMessage,
     ) {
         match body {
-            AtomicMessage::Echo { .. } | AtomicMessage::Reply { .. } => {
+            AtomicMessage::ProbeReply { .. } | AtomicMessage::Reply { .. } => {
                 self.on_message(cx, now, path[0], body);
             }
-            _ if !self.leadership.admit(path, serial) => {}
+            _ if !self.election.admit(path, serial) => {}
             AtomicMessage::Probe { serial } => {
-                let serves = self.leadership.serves();
-                self.send_back(path[0], AtomicMessage::Echo { serial, serves }, &mut cx.effects);
+                let serves = self.election.serves();
+                self.send_back(
+                    path[0],
+                    AtomicMessage::ProbeReply { serial, serves },
+                    &mut cx.effects,
+                );
             }
-            // The reply comes back as `Event::Answered`, like that to a request of this node.
+            // The reply comes back as `Event::Replied`, like that to a request of this node.
             AtomicMessage::Request(request) => {
                 cx.effects.push(Effect::Serve { table: self.table, to: cx.me(), request });
             }
@@ -412,8 +420,8 @@ impl Led {
     }
 
     /// Sends a message to a node whose requests are relayed.
-    fn send_back(&self, asker: Incarnation, body: AtomicMessage, effects: &mut Effects) {
-        if let Some(path @ [_, next, ..]) = self.leadership.way_back(asker) {
+    fn send_back(&self, requester: Incarnation, body: AtomicMessage, effects: &mut Effects) {
+        if let Some(path @ [_, next, ..]) = self.election.way_back(requester) {
             let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
             self.send(*next, body, effects);
         }
@@ -422,7 +430,7 @@ impl Led {
     /// Handles the reply to a request of this node, or to a request that was relayed to it.
     fn on_reply(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         (id, attempt): (RequestId, u32),
         reply: Reply,
@@ -431,73 +439,80 @@ impl Led {
             let reply = AtomicMessage::Reply { id, attempt, reply };
             return self.send_back(id.origin, reply, &mut cx.effects);
         }
-        let facts = Facts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+        let facts =
+            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.on_reply(now, (id, attempt), reply, &facts, &mut cx.effects);
     }
 
     fn drive(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
-        standing: Standing,
-        replicated: &Replicated,
+        priority: LeaderPriority,
+        replicated: &TableReplication,
     ) {
         let known = &cx.catalog[self.table];
         if known.writable {
-            for to in self.leadership.take_untold_ready(&replicated.peers().collect()) {
+            for to in self.election.take_uninformed_ready(&replicated.peers().collect()) {
                 self.send(to, AtomicMessage::Ready, &mut cx.effects);
             }
         }
-        if known.declaration.is_leased() {
-            self.leadership.want();
+        if known.config.is_leased() {
+            self.election.want();
         }
         // An `eventual` table needs a leader from its first request on, which may come at any time.
         self.advance_merges(cx, now, replicated);
-        if !self.leadership.is_wanted() {
+        if !self.election.is_wanted() {
             return;
         }
         let known = &cx.catalog[self.table];
-        let is_far = |peer| cx.is_far(self.table, peer);
+        let is_remote = |peer| cx.is_remote(self.table, peer);
         if known.writable {
-            self.leadership.part_from_leader(|it| is_far(it) && replicated.has_peer(it));
+            self.election.part_from_leader(|it| is_remote(it) && replicated.has_peer(it));
         }
         let peers = &self.side(cx);
-        let doubted = &cx.liveness.flapping();
-        let standing = if self.is_overdue { Standing::Leaving } else { standing };
-        let standing = known.writable.then_some(standing);
-        let skipped = &skippable_peers(cx, self.table, &self.leadership, peers);
+        let flapping = &cx.liveness.flapping();
+        let priority = if self.is_overdue { LeaderPriority::Leaving } else { priority };
+        let priority = known.writable.then_some(priority);
+        let skipped = &skippable_peers(cx, self.table, &self.election, peers);
         // Just after the table has become zonal, a peer may still offer a route to another site.
-        let far = replicated.peers().filter(|peer| is_far(*peer));
-        let excluded = &far.chain(skipped.iter().copied()).collect();
-        let around = Surroundings { me: &cx.settings.id, standing, peers, doubted, excluded };
-        if self.leadership.choose(&around) {
-            self.requests.reroute(now, self.leadership.following());
+        let remote = replicated.peers().filter(|peer| is_remote(*peer));
+        let excluded = &remote.chain(skipped.iter().copied()).collect();
+        let input = ElectionInput { me: &cx.settings.id, priority, peers, flapping, excluded };
+        if self.election.choose(&input) {
+            self.requests.reroute(now, self.election.following());
         }
         self.sync_after_leases(cx, now, peers);
-        self.settle_lease(cx, now, peers, doubted, skipped);
-        let following = self.leadership.following();
+        self.apply_lease(cx, now, peers, flapping, skipped);
+        let following = self.election.following();
         if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
             self.requests.on_echo(now, following.serial, following.lease);
         }
-        let facts = Facts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+        let facts =
+            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 
     /// The peers with which this node chooses a leader.
-    fn side(&self, cx: &Context<impl Tables>) -> BTreeSet<Incarnation> {
-        self.merges.merged().iter().copied().filter(|peer| !cx.is_far(self.table, *peer)).collect()
+    fn side(&self, cx: &Context<impl TableHost>) -> BTreeSet<Incarnation> {
+        self.merges
+            .merged()
+            .iter()
+            .copied()
+            .filter(|peer| !cx.is_remote(self.table, *peer))
+            .collect()
     }
 
     /// Takes up new peers, and moves the merging ones towards a common leader.
     fn advance_merges(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
-        replicated: &Replicated,
+        replicated: &TableReplication,
     ) {
         let mut outbox = Outbox::new();
         for peer in replicated.peers() {
-            if cx.is_far(self.table, peer) {
+            if cx.is_remote(self.table, peer) {
                 self.merges.meet_remote(peer, &mut outbox);
             } else {
                 self.merges.meet(peer, replicated.was_open_at_meeting(peer));
@@ -509,11 +524,11 @@ impl Led {
             // A merge does not wait for a follower that the election after it will skip.
             let mut side = self.side(cx);
             let electors = side.iter().copied().chain(self.merges.merging()).collect();
-            let skipped = skippable_peers(cx, self.table, &self.leadership, &electors);
+            let skipped = skippable_peers(cx, self.table, &self.election, &electors);
             side.retain(|peer| !skipped.contains(peer));
-            let Led { table, merges, leadership, .. } = self;
+            let TableLeadership { table, merges, election, .. } = self;
             cx.catalog.with(*table, |table| {
-                let node = MergingNode { now, table, is_open, side: &side, replicated, leadership };
+                let node = MergingNode { now, table, is_open, side: &side, replicated, election };
                 merges.advance(&node, &mut outbox);
             });
         }
@@ -529,63 +544,62 @@ impl Led {
     /// Begins the syncs that must follow the leases which have arrived.
     fn sync_after_leases(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         peers: &BTreeSet<Incarnation>,
     ) {
         for peer in peers.iter().copied() {
-            if !self.leadership.needs_sync(peer) {
+            if !self.election.needs_sync(peer) {
                 continue;
             }
             // A sync that is under way may have begun before the lease was granted, so it does not
             // count. After a heal it may be a large one, whose writes another peer has sent first.
             let is_idle = cx.catalog.with(self.table, |table| {
                 table.abandon_if_redundant(peer);
-                table.asking(peer).is_none()
+                table.sync_activity(peer).is_none()
             });
             if is_idle {
-                self.leadership.on_sync_begun(peer);
-                cx.ask_for(now, peer, self.table, Aim::Join);
+                self.election.on_sync_begun(peer);
+                cx.start_sync(now, peer, self.table, SyncGoal::Merge);
             }
         }
-        if let Some(former) = self.leadership.former()
-            && cx.catalog.with(self.table, |table| table.asking(former).is_none())
+        if let Some(former) = self.election.former()
+            && cx.catalog.with(self.table, |table| table.sync_activity(former).is_none())
         {
-            self.leadership.on_former_sync_begun();
-            cx.ask_for(now, former, self.table, Aim::Join);
+            self.election.on_former_sync_begun();
+            cx.start_sync(now, former, self.table, SyncGoal::Merge);
         }
     }
 
     /// Grants or withdraws this node's lease, and tells the table and then the peers.
-    fn settle_lease(
+    fn apply_lease(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         peers: &BTreeSet<Incarnation>,
-        doubted: &BTreeSet<Incarnation>,
+        flapping: &BTreeSet<Incarnation>,
         skipped: &BTreeSet<Incarnation>,
     ) {
         let electors = peers - skipped;
-        let leadership = &mut self.leadership;
-        leadership.keep_askers(|asker| cx.members.find(asker).is_some());
-        let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
+        let election = &mut self.election;
+        election.keep_requesters(|requester| cx.nodes.find(requester).is_some());
+        let new_request = |peer| cx.catalog.with(self.table, |table| table.sync_activity(peer));
         let merging = self.merges.merging();
-        let awaited: Vec<_> =
-            merging.filter(|it| self.merges.is_awaited(*it, leadership)).collect();
-        leadership.settle(now, &electors, doubted, &awaited, asking);
-        let route = leadership.following().route.as_ref();
+        let awaited: Vec<_> = merging.filter(|it| self.merges.is_awaited(*it, election)).collect();
+        election.update_lease(now, &electors, flapping, &awaited, new_request);
+        let route = election.following().route.as_ref();
         let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
-        let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer)).collect();
-        let far = self.merges.merged().difference(peers).copied();
-        let far_leaders = far.filter(|peer| leadership.is_leader(*peer)).collect();
-        let duty = Duty { serves: leadership.serves(), relay, children, far_leaders };
+        let children = peers.iter().copied().filter(|peer| election.is_child(*peer)).collect();
+        let remote = self.merges.merged().difference(peers).copied();
+        let remote_leaders = remote.filter(|peer| election.is_leader(*peer)).collect();
+        let role = LeaderRole { serves: election.serves(), relay, children, remote_leaders };
         // The table may be busy, so it is locked only for a change.
-        if self.duty != duty {
-            self.duty.clone_from(&duty);
-            cx.catalog.with(self.table, |table| table.set_duty(duty));
+        if self.role != role {
+            self.role.clone_from(&role);
+            cx.catalog.with(self.table, |table| table.set_role(role));
         }
-        for to in self.leadership.take_untold(self.merges.merged()) {
-            let following = AtomicMessage::Following(self.leadership.following().clone());
+        for to in self.election.take_uninformed(self.merges.merged()) {
+            let following = AtomicMessage::Following(self.election.following().clone());
             self.send(to, following, &mut cx.effects);
         }
     }

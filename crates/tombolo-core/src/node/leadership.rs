@@ -8,7 +8,7 @@
 //! routes. So an earlier leader has stopped by then, and its writes have arrived.
 
 use crate::id::{Incarnation, NodeId};
-use crate::route::{Following, Route, Standing};
+use crate::route::{Following, LeaderPriority, Route};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
@@ -16,20 +16,20 @@ use alloc::vec::Vec;
 use core::cmp::Ordering;
 
 /// Cost of a link that keeps breaking: more than that of any detour over steady links.
-const DOUBTED_COST: u32 = 1 << 16;
+const FLAPPING_LINK_COST: u32 = 1 << 16;
 
 /// Milliseconds for which a leader waits in vain for a peer whose links keep breaking.
-const STUCK: u64 = 1_000;
+const FLAPPING_PEER_TIMEOUT: u64 = 1_000;
 
 /// The facts about a node that its choice of a leader depends on.
-pub(super) struct Surroundings<'a> {
+pub(super) struct ElectionInput<'a> {
     pub(super) me: &'a NodeId,
     /// `None` while this node's copy of the table is not open, so that it cannot lead.
-    pub(super) standing: Option<Standing>,
+    pub(super) priority: Option<LeaderPriority>,
     /// The linked peers that replicate the table, are in this site, and have merged.
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
-    pub(super) doubted: &'a BTreeSet<Incarnation>,
+    pub(super) flapping: &'a BTreeSet<Incarnation>,
     /// The peers through which no route leads: the unresponsive ones that the election skips, and
     /// in a zonal table those of other sites.
     pub(super) excluded: &'a BTreeSet<Incarnation>,
@@ -37,29 +37,29 @@ pub(super) struct Surroundings<'a> {
 
 /// The leadership of one table, as this node knows it.
 #[derive(Default, Debug)]
-pub(super) struct Leadership {
+pub(super) struct Election {
     /// The linked peers that have announced that their copy of the table is open.
     ready: BTreeSet<Incarnation>,
     /// The linked peers that know that this node's copy is open.
-    told_ready: BTreeSet<Incarnation>,
+    informed_ready: BTreeSet<Incarnation>,
     /// True once some node needs a leader. Until then no routes are announced.
     is_wanted: bool,
     mine: Following,
     /// True if this node has granted its lease before, in the leader's current term.
     had_granted: bool,
     /// The linked peers that know `mine`.
-    told: BTreeSet<Incarnation>,
+    informed: BTreeSet<Incarnation>,
     /// The last announcement of each linked peer.
-    heard: BTreeMap<Incarnation, Heard>,
+    peer_routes: BTreeMap<Incarnation, PeerRoute>,
     /// The newest route of each node, as far as this node has seen it.
-    askers: BTreeMap<Incarnation, Asker>,
+    requesters: BTreeMap<Incarnation, RequesterRoute>,
     /// The leader in another site that this node followed before the table became zonal, and true
     /// once a sync with it has begun. This node grants no lease before that sync is complete.
     former: Option<(Incarnation, bool)>,
 }
 
 #[derive(Debug)]
-struct Heard {
+struct PeerRoute {
     following: Following,
     sync: LeaseSync,
 }
@@ -73,7 +73,7 @@ enum LeaseSync {
 }
 
 #[derive(Default, Debug)]
-struct Asker {
+struct RequesterRoute {
     /// The highest [`Following::serial`] of the node.
     serial: u64,
     /// The path from this node back to the asker of the last relayed request.
@@ -84,7 +84,7 @@ struct Asker {
     awaited: Option<(u64, Millis)>,
 }
 
-impl Leadership {
+impl Election {
     /// Makes this node take part in the choice of a leader. Its announcement does so for the peers.
     pub(super) fn want(&mut self) {
         self.is_wanted = true;
@@ -108,7 +108,7 @@ impl Leadership {
     pub(super) fn is_served(&self) -> bool {
         match self.mine.route.as_ref().map(|route| route.path[0]) {
             _ if self.leads() => self.mine.lease,
-            Some(leader) => self.heard.get(&leader).is_none_or(|it| it.following.lease),
+            Some(leader) => self.peer_routes.get(&leader).is_none_or(|it| it.following.lease),
             None => false,
         }
     }
@@ -128,10 +128,10 @@ impl Leadership {
         self.route_of(peer).is_some_and(|route| route.parent().is_none())
     }
 
-    /// Notes that this node's leader is none any more, if `is_far` says so.
-    pub(super) fn part_from_leader(&mut self, is_far: impl Fn(Incarnation) -> bool) {
+    /// Notes that this node's leader is none any more, if `is_remote` says so.
+    pub(super) fn part_from_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
         let leader = self.mine.route.as_ref().map(|route| route.path[0]);
-        self.former = leader.filter(|it| is_far(*it)).map(|it| (it, false)).or(self.former);
+        self.former = leader.filter(|it| is_remote(*it)).map(|it| (it, false)).or(self.former);
     }
 
     /// The leader of which this node must fetch the last writes.
@@ -139,7 +139,7 @@ impl Leadership {
         self.former.map(|(leader, _)| leader)
     }
 
-    /// Notes that a sync with [`Leadership::former`] begins. The declaration is ahead of it on the
+    /// Notes that a sync with [`Election::former`] begins. The declaration is ahead of it on the
     /// link, so that node executes nothing for this site after its response has begun.
     pub(super) fn on_former_sync_begun(&mut self) {
         self.former = self.former.map(|(leader, _)| (leader, true));
@@ -156,75 +156,77 @@ impl Leadership {
             route.path.first() != Some(&route.leader.incarnation())
                 || route.path.last() != Some(&peer)
         });
-        let asker = self.askers.entry(peer).or_default();
-        asker.serial = asker.serial.max(following.serial);
-        self.heard.insert(peer, Heard { following, sync: LeaseSync::Due });
+        let requester = self.requesters.entry(peer).or_default();
+        requester.serial = requester.serial.max(following.serial);
+        self.peer_routes.insert(peer, PeerRoute { following, sync: LeaseSync::Due });
     }
 
     /// Forgets a peer whose link is gone, and with it the peer's route and lease.
     pub(super) fn unlinked(&mut self, peer: Incarnation) {
         self.ready.remove(&peer);
-        self.told_ready.remove(&peer);
-        self.told.remove(&peer);
-        self.heard.remove(&peer);
+        self.informed_ready.remove(&peer);
+        self.informed.remove(&peer);
+        self.peer_routes.remove(&peer);
         self.former.take_if(|(leader, _)| *leader == peer);
     }
 
     /// Forgets the routes of processes that are not members any more.
-    pub(super) fn keep_askers(&mut self, is_member: impl Fn(Incarnation) -> bool) {
-        self.askers.retain(|asker, _| is_member(*asker));
+    pub(super) fn keep_requesters(&mut self, is_node: impl Fn(Incarnation) -> bool) {
+        self.requesters.retain(|requester, _| is_node(*requester));
     }
 
     /// Chooses the best route. Returns true if it has changed.
-    pub(super) fn choose(&mut self, around: &Surroundings<'_>) -> bool {
+    pub(super) fn choose(&mut self, input: &ElectionInput<'_>) -> bool {
         // A peer that is held apart for a time writes meanwhile, so its lease needs a new sync.
-        for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| !around.peers.contains(peer)) {
-            heard.sync = LeaseSync::Due;
+        for (_, peer_routes) in
+            self.peer_routes.iter_mut().filter(|(peer, _)| !input.peers.contains(peer))
+        {
+            peer_routes.sync = LeaseSync::Due;
         }
-        let offers = around.peers.iter().filter_map(|peer| self.through(*peer, around));
-        let best = offers.chain(self.own_route(around)).min_by(by_preference);
+        let offers = input.peers.iter().filter_map(|peer| self.through(*peer, input));
+        let best = offers.chain(self.own_route(input)).min_by(by_preference);
         if best == self.mine.route {
             return false;
         }
         let is_same_term = best.as_ref().is_some_and(|best| self.follows_as(best));
         if !is_same_term {
             self.had_granted = false;
-            self.heard.values_mut().for_each(|heard| heard.sync = LeaseSync::Due);
-            for asker in self.askers.values_mut() {
-                asker.welcomed = None;
-                asker.awaited = None;
+            self.peer_routes.values_mut().for_each(|peer_routes| peer_routes.sync = LeaseSync::Due);
+            for requester in self.requesters.values_mut() {
+                requester.welcomed = None;
+                requester.awaited = None;
             }
         }
         self.mine = Following { route: best, serial: self.mine.serial + 1, lease: false };
-        self.told.clear();
+        self.informed.clear();
         true
     }
 
     /// The route of this node as the leader: the present one, or that of a new term.
-    fn own_route(&self, around: &Surroundings<'_>) -> Option<Route> {
-        let standing = around.standing?;
-        let present = self.mine.route.as_ref().filter(|it| self.leads() && it.standing == standing);
+    fn own_route(&self, input: &ElectionInput<'_>) -> Option<Route> {
+        let priority = input.priority?;
+        let present = self.mine.route.as_ref().filter(|it| self.leads() && it.priority == priority);
         let term = present.map_or(self.mine.serial + 1, |route| route.term);
-        let path = vec![around.me.incarnation()];
-        Some(Route { leader: around.me.clone(), standing, term, path, cost: 0 })
+        let path = vec![input.me.incarnation()];
+        Some(Route { leader: input.me.clone(), priority, term, path, cost: 0 })
     }
 
     /// The route that leads through `peer`, if it can be used.
-    fn through(&self, peer: Incarnation, around: &Surroundings<'_>) -> Option<Route> {
-        let me = around.me.incarnation();
+    fn through(&self, peer: Incarnation, input: &ElectionInput<'_>) -> Option<Route> {
+        let me = input.me.incarnation();
         // A copy that is being filled cannot sync with children.
         let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
         // The word of a node on the path is newer than the offer. Without this check, nodes would
         // try every path to a leader that has ended.
         let is_outdated = |node: &Incarnation| {
-            let says = self.heard.get(node).filter(|_| around.peers.contains(node));
+            let says = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
             says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
         };
-        let is_unusable = |node| around.excluded.contains(node) || is_outdated(node);
+        let is_unusable = |node| input.excluded.contains(node) || is_outdated(node);
         if offer.path.contains(&me) || offer.path.iter().any(is_unusable) {
             return None;
         }
-        let link = if around.doubted.contains(&peer) { DOUBTED_COST } else { 1 };
+        let link = if input.flapping.contains(&peer) { FLAPPING_LINK_COST } else { 1 };
         let mut route = offer.clone();
         route.path.push(me);
         route.cost = route.cost.saturating_add(link);
@@ -233,7 +235,7 @@ impl Leadership {
 
     /// The route that the linked peer has announced last.
     pub(super) fn route_of(&self, peer: Incarnation) -> Option<&Route> {
-        self.heard.get(&peer)?.following.route.as_ref()
+        self.peer_routes.get(&peer)?.following.route.as_ref()
     }
 
     /// Returns true if this node follows the same term of the same leader as `route`.
@@ -250,11 +252,14 @@ impl Leadership {
     /// Returns true if this node leads, and `peer` has begun to follow it through another node. The
     /// lease of the child on that route may be older, and then does not cover the peer's writes.
     fn is_newcomer(&self, peer: Incarnation) -> bool {
-        let Some(Heard { following, .. }) = self.heard.get(&peer) else { return false };
+        let Some(PeerRoute { following, .. }) = self.peer_routes.get(&peer) else { return false };
         self.leads()
             && following.route.as_ref().is_some_and(|route| self.follows_as(route))
             && !self.is_child(peer)
-            && self.askers.get(&peer).is_none_or(|asker| asker.welcomed != Some(following.serial))
+            && self
+                .requesters
+                .get(&peer)
+                .is_none_or(|requester| requester.welcomed != Some(following.serial))
     }
 
     /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
@@ -268,41 +273,45 @@ impl Leadership {
     }
 
     fn lease_sync(&self, peer: Incarnation) -> Option<LeaseSync> {
-        let heard = self.heard.get(&peer)?;
+        let peer_routes = self.peer_routes.get(&peer)?;
         let counts = self.is_child(peer) || self.is_newcomer(peer);
-        (heard.following.lease && counts).then_some(heard.sync)
+        (peer_routes.following.lease && counts).then_some(peer_routes.sync)
     }
 
-    /// Notes that the sync which [`Leadership::needs_sync`] called for begins.
+    /// Notes that the sync which [`Election::needs_sync`] called for begins.
     pub(super) fn on_sync_begun(&mut self, peer: Incarnation) {
         assert!(self.needs_sync(peer), "a sync counts only if it begins after the lease");
-        self.heard.entry(peer).and_modify(|heard| heard.sync = LeaseSync::Running);
+        self.peer_routes
+            .entry(peer)
+            .and_modify(|peer_routes| peer_routes.sync = LeaseSync::Running);
     }
 
     /// Notes that a sync with `peer` is complete.
     pub(super) fn on_synced(&mut self, peer: Incarnation) {
         self.former.take_if(|former| *former == (peer, true));
-        if let Some(heard) = self.heard.get_mut(&peer).filter(|it| it.sync == LeaseSync::Running) {
-            heard.sync = LeaseSync::Done;
+        if let Some(peer_routes) =
+            self.peer_routes.get_mut(&peer).filter(|it| it.sync == LeaseSync::Running)
+        {
+            peer_routes.sync = LeaseSync::Done;
         }
     }
 
-    /// Grants or withdraws this node's lease. `doubted` has the peers whose links keep breaking.
-    /// `asking` returns when a peer last sent a piece of a sync that is under way. The node
+    /// Grants or withdraws this node's lease. `flapping` has the peers whose links keep breaking.
+    /// `sync_activity` returns when a peer last sent a piece of a sync that is under way. The node
     /// also waits for the merging peers in `awaited`.
-    pub(super) fn settle(
+    pub(super) fn update_lease(
         &mut self,
         now: Millis,
         peers: &BTreeSet<Incarnation>,
-        doubted: &BTreeSet<Incarnation>,
+        flapping: &BTreeSet<Incarnation>,
         awaited: &[Incarnation],
-        asking: impl Fn(Incarnation) -> Option<Millis>,
+        sync_activity: impl Fn(Incarnation) -> Option<Millis>,
     ) {
-        let is_over = |since: Millis| now.since(since) >= STUCK;
+        let is_over = |since: Millis| now.since(since) >= FLAPPING_PEER_TIMEOUT;
         for &peer in peers {
-            self.welcome(peer, now, |since| doubted.contains(&peer) && is_over(since));
+            self.welcome(peer, now, |since| flapping.contains(&peer) && is_over(since));
         }
-        let is_stuck = |peer| doubted.contains(&peer) && asking(peer).is_some_and(is_over);
+        let is_stuck = |peer| flapping.contains(&peer) && sync_activity(peer).is_some_and(is_over);
         let consents = |peer: Incarnation| {
             if self.is_child(peer) {
                 return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
@@ -323,7 +332,7 @@ impl Leadership {
         self.had_granted |= lease;
         if lease != self.mine.lease {
             self.mine.lease = lease;
-            self.told.clear();
+            self.informed.clear();
         }
     }
 
@@ -333,24 +342,27 @@ impl Leadership {
         if !self.is_newcomer(peer) {
             return;
         }
-        let serial = self.heard[&peer].following.serial;
+        let serial = self.peer_routes[&peer].following.serial;
         let holds_lease = self.holds_lease(peer);
-        let asker = self.askers.entry(peer).or_default();
-        asker.awaited.take_if(|(awaited, _)| *awaited != serial);
-        let (_, since) = *asker.awaited.get_or_insert((serial, now));
+        let requester = self.requesters.entry(peer).or_default();
+        requester.awaited.take_if(|(awaited, _)| *awaited != serial);
+        let (_, since) = *requester.awaited.get_or_insert((serial, now));
         if holds_lease || is_stuck(since) {
-            asker.welcomed = Some(serial);
+            requester.welcomed = Some(serial);
         }
     }
 
     /// Returns the peers that must be told that this node's copy is open.
-    pub(super) fn take_untold_ready(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
-        take_untold(&mut self.told_ready, peers)
+    pub(super) fn take_uninformed_ready(
+        &mut self,
+        peers: &BTreeSet<Incarnation>,
+    ) -> Vec<Incarnation> {
+        take_uninformed(&mut self.informed_ready, peers)
     }
 
-    /// Returns the peers that must be sent [`Leadership::following`].
-    pub(super) fn take_untold(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
-        take_untold(&mut self.told, peers)
+    /// Returns the peers that must be sent [`Election::following`].
+    pub(super) fn take_uninformed(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
+        take_uninformed(&mut self.informed, peers)
     }
 
     /// Returns true if a message that `path` has relayed to this node is to be answered, and notes
@@ -360,32 +372,35 @@ impl Leadership {
         let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
             return false;
         };
-        let asker = self.askers.entry(origin).or_default();
-        if serial < asker.serial {
+        let requester = self.requesters.entry(origin).or_default();
+        if serial < requester.serial {
             return false;
         }
-        asker.serial = serial;
-        asker.way_back.clear();
-        asker.way_back.extend(path.iter().rev());
+        requester.serial = serial;
+        requester.way_back.clear();
+        requester.way_back.extend(path.iter().rev());
         true
     }
 
     /// The path from this node to an asker whose requests are relayed.
-    pub(super) fn way_back(&self, asker: Incarnation) -> Option<&[Incarnation]> {
-        self.askers.get(&asker).map(|asker| &asker.way_back[..]).filter(|way| !way.is_empty())
+    pub(super) fn way_back(&self, requester: Incarnation) -> Option<&[Incarnation]> {
+        self.requesters
+            .get(&requester)
+            .map(|requester| &requester.way_back[..])
+            .filter(|way| !way.is_empty())
     }
 }
 
 /// The order of routes, the best first.
 fn by_preference(one: &Route, other: &Route) -> Ordering {
-    let leaders = (one.standing, &one.leader).cmp(&(other.standing, &other.leader));
+    let leaders = (one.priority, &one.leader).cmp(&(other.priority, &other.leader));
     leaders.then((one.cost, one.parent()).cmp(&(other.cost, other.parent())))
 }
 
-fn take_untold(
-    told: &mut BTreeSet<Incarnation>,
+fn take_uninformed(
+    informed: &mut BTreeSet<Incarnation>,
     peers: &BTreeSet<Incarnation>,
 ) -> Vec<Incarnation> {
-    told.retain(|peer| peers.contains(peer));
-    peers.iter().copied().filter(|peer| told.insert(*peer)).collect()
+    informed.retain(|peer| peers.contains(peer));
+    peers.iter().copied().filter(|peer| informed.insert(*peer)).collect()
 }

@@ -12,7 +12,7 @@ pub(super) struct Link {
     pub(super) peer: NodeId,
     pub(super) since: Millis,
     /// True if the peer is in another site.
-    pub(super) is_far: bool,
+    pub(super) is_remote: bool,
     /// The peer's progress in joining a cluster. It reports this after its declarations.
     pub(super) join: Option<JoinState>,
     /// The time of the first such report. The peer had declared all its tables by then.
@@ -38,11 +38,11 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn add(&mut self, now: Millis, peer: NodeId, is_far: bool) {
+    pub(super) fn add(&mut self, now: Millis, peer: NodeId, is_remote: bool) {
         let link = Link {
             peer,
             since: now,
-            is_far,
+            is_remote,
             join: None,
             declared_all: None,
             is_leaving: false,
@@ -67,8 +67,8 @@ impl Links {
         }
     }
 
-    pub(super) fn is_far(&self, peer: Incarnation) -> bool {
-        self.get(peer).is_some_and(|link| link.is_far)
+    pub(super) fn is_remote(&self, peer: Incarnation) -> bool {
+        self.get(peer).is_some_and(|link| link.is_remote)
     }
 
     /// Notes that `peer` has said goodbye, and waits to be released.

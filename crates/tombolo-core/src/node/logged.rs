@@ -1,22 +1,22 @@
 //! The names that strict tables have, and the peers' declarations that have given way to them.
 
-use crate::declaration::{Epochs, TableConfig};
+use crate::declaration::{ConfigHistory, TableConfig};
 use crate::id::Incarnation;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
 /// The latest declaration of each table, by its linked peer and its full name.
-type SetAside = BTreeMap<(Incarnation, String), (TableConfig, Epochs)>;
+type PostponedConfigs = BTreeMap<(Incarnation, String), (TableConfig, ConfigHistory)>;
 
 /// The node machine's knowledge of the log (rule 17).
 #[derive(Default, Debug)]
-pub(super) struct Logged {
+pub(super) struct StrictNames {
     names: BTreeSet<String>,
-    set_aside: SetAside,
+    postponed: PostponedConfigs,
 }
 
-impl Logged {
+impl StrictNames {
     pub(super) fn has(&self, name: &str) -> bool {
         self.names.contains(name)
     }
@@ -29,22 +29,22 @@ impl Logged {
     }
 
     /// Keeps a declaration until the names change. A peer sends it only once on a link.
-    pub(super) fn set_aside(
+    pub(super) fn postpone(
         &mut self,
         peer: Incarnation,
         name: &str,
-        declaration: &TableConfig,
-        epochs: &Epochs,
+        config: &TableConfig,
+        history: &ConfigHistory,
     ) {
-        self.set_aside.insert((peer, name.into()), (declaration.clone(), epochs.clone()));
+        self.postponed.insert((peer, name.into()), (config.clone(), history.clone()));
     }
 
-    pub(super) fn take_set_aside(&mut self) -> SetAside {
-        core::mem::take(&mut self.set_aside)
+    pub(super) fn take_postponed(&mut self) -> PostponedConfigs {
+        core::mem::take(&mut self.postponed)
     }
 
     /// Forgets the declarations of a peer whose link is gone.
     pub(super) fn forget(&mut self, peer: Incarnation) {
-        self.set_aside.retain(|(from, _), _| *from != peer);
+        self.postponed.retain(|(from, _), _| *from != peer);
     }
 }

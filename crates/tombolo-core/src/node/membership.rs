@@ -2,16 +2,16 @@
 
 use super::context::Context;
 use super::dial::Dials;
-use super::event::{Effect, Met, Notice};
+use super::event::{DialResult, Effect, Notice};
 use super::gossip::Gossip;
-use super::hearsay::Hearsay;
-use super::host::Tables;
+use super::hearsay::FloodGuard;
+use super::host::TableHost;
 use super::replication::Replication;
 use super::settings::Settings;
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
 use crate::liveness::{DownCause, Evidence, NodeState, StateChange};
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::time::Millis;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -20,7 +20,7 @@ use alloc::vec::Vec;
 #[derive(Debug)]
 pub(super) struct Membership {
     dials: Dials,
-    hearsay: Hearsay,
+    flood_guard: FloodGuard,
     gossip: Gossip,
 }
 
@@ -29,7 +29,7 @@ impl Membership {
         Membership {
             dials: Dials::new(settings.id.clone(), settings.address.clone(), settings.redial)
                 .reconnecting(settings.reconnect),
-            hearsay: Hearsay::default(),
+            flood_guard: FloodGuard::default(),
             gossip: Gossip::default(),
         }
     }
@@ -43,12 +43,12 @@ impl Membership {
     }
 
     /// Dials the addresses that are due.
-    pub(super) fn dial(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
+    pub(super) fn dial(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
         cx.effects.extend(self.dials.due(now).into_iter().map(|address| Effect::Dial { address }));
     }
 
     /// Dials the lost peers that wait for the interval of reconnects.
-    pub(super) fn reconnect(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
+    pub(super) fn reconnect(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
         self.dials.reconnect(now);
         self.dial(cx, now);
     }
@@ -56,80 +56,84 @@ impl Membership {
     /// Records what a dial attempt revealed about the member that is expected at `address`.
     pub(super) fn on_dialled(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
         address: &str,
-        met: Met,
+        met: DialResult,
     ) {
         let evidence = match &met {
             // Another node at the address shows that the member listens there no more.
-            Met::Node(_) | Met::Closed | Met::Stranger => Some(Evidence::Refused),
-            Met::Process | Met::Refusal => Some(Evidence::Answered),
+            DialResult::Node(_) | DialResult::Closed | DialResult::NotTombolo => {
+                Some(Evidence::Refused)
+            }
+            DialResult::Process | DialResult::Refusal => Some(Evidence::Answered),
             // Packets may be lost on the way, so silence proves nothing.
-            Met::Silence => None,
+            DialResult::NoResponse => None,
         };
         if let Some(evidence) = evidence {
-            for member in cx.members.others().map(|known| &known.member) {
-                let has_answered = matches!(&met, Met::Node(peer) if *peer == member.id);
-                if member.address == address && !has_answered {
-                    cx.liveness.dialled(member.id.incarnation(), evidence);
+            for node in cx.nodes.others().map(|known| &known.node) {
+                let has_replied = matches!(&met, DialResult::Node(peer) if *peer == node.id);
+                if node.address == address && !has_replied {
+                    cx.liveness.dialled(node.id.incarnation(), evidence);
                 }
             }
             self.advance(cx, replication, now);
         }
-        let linked = matches!(&met, Met::Node(peer) if cx.links.get(peer.incarnation()).is_some());
+        let linked =
+            matches!(&met, DialResult::Node(peer) if cx.links.get(peer.incarnation()).is_some());
         self.dials.ended(address, met, linked, now);
     }
 
     /// Takes in what the process `from` reports about itself and about other members.
     pub(super) fn learn(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
         from: Incarnation,
-        members: &[Member],
+        nodes: &[NodeInfo],
     ) {
-        if self.hearsay.learn(cx, &mut self.dials, now, from, members) {
-            self.members_changed(cx, replication, now);
+        if self.flood_guard.learn(cx, &mut self.dials, now, from, nodes) {
+            self.nodes_changed(cx, replication, now);
         }
     }
 
-    /// Takes in the handshake of a new link, which brought the `members` that the peer knows.
+    /// Takes in the handshake of a new link, which brought the `nodes` that the peer knows.
     pub(super) fn on_linked(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
         peer: &NodeId,
-        members: &[Member],
+        nodes: &[NodeInfo],
     ) {
-        self.learn(cx, replication, now, peer.incarnation(), members);
-        let itself = members.iter().find(|member| member.id == *peer).cloned();
-        cx.members.linked(&itself.unwrap_or_else(|| Member::unheard(peer.clone(), String::new())));
+        self.learn(cx, replication, now, peer.incarnation(), nodes);
+        let itself = nodes.iter().find(|node| node.id == *peer).cloned();
+        cx.nodes
+            .linked(&itself.unwrap_or_else(|| NodeInfo::with_address(peer.clone(), String::new())));
         cx.liveness.link_up(peer, now);
-        self.members_changed(cx, replication, now);
+        self.nodes_changed(cx, replication, now);
         self.dials.linked(peer);
-        self.hearsay.forget(peer.incarnation());
+        self.flood_guard.forget(peer.incarnation());
         self.gossip.linked(peer.incarnation());
     }
 
     /// Handles the end of a link.
     pub(super) fn on_unlinked(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
         peer: &NodeId,
     ) {
-        self.hearsay.forget(peer.incarnation());
+        self.flood_guard.forget(peer.incarnation());
         self.gossip.unlinked(peer.incarnation());
-        if cx.members.unlinked(peer)
-            && let Some(successor) = cx.members.named(&peer.name)
+        if cx.nodes.unlinked(peer)
+            && let Some(successor) = cx.nodes.named(&peer.name)
         {
-            self.dials.member(&successor.member, now);
-            self.members_changed(cx, replication, now);
+            self.dials.add_node(&successor.node, now);
+            self.nodes_changed(cx, replication, now);
         } else {
             self.update_liveness(cx, now);
         }
@@ -140,68 +144,68 @@ impl Membership {
     /// for long enough.
     pub(super) fn advance(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
     ) {
         let changes = cx.liveness.advance(now);
-        self.announce(cx, changes);
+        self.publish_changes(cx, changes);
         let mut due = cx.liveness.due_to_forget(cx.settings.forget_after, now);
-        due.retain(|name| cx.forget_member(name).is_ok());
+        due.retain(|name| cx.forget_node(name).is_ok());
         if !due.is_empty() {
-            self.members_changed(cx, replication, now);
+            self.nodes_changed(cx, replication, now);
         }
     }
 
     /// Forgets a member that is down, on all nodes.
     pub(super) fn forget(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         name: &str,
     ) -> Result<(), AdminError> {
-        cx.forget_member(name)?;
+        cx.forget_node(name)?;
         // Operator commands carry no time. The time of the last round of reports is recent enough.
-        let now = cx.attention.last_round();
-        self.members_changed(cx, replication, now);
-        self.tell(cx);
+        let now = cx.active_tables.last_round();
+        self.nodes_changed(cx, replication, now);
+        self.announce(cx);
         Ok(())
     }
 
     /// Announces that this node leaves.
-    pub(super) fn leave(&mut self, cx: &mut Context<impl Tables>) {
-        cx.members.leave();
+    pub(super) fn leave(&mut self, cx: &mut Context<impl TableHost>) {
+        cx.nodes.leave();
         // The next tick hands the leadership over.
         cx.wake_all();
-        self.tell(cx);
+        self.announce(cx);
     }
 
     /// Sends every peer the member entries that it has not received yet.
-    pub(super) fn tell(&mut self, cx: &mut Context<impl Tables>) {
-        self.gossip.tell(cx);
+    pub(super) fn announce(&mut self, cx: &mut Context<impl TableHost>) {
+        self.gossip.announce(cx);
     }
 
     /// Makes stability wait for the present members.
-    fn members_changed(
+    fn nodes_changed(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         replication: &mut Replication,
         now: Millis,
     ) {
         cx.wake_all();
-        let awaited = cx.members.awaited();
-        cx.clocks.keep(&awaited);
-        cx.catalog.set_roster(cx.members.roster());
-        if cx.catalog.set_members(&awaited) {
-            replication.keep_members(&awaited);
+        let awaited = cx.nodes.awaited();
+        cx.clocks.retain_nodes(&awaited);
+        cx.catalog.set_roster(cx.nodes.roster());
+        if cx.catalog.set_nodes(&awaited) {
+            replication.keep_nodes(&awaited);
         }
         self.update_liveness(cx, now);
     }
 
     /// Passes the members and their lists of links to the failure detector.
-    fn update_liveness(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
-        let changes = cx.liveness.update(cx.members.others().map(|known| &known.member), now);
-        self.announce(cx, changes);
+    fn update_liveness(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
+        let changes = cx.liveness.update(cx.nodes.others().map(|known| &known.node), now);
+        self.publish_changes(cx, changes);
         // This effect follows the notices, so that the driver still has the path to a member when
         // it learns that the member has left.
         if cx.liveness.take_paths_changed() {
@@ -210,7 +214,7 @@ impl Membership {
     }
 
     /// Tells the operator and the tables of members that went up or down.
-    fn announce(&mut self, cx: &mut Context<impl Tables>, changes: Vec<StateChange>) {
+    fn publish_changes(&mut self, cx: &mut Context<impl TableHost>, changes: Vec<StateChange>) {
         // Walking the records of owners costs time, so do it only after a change.
         if changes.is_empty() {
             return;
@@ -223,13 +227,13 @@ impl Membership {
             } else if before == Some(NodeState::Up) {
                 let cause = match after {
                     Some(NodeState::Left) => DownCause::Left,
-                    None if cx.members.successor(&node).is_some() => DownCause::Superseded,
+                    None if cx.nodes.successor(&node).is_some() => DownCause::Superseded,
                     // Other nodes may have forgotten the member while it was still up here.
                     _ => DownCause::Silent,
                 };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
             }
-            if cx.members.named(&node.name).is_none() {
+            if cx.nodes.named(&node.name).is_none() {
                 self.dials.forget(&node);
                 let has_left = before == Some(NodeState::Left);
                 cx.effects.notify(Notice::Forgotten { node, has_left });

@@ -28,13 +28,13 @@
 //!
 //! Invariant: a leader never waits for the transfer to a node that is merely behind it.
 
-use super::leadership::Leadership;
-use super::replication::Replicated;
+use super::leadership::Election;
+use super::replication::TableReplication;
 use crate::clock::VersionVector;
 use crate::id::Incarnation;
 use crate::message::AtomicMessage;
 use crate::store::Store;
-use crate::sync::Checkpoint;
+use crate::sync::SyncStage;
 use crate::table::Table;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -127,7 +127,7 @@ impl PeerMerges {
 
     /// Returns true if `peer` is merging, and keeps this node from granting its lease, or from
     /// executing requests if it leads.
-    pub(super) fn is_awaited(&self, peer: Incarnation, leadership: &Leadership) -> bool {
+    pub(super) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
                 let may_pass = self.has_writes && self.deferring.contains(&peer);
@@ -135,7 +135,7 @@ impl PeerMerges {
             }
             // A follower may see only a part of its side, so the leader decides for all.
             Some(MergeRole::Unresolved | MergeRole::Behind(_)) => {
-                leadership.leads() && self.is_other_side(peer, leadership)
+                election.leads() && self.is_other_side(peer, election)
             }
             Some(MergeRole::Ahead | MergeRole::Independent) | None => false,
         }
@@ -143,9 +143,9 @@ impl PeerMerges {
 
     /// Returns true if `peer` is merging, and each of the two nodes may have executed requests
     /// without the other.
-    pub(super) fn is_other_side(&self, peer: Incarnation, leadership: &Leadership) -> bool {
+    pub(super) fn is_other_side(&self, peer: Incarnation, election: &Election) -> bool {
         self.merging.get(&peer).is_some_and(|it| !it.role.was_closed() || self.has_joined_side)
-            && leadership.is_ready(peer)
+            && election.is_ready(peer)
             && !self.deferring.contains(&peer)
     }
 
@@ -242,16 +242,16 @@ impl PeerMerges {
                 self.end_merge(peer, node);
             }
         }
-        let others = self.merging().filter(|it| self.is_other_side(*it, node.leadership)).count();
+        let others = self.merging().filter(|it| self.is_other_side(*it, node.election)).count();
         let is_larger = (1..=node.side.len()).contains(&others);
         for (&peer, it) in &mut self.merging {
             it.advance_role(peer, node, is_larger);
-            let may_serve = node.leadership.is_ready(peer) && !self.deferring.contains(&peer);
+            let may_serve = node.election.is_ready(peer) && !self.deferring.contains(&peer);
             let defers = match &it.role {
                 MergeRole::OpenedLater => !self.has_joined_side,
                 // If neither side lacks anything, both wait, and the merge takes no time.
                 MergeRole::Behind(missed) if it.wait_ends.is_none() => {
-                    may_serve && !missed.is_empty() && !node.leadership.is_served()
+                    may_serve && !missed.is_empty() && !node.election.is_served()
                 }
                 _ => false,
             };
@@ -266,7 +266,7 @@ impl PeerMerges {
         let ended = self.merging.remove(&peer).expect("the peer is merging");
         self.merged.insert(peer);
         self.has_joined_side |= ended.role == MergeRole::OpenedLater;
-        if !ended.role.was_closed() && node.leadership.is_ready(peer) {
+        if !ended.role.was_closed() && node.election.is_ready(peer) {
             for other in self.merging.values_mut() {
                 other.writes_of_third_side = Some(node.table.seen());
             }
@@ -308,13 +308,13 @@ impl MergingPeer {
         // The first message of a sync response is also a report of the peer's writes.
         let has_reported = node.replicated.is_synced_with(peer)
             || node.replicated.has_cancelled(peer)
-            || !matches!(table.checkpoint(peer), Checkpoint::Asked | Checkpoint::Closed);
+            || !matches!(table.sync_stage(peer), SyncStage::Requested | SyncStage::Closed);
         if is_larger {
             self.wait_ends.get_or_insert(node.now.plus(LARGER_SIDE_WAIT));
         }
         let has_waited = self.wait_ends.is_some_and(|end| node.now >= end);
         self.role = match &self.role {
-            MergeRole::Closed if !node.is_open && node.leadership.is_ready(peer) => {
+            MergeRole::Closed if !node.is_open && node.election.is_ready(peer) => {
                 MergeRole::OpenedLater
             }
             MergeRole::Unresolved | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
@@ -342,8 +342,8 @@ pub(super) struct MergingNode<'a, S> {
     pub(super) is_open: bool,
     /// The merged peers with which this node chooses a leader.
     pub(super) side: &'a BTreeSet<Incarnation>,
-    pub(super) replicated: &'a Replicated,
-    pub(super) leadership: &'a Leadership,
+    pub(super) replicated: &'a TableReplication,
+    pub(super) election: &'a Election,
 }
 
 impl<S: Store> MergingNode<'_, S> {
@@ -358,8 +358,8 @@ impl<S: Store> MergingNode<'_, S> {
     /// The leader would stop to fetch them otherwise. A follower needs them too, because it hands a
     /// reply to its client only when it has all earlier writes of the leader that replied.
     fn has_spread(&self, writes: &VersionVector) -> bool {
-        let leader = self.leadership.following().route.as_ref().map(|route| route.path[0]);
-        let open = self.side.iter().copied().filter(|peer| self.leadership.is_ready(*peer));
+        let leader = self.election.following().route.as_ref().map(|route| route.path[0]);
+        let open = self.side.iter().copied().filter(|peer| self.election.is_ready(*peer));
         let mut nodes = open.chain(leader).filter(|node| *node != self.table.me());
         nodes.all(|node| self.reported(node).includes(writes))
     }

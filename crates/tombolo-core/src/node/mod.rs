@@ -45,9 +45,11 @@ mod merging;
 mod logged;
 mod machine;
 
-pub use event::{Effect, Event, Met, Notice};
-pub use host::{NewTable, Tables};
+pub use event::{DialResult, Effect, Event, Notice};
+pub use host::{NewTable, TableHost};
 pub use machine::Node;
-pub use replication::{Answer, SyncWindow};
-pub use settings::{BeginRule, Settings};
-pub use view::{HeldView, LinkView, Shortage, TableView, Unready, Unshared};
+pub use replication::{ResponseProgress, SyncWindow};
+pub use settings::{BootstrapRule, Settings};
+pub use view::{
+    BlockedMergeView, LinkView, MemoryShortfall, TableView, UnreadyReason, UnsharedWrites,
+};

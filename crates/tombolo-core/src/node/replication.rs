@@ -11,14 +11,14 @@ pub(super) use room::Admission;
 use super::catching_up;
 use super::context::Context;
 use super::event::{Effect, Notice};
-use super::filling::Filling;
-use super::host::Tables;
+use super::filling::InitialSync;
+use super::host::TableHost;
 use super::reports::Reports;
 use super::settings::Settings;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Chunk, Message, SyncBody};
-use crate::sync::{Aim, Answered, Finished};
+use crate::sync::{FinishStep, ResponseStep, SyncGoal};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -27,7 +27,7 @@ use turns::SyncTurns;
 
 /// The result of one step of the responses to a peer.
 #[derive(PartialEq, Debug)]
-pub enum Answer {
+pub enum ResponseProgress {
     /// No response to the peer is under way.
     Idle,
     /// A part of a table was scanned. There is more to do, but nothing to send yet.
@@ -63,15 +63,15 @@ const EXECUTED_REQUEST_BYTES: usize = 32;
 /// The replication of all tables.
 #[derive(Default, Debug)]
 pub(super) struct Replication {
-    tables: BTreeMap<TableId, Replicated>,
+    tables: BTreeMap<TableId, TableReplication>,
     /// The responses that are being sent.
-    answering: BTreeSet<(Incarnation, TableId)>,
+    responding: BTreeSet<(Incarnation, TableId)>,
     /// The small responses, each with the bytes that it has sent.
     ///
-    /// Invariant: each is in `answering`, and has sent less than [`SMALL_RESPONSE_BYTES`].
+    /// Invariant: each is in `responding`, and has sent less than [`SMALL_RESPONSE_BYTES`].
     small_responses: BTreeMap<(Incarnation, TableId), usize>,
     /// For each peer, the order in which its responses are worked on.
-    answer_turns: BTreeMap<Incarnation, SyncTurns>,
+    response_turns: BTreeMap<Incarnation, SyncTurns>,
     /// The responses that have arrived, and whose end is being applied.
     finishing: BTreeSet<(Incarnation, TableId)>,
     finish_turns: SyncTurns,
@@ -85,7 +85,7 @@ pub(super) struct Replication {
 
 /// The replication of one table.
 #[derive(Default, Debug)]
-pub(super) struct Replicated {
+pub(super) struct TableReplication {
     /// The linked peers that replicate the table, each with true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
@@ -94,7 +94,7 @@ pub(super) struct Replicated {
     admitted: BTreeMap<Incarnation, Admission>,
     /// The peers whose first sync was cancelled, each with the peer that sends the same writes.
     sources: BTreeMap<Incarnation, Incarnation>,
-    filling: Filling,
+    initial_sync: InitialSync,
     reports: Reports,
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
     /// time at which this was noticed, the difference, and the number of values that had expired.
@@ -103,10 +103,10 @@ pub(super) struct Replicated {
     /// writes.
     caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
     /// The peer in another site that was asked for a sync last.
-    last_far: Option<Incarnation>,
+    last_remote: Option<Incarnation>,
 }
 
-impl Replicated {
+impl TableReplication {
     pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.peers.keys().copied()
     }
@@ -137,58 +137,59 @@ impl Replicated {
     }
 
     /// Returns true if `peer` was sent this node's whole `seen`.
-    pub(super) fn has_told(&self, peer: Incarnation) -> bool {
-        self.reports.has_told(peer)
+    pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
+        self.reports.has_sent_full_report(peer)
     }
 
     /// Returns true if the table has the content of the whole cluster: it was synced with an open
     /// copy, or with every peer that may fill it. When nodes begin a cluster together, none has an
     /// open copy, and each may have records that the others lack.
-    pub(super) fn is_filled(&self, cx: &Context<impl Tables>) -> bool {
+    pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
         let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
         let mut sources = sources.peekable();
-        self.filling.has_synced_with_open()
+        self.initial_sync.has_synced_with_open()
             || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
     }
 
     /// Returns true if the table may ask `peer` for its records.
-    fn is_source(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
-        cx.feeds(peer) && !self.filling.skips(peer)
+    fn is_source(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        cx.may_sync_from(peer) && !self.initial_sync.skips(peer)
     }
 
     pub(super) fn has_synced_with_open(&self) -> bool {
-        self.filling.has_synced_with_open()
+        self.initial_sync.has_synced_with_open()
     }
 
     /// Abandons stalled syncs, and returns the peers to request a sync from.
     fn take_due(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         now: Millis,
         id: TableId,
         rivals: &BTreeSet<(Incarnation, TableId)>,
     ) -> Vec<Incarnation> {
         self.leave_to_leader(cx, id);
-        let Settings { ask_timeout, sync_interval, .. } = cx.settings;
+        let Settings { sync_timeout, sync_interval, .. } = cx.settings;
         // Neighbours go first, and far peers take turns.
         let mut sources: Vec<Incarnation> =
             self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
-        let turn = |peer: Incarnation| cx.links.is_far(peer).then(|| Some(peer) <= self.last_far);
+        let turn =
+            |peer: Incarnation| cx.links.is_remote(peer).then(|| Some(peer) <= self.last_remote);
         sources.sort_by_key(|peer| turn(*peer));
-        let Replicated { peers, filling, differs, .. } = self;
+        let TableReplication { peers, initial_sync, differs, .. } = self;
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
             // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
-            let too_far = table.origins().removed_ahead_len() > table.limits().removed_ahead;
-            let is_first = !filling.has_synced();
+            let too_far = table.origins().pending_removals_len() > table.limits().pending_removals;
+            let is_first = !initial_sync.has_synced();
             // A new zonal table may have opened without a filling.
-            let has_begun = filling.has_begun() || cx.catalog[id].writable;
-            let is_busy = is_first && peers.keys().any(|peer| table.asking(*peer).is_some());
+            let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
+            let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
             for peer in sources {
-                let was_idle = table.asking(peer).is_none();
-                let stuck = table.abandon_silent(peer, now, ask_timeout);
-                if table.asking(peer).is_none() {
-                    filling.end_part(peer);
+                let was_idle = table.sync_activity(peer).is_none();
+                let stuck = table.abandon_silent(peer, now, sync_timeout);
+                if table.sync_activity(peer).is_none() {
+                    initial_sync.end_part(peer);
                 }
                 if !table.differs(peer) {
                     differs.remove(&peer);
@@ -214,7 +215,7 @@ impl Replicated {
     /// every node. A sync repairs that.
     fn take_differing(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         now: Millis,
         id: TableId,
     ) -> Vec<Incarnation> {
@@ -241,21 +242,21 @@ impl Replicated {
 }
 
 impl Index<TableId> for Replication {
-    type Output = Replicated;
+    type Output = TableReplication;
 
-    fn index(&self, id: TableId) -> &Replicated {
+    fn index(&self, id: TableId) -> &TableReplication {
         &self.tables[&id]
     }
 }
 
 /// Tables and their peers.
 impl Replication {
-    fn of(&mut self, id: TableId) -> &mut Replicated {
+    fn of(&mut self, id: TableId) -> &mut TableReplication {
         self.tables.get_mut(&id).expect("the table is declared")
     }
 
     pub(super) fn add(&mut self, id: TableId) {
-        self.tables.insert(id, Replicated::default());
+        self.tables.insert(id, TableReplication::default());
     }
 
     /// Forgets a table, with its running syncs.
@@ -263,15 +264,15 @@ impl Replication {
         self.tables.remove(&id);
         self.restored.remove(&id);
         self.reserved.retain(|(_, table), _| *table != id);
-        self.answering.retain(|(_, table)| *table != id);
+        self.responding.retain(|(_, table)| *table != id);
         self.small_responses.retain(|(_, table), _| *table != id);
         self.finishing.retain(|(_, table)| *table != id);
     }
 
     /// Starts replicating a table with `peer`.
-    pub(super) fn join(
+    pub(super) fn add_and_sync(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         peer: Incarnation,
         id: TableId,
@@ -279,26 +280,31 @@ impl Replication {
         self.add_peer(cx, peer, id);
         cx.effects.push(Effect::Attach { table: id, to: peer });
         // A table that is still being filled asks one peer after the other.
-        if self.is_past_filling(cx, id) {
-            self.ask(cx, now, peer, id);
+        if self.is_past_initial_sync(cx, id) {
+            self.request_sync(cx, now, peer, id);
         }
     }
 
     /// Makes `peer` one that replicates the table, without attaching it.
-    pub(super) fn add_peer(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+    pub(super) fn add_peer(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        id: TableId,
+    ) {
         self.of(id).met_open.extend(cx.catalog[id].writable.then_some(peer));
         let before = self.of(id).peers.insert(peer, false);
         assert!(before.is_none(), "a second attachment would skip acknowledgements");
     }
 
     /// Stops replicating a table with `peer`.
-    pub(super) fn detach(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+    pub(super) fn detach(&mut self, cx: &Context<impl TableHost>, peer: Incarnation, id: TableId) {
         let state = self.of(id);
         state.peers.remove(&peer);
         state.met_open.remove(&peer);
         state.admitted.remove(&peer);
         state.sources.remove(&peer);
-        state.filling.forget(peer);
+        state.initial_sync.forget(peer);
         state.reports.forget(peer);
         state.differs.remove(&peer);
         state.caught_up.remove(&peer);
@@ -307,17 +313,17 @@ impl Replication {
 
     /// Ends the running syncs with a peer whose link is gone.
     pub(super) fn end_syncs(&mut self, peer: Incarnation) {
-        self.answering.retain(|(to, _)| *to != peer);
+        self.responding.retain(|(to, _)| *to != peer);
         self.small_responses.retain(|(to, _), _| *to != peer);
-        self.answer_turns.remove(&peer);
+        self.response_turns.remove(&peer);
         self.finishing.retain(|(from, _)| *from != peer);
     }
 
     /// Pauses a table. Ops are not taken in meanwhile, so each peer must be synced again.
-    pub(super) fn pause(&mut self, cx: &Context<impl Tables>, id: TableId) {
+    pub(super) fn pause(&mut self, cx: &Context<impl TableHost>, id: TableId) {
         cx.catalog.with(id, |table| table.pause());
         let state = self.of(id);
-        state.filling.end_all_parts();
+        state.initial_sync.end_all_parts();
         state.peers.values_mut().for_each(|synced| *synced = false);
         self.finishing.retain(|(_, table)| *table != id);
     }
@@ -325,32 +331,32 @@ impl Replication {
     /// Resumes a paused table, and requests a sync from every peer.
     pub(super) fn unpause(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) {
         cx.catalog.with(id, |table| table.unpause());
-        if self.is_past_filling(cx, id) {
+        if self.is_past_initial_sync(cx, id) {
             let peers: Vec<Incarnation> = self[id].peers().collect();
-            peers.into_iter().for_each(|peer| self.ask(cx, now, peer, id));
-        } else if self[id].filling.has_begun() {
-            self.ask_first(cx, now, id, is_open);
+            peers.into_iter().for_each(|peer| self.request_sync(cx, now, peer, id));
+        } else if self[id].initial_sync.has_begun() {
+            self.request_first_sync(cx, now, id, is_open);
         }
     }
 
     /// Returns true if only another event can give this part anything to do for a table.
-    pub(super) fn is_at_rest(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+    pub(super) fn is_at_rest(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let state = &self[id];
-        !state.filling.awaits_parts()
+        !state.initial_sync.awaits_parts()
             && state.differs.is_empty()
             && state
                 .peers()
                 .all(|it| state.is_synced_with(it) || state.is_left_to_leader(cx, id, it))
-            && state.peers().all(|peer| state.has_told(peer) || !cx.is_far(id, peer))
+            && state.peers().all(|peer| state.has_sent_full_report(peer) || !cx.is_remote(id, peer))
             && !cx.catalog.with(id, |table| {
                 let is_active = |peer| {
-                    table.asking(peer).is_some()
+                    table.sync_activity(peer).is_some()
                         || table.has_offer(peer)
                         || table.is_behind(peer)
                         || table.differs(peer)
@@ -366,31 +372,36 @@ impl Replication {
     /// Requests a sync of a table from `peer`, unless one is under way. Does nothing before the
     /// first filling has begun, or while peers are each sending a part of that filling: a full sync
     /// would then transfer the other peers' parts again.
-    pub(super) fn ask(
+    pub(super) fn request_sync(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         peer: Incarnation,
         id: TableId,
     ) {
         let state = &self[id];
-        let may = !self.is_empty(cx, id) && !state.filling.awaits_parts();
-        if !may || !state.has_peer(peer) || !cx.feeds(peer) {
+        let may = !self.is_empty(cx, id) && !state.initial_sync.awaits_parts();
+        if !may || !state.has_peer(peer) || !cx.may_sync_from(peer) {
             return;
         }
-        if !state.may_ask(cx, now, id, peer) || state.awaits_source(cx, id, peer) {
+        if !state.may_request(cx, now, id, peer) || state.awaits_source(cx, id, peer) {
             // So a tick asks again.
             self.of(id).peers.insert(peer, false);
             return;
         }
-        if cx.links.is_far(peer) {
-            self.of(id).last_far = Some(peer);
+        if cx.links.is_remote(peer) {
+            self.of(id).last_remote = Some(peer);
         }
-        cx.ask_for(now, peer, id, Aim::Join);
+        cx.start_sync(now, peer, id, SyncGoal::Merge);
     }
 
     /// Abandons the sync with `peer`, and lets a tick ask again: a lease may depend on it.
-    pub(super) fn postpone(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+    pub(super) fn postpone(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        id: TableId,
+    ) {
         cx.catalog.with(id, |table| table.abandon(peer));
         self.of(id).peers.entry(peer).and_modify(|synced| *synced = false);
     }
@@ -399,16 +410,16 @@ impl Replication {
     /// ahead of this node for too long, even without a gap, except from `rivals` (rule 8).
     pub(super) fn tick(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         awake: &[TableId],
-        is_short: impl Fn(Incarnation, TableId) -> bool,
+        lacks_memory: impl Fn(Incarnation, TableId) -> bool,
         rivals: &BTreeSet<(Incarnation, TableId)>,
     ) {
         self.release_abandoned(cx);
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
-            catching_up::tick(cx, now, id, |peer| is_short(peer, id));
+            catching_up::tick(cx, now, id, |peer| lacks_memory(peer, id));
             // The writes that a complete response waits for may have arrived.
             cx.catalog.with(id, |table| {
                 let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
@@ -423,48 +434,52 @@ impl Replication {
                 wanted.push((peer, table));
             }
         }
-        wanted.into_iter().for_each(|(peer, id)| self.ask(cx, now, peer, id));
+        wanted.into_iter().for_each(|(peer, id)| self.request_sync(cx, now, peer, id));
     }
 
     /// Takes in a message of a sync. `is_open` is true if the copy of the peer `from` is open.
     pub(super) fn on_sync(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         (from, table, session): (Incarnation, TableId, u64),
         body: SyncBody,
         is_open: bool,
     ) {
         match body {
-            SyncBody::Ask(ask) => {
-                let body = cx.catalog.with(table, |machine| machine.answer(from, session, ask));
+            SyncBody::Request(request) => {
+                let body = cx
+                    .catalog
+                    .with(table, |table_state| table_state.begin_response(from, session, request));
                 if let SyncBody::Begin(begin) = &body {
-                    self.answering.insert((from, table));
+                    self.responding.insert((from, table));
                     self.small_responses.insert((from, table), 0);
                     let differing = begin.seen.iter().map(|(origin, seq)| (*origin, *seq));
-                    self.of(table).reports.note_told(from, begin.fingerprint, differing);
+                    self.of(table).reports.note_full_report(from, begin.fingerprint, differing);
                 }
                 cx.effects.send(from, Message::Sync { table, session, body });
             }
             // The response has not begun. Request the sync again, and name the origins that differ.
-            SyncBody::AskMore { parts } => {
-                let ask = cx.catalog.with(table, |machine| {
-                    machine.aim(from, session).map(|aim| machine.ask(from, aim, parts, now))
+            SyncBody::NeedOrigins { parts } => {
+                let request = cx.catalog.with(table, |table_state| {
+                    table_state
+                        .goal(from, session)
+                        .map(|goal| table_state.request_sync(from, goal, parts, now))
                 });
-                if let Some((session, body)) = ask {
+                if let Some((session, body)) = request {
                     cx.effects.send(from, Message::Sync { table, session, body });
                 }
             }
             SyncBody::Begin(begin) => {
                 if is_open {
-                    self.of(table).filling.on_open_response(from);
+                    self.of(table).initial_sync.on_open_response(from);
                 }
-                let aim = cx.catalog.with(table, |machine| {
-                    machine.on_begin(from, session, &begin, now);
-                    machine.aim(from, session)
+                let goal = cx.catalog.with(table, |table_state| {
+                    table_state.on_begin(from, session, &begin, now);
+                    table_state.goal(from, session)
                 });
                 self.on_own_report(cx, table, from);
-                if aim == Some(Aim::Join) {
+                if goal == Some(SyncGoal::Merge) {
                     cx.effects.notify(Notice::Syncing { table, peer: from });
                 }
             }
@@ -473,9 +488,9 @@ impl Replication {
                 self.cancel_duplicate(cx, now, (from, table, session), &chunk);
             }
             SyncBody::Cancel => cx.catalog.with(table, |it| it.cancel_response(from, session)),
-            SyncBody::Full { .. } => unreachable!("the holds take it"),
+            SyncBody::OutOfMemory { .. } => unreachable!("the holds take it"),
             SyncBody::Offer => cx.catalog.with(table, |it| it.on_offer(from)),
-            SyncBody::Done(end) => {
+            SyncBody::End(end) => {
                 cx.catalog.with(table, |it| it.on_done(from, session, end, now));
                 self.reserved.remove(&(from, table));
                 // The end of the response is applied later in small steps, because that needs scans
@@ -486,41 +501,45 @@ impl Replication {
     }
 
     pub(super) fn has_syncs(&self) -> bool {
-        !self.answering.is_empty() || !self.finishing.is_empty()
+        !self.responding.is_empty() || !self.finishing.is_empty()
     }
 
     /// Returns true if a response to `to` is being sent.
-    pub(super) fn is_answering(&self, to: Incarnation) -> bool {
-        self.answering.range((to, TableId(0))..=(to, TableId(u64::MAX))).next().is_some()
+    pub(super) fn is_responding(&self, to: Incarnation) -> bool {
+        self.responding.range((to, TableId(0))..=(to, TableId(u64::MAX))).next().is_some()
     }
 
     /// Does a bounded step of one response to `to`. The tables that have room take turns.
-    pub(super) fn answer_step(
+    pub(super) fn response_step(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         to: Incarnation,
         window: SyncWindow,
-        has_room: impl Fn(TableId) -> bool,
-    ) -> Answer {
-        if !self.is_answering(to) {
-            return Answer::Idle;
+        has_queue_space: impl Fn(TableId) -> bool,
+    ) -> ResponseProgress {
+        if !self.is_responding(to) {
+            return ResponseProgress::Idle;
         }
-        let turns = self.answer_turns.entry(to).or_default();
+        let turns = self.response_turns.entry(to).or_default();
         let is_admitted = |id| !window.is_full || self.small_responses.contains_key(&(to, id));
-        let next = turns.next(&self.answering, to..=to, |id| is_admitted(id) && has_room(id));
-        let Some((_, table)) = next else { return Answer::Idle };
-        match cx.catalog.with(table, |machine| machine.answer_step_within(to, window.chunk_bytes)) {
-            Answered::Nothing => {
-                self.answering.remove(&(to, table));
+        let next =
+            turns.next(&self.responding, to..=to, |id| is_admitted(id) && has_queue_space(id));
+        let Some((_, table)) = next else { return ResponseProgress::Idle };
+        match cx
+            .catalog
+            .with(table, |table_state| table_state.response_step_within(to, window.chunk_bytes))
+        {
+            ResponseStep::Nothing => {
+                self.responding.remove(&(to, table));
                 self.small_responses.remove(&(to, table));
-                Answer::Walked
+                ResponseProgress::Walked
             }
-            Answered::Walked => Answer::Walked,
-            Answered::Send(session, body) => {
+            ResponseStep::Walked => ResponseProgress::Walked,
+            ResponseStep::Send(session, body) => {
                 if let SyncBody::Chunk(chunk) = &body {
                     self.count_chunk((to, table), chunk);
                 }
-                Answer::Send(Message::Sync { table, session, body })
+                ResponseProgress::Send(Message::Sync { table, session, body })
             }
         }
     }
@@ -538,17 +557,17 @@ impl Replication {
     /// Does a bounded step of a sync whose response is complete, if there is one.
     pub(super) fn finish_step(
         &mut self,
-        cx: &Context<impl Tables>,
-    ) -> Option<(Incarnation, TableId, Finished)> {
+        cx: &Context<impl TableHost>,
+    ) -> Option<(Incarnation, TableId, FinishStep)> {
         let peers = Incarnation(0)..=Incarnation(u64::MAX);
         let (peer, table) = self.finish_turns.next(&self.finishing, peers, |_| true)?;
-        let finished = cx.catalog.with(table, |machine| machine.finish_step(peer));
+        let finished = cx.catalog.with(table, |table_state| table_state.finish_step(peer));
         // `Walked` and `Exclusive` are intermediate steps. After `Waits`, a tick resumes.
-        if !matches!(finished, Finished::Walked | Finished::Exclusive(_)) {
+        if !matches!(finished, FinishStep::Walked | FinishStep::Exclusive(_)) {
             self.finishing.remove(&(peer, table));
         }
-        if matches!(finished, Finished::Filled(_)) {
-            self.of(table).filling.end_part(peer);
+        if matches!(finished, FinishStep::PartReceived(_)) {
+            self.of(table).initial_sync.end_part(peer);
         }
         Some((peer, table, finished))
     }
@@ -561,7 +580,7 @@ impl Replication {
         state.sources.remove(&peer);
         state.caught_up.insert(peer, None);
         state.peers.entry(peer).and_modify(|synced| *synced = true);
-        state.filling.on_synced(peer)
+        state.initial_sync.on_synced(peer)
     }
 }
 
@@ -569,52 +588,59 @@ impl Replication {
 impl Replication {
     /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the
     /// table is being filled, because the table then has only a part of its island's content.
-    pub(super) fn tell_standing(
+    pub(super) fn send_full_report(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         to: Incarnation,
         table: TableId,
     ) {
-        if self.is_filling(cx, table) {
+        if self.is_in_initial_sync(cx, table) {
             return;
         }
         let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
-        self.of(table).reports.note_told(to, fingerprint, core::iter::empty());
+        self.of(table).reports.note_full_report(to, fingerprint, core::iter::empty());
         cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
     }
 
     /// Reports to every peer which writes this node has seen, as far as that has changed. A peer
     /// also gets the reports of members that it has no link to, so that deletes become stable in a
     /// partial split.
-    pub(super) fn report(&mut self, cx: &mut Context<impl Tables>, now: Millis, awake: &[TableId]) {
+    pub(super) fn report(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        awake: &[TableId],
+    ) {
         // Most ticks find all tables at rest. They must not look at each peer for that.
         if awake.is_empty() {
             return;
         }
         for id in awake.iter().copied() {
             // Most far peers ask for no sync, whose response would be the first report.
-            let is_untold = |peer: &Incarnation| cx.is_far(id, *peer) && !self[id].has_told(*peer);
-            let untold: Vec<Incarnation> = self[id].peers().filter(is_untold).collect();
-            untold.into_iter().for_each(|peer| self.tell_standing(cx, peer, id));
-            let is_filling = self.is_filling(cx, id);
-            let Replicated { peers, reports, .. } = self.of(id);
-            if is_filling {
+            let lacks_full_report = |peer: &Incarnation| {
+                cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
+            };
+            let unreported: Vec<Incarnation> = self[id].peers().filter(lacks_full_report).collect();
+            unreported.into_iter().for_each(|peer| self.send_full_report(cx, peer, id));
+            let is_in_initial_sync = self.is_in_initial_sync(cx, id);
+            let TableReplication { peers, reports, .. } = self.of(id);
+            if is_in_initial_sync {
                 // A held peer gets the whole `seen` once this table speaks for an island.
-                reports.keep_told(|peer| peers.contains_key(&peer));
+                reports.retain_peers(|peer| peers.contains_key(&peer));
             }
             reports.send_news(cx, now, id, peers.keys().copied());
         }
         // This includes reports that came from other nodes. So the two ends of a chain of nodes
         // hear of each other.
-        let awaited = cx.members.awaited();
-        let mut apart: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
-        for known in cx.members.others().filter(|known| cx.liveness.is_linked(&known.member.id)) {
-            let to = known.member.id.incarnation();
+        let awaited = cx.nodes.awaited();
+        let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
+        for known in cx.nodes.others().filter(|known| cx.liveness.is_linked(&known.node.id)) {
+            let to = known.node.id.incarnation();
             let is_unheard =
-                |about: &Incarnation| *about != to && !known.member.linked_to.contains(about);
-            apart.insert(to, awaited.iter().copied().filter(is_unheard).collect());
+                |about: &Incarnation| *about != to && !known.node.linked_to.contains(about);
+            is_diverged.insert(to, awaited.iter().copied().filter(is_unheard).collect());
         }
-        for (to, unheard) in apart.into_iter().filter(|(_, unheard)| !unheard.is_empty()) {
+        for (to, unheard) in is_diverged.into_iter().filter(|(_, unheard)| !unheard.is_empty()) {
             for id in awake.iter().copied() {
                 if self[id].has_peer(to) {
                     self.of(id).reports.relay(cx, id, to, &unheard);
@@ -624,7 +650,7 @@ impl Replication {
     }
 
     /// Forgets the reports that were relayed about processes which are not `awaited`.
-    pub(super) fn keep_members(&mut self, awaited: &BTreeSet<Incarnation>) {
-        self.tables.values_mut().for_each(|state| state.reports.keep_members(awaited));
+    pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
+        self.tables.values_mut().for_each(|state| state.reports.keep_nodes(awaited));
     }
 }

@@ -1,8 +1,8 @@
 //! Reports to the peers of how far each node has seen one table (rule 6).
 
 use super::context::Context;
-use super::host::Tables;
-use super::lag::Lag;
+use super::host::TableHost;
+use super::lag::LagHistory;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Message, SyncBody};
@@ -15,15 +15,15 @@ use core::mem;
 pub(super) struct Reports {
     /// The peers that were sent our whole `seen`, at the start of a sync response or because they
     /// are held. Changes of `seen` mean nothing to others.
-    told: BTreeMap<Incarnation, Told>,
+    sent: BTreeMap<Incarnation, SentReport>,
     /// The `seen` and the fingerprint of other members, as last relayed to each peer.
     relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
-    pub(super) lag: Lag,
+    pub(super) lag: LagHistory,
 }
 
 /// The state of the reports to one peer.
 #[derive(Debug)]
-struct Told {
+struct SentReport {
     /// The last fingerprint sent.
     fingerprint: u64,
     /// The components that the next report repeats. It may overtake the sync response that has
@@ -34,38 +34,39 @@ struct Told {
 impl Reports {
     /// Notes that `peer` is sent our whole `seen`. Later reports only carry its changes. `in_sync`
     /// has the components that travel in a sync response, and that the peer may lack.
-    pub(super) fn note_told(
+    pub(super) fn note_full_report(
         &mut self,
         peer: Incarnation,
         fingerprint: u64,
         in_sync: impl Iterator<Item = (Incarnation, u64)>,
     ) {
-        let first = || Told { fingerprint, repeated: in_sync.collect() };
-        self.told.entry(peer).or_insert_with(first).fingerprint = fingerprint;
+        let first = || SentReport { fingerprint, repeated: in_sync.collect() };
+        self.sent.entry(peer).or_insert_with(first).fingerprint = fingerprint;
     }
 
-    pub(super) fn has_told(&self, peer: Incarnation) -> bool {
-        self.told.contains_key(&peer)
+    pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
+        self.sent.contains_key(&peer)
     }
 
     /// Stops reporting changes to the peers for which `stays` is false.
-    pub(super) fn keep_told(&mut self, stays: impl Fn(Incarnation) -> bool) {
-        self.told.retain(|peer, _| stays(*peer));
+    pub(super) fn retain_peers(&mut self, stays: impl Fn(Incarnation) -> bool) {
+        self.sent.retain(|peer, _| stays(*peer));
     }
 
     /// Reports what moved in our own `seen` since the last call. Offers a sync to the `peers` if
     /// the table has kept reclaimed records.
     pub(super) fn send_news(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         table: TableId,
         peers: impl Iterator<Item = Incarnation>,
     ) {
         let about = cx.me();
         // Taken once for all peers: each was told everything until the last report.
-        let (news, fingerprint, has_kept) =
-            cx.catalog.with(table, |it| (it.take_news(), it.fingerprint(), it.take_kept()));
+        let (news, fingerprint, has_kept) = cx
+            .catalog
+            .with(table, |it| (it.take_news(), it.fingerprint(), it.take_restore_syncs()));
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
@@ -73,33 +74,33 @@ impl Reports {
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
-        for (to, told) in &mut self.told {
+        for (to, sent) in &mut self.sent {
             // A table also changes when values expire, or come without all before them.
-            if !news.is_empty() || told.fingerprint != fingerprint {
-                told.fingerprint = fingerprint;
-                let mut seen = mem::take(&mut told.repeated);
+            if !news.is_empty() || sent.fingerprint != fingerprint {
+                sent.fingerprint = fingerprint;
+                let mut seen = mem::take(&mut sent.repeated);
                 seen.join(&news);
                 cx.effects.send(*to, Message::Report { table, about, seen, fingerprint });
             }
         }
     }
 
-    /// Passes the reports of the members `unheard` on, as far as `to` was not told.
+    /// Passes the reports of the members `unlinked` on, as far as `to` was not told.
     pub(super) fn relay(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         table: TableId,
         to: Incarnation,
-        unheard: &[Incarnation],
+        unlinked: &[Incarnation],
     ) {
-        cx.catalog.with(table, |machine| {
-            for about in unheard.iter().copied() {
-                let Some((seen, fingerprint)) = machine.reported(about) else { continue };
-                let (told, told_fingerprint) = self.relayed.entry((to, about)).or_default();
-                let news = seen.beyond(told);
-                if !news.is_empty() || *told_fingerprint != fingerprint {
-                    told.join(&news);
-                    *told_fingerprint = fingerprint;
+        cx.catalog.with(table, |table_state| {
+            for about in unlinked.iter().copied() {
+                let Some((seen, fingerprint)) = table_state.reported(about) else { continue };
+                let (sent, sent_fingerprint) = self.relayed.entry((to, about)).or_default();
+                let news = seen.beyond(sent);
+                if !news.is_empty() || *sent_fingerprint != fingerprint {
+                    sent.join(&news);
+                    *sent_fingerprint = fingerprint;
                     cx.effects.send(to, Message::Report { table, about, seen: news, fingerprint });
                 }
             }
@@ -108,12 +109,12 @@ impl Reports {
 
     /// Forgets the reports that were sent about processes which are no longer awaited. The peers
     /// forget them as well. If such a process returns, its whole report is sent.
-    pub(super) fn keep_members(&mut self, awaited: &BTreeSet<Incarnation>) {
+    pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
         self.relayed.retain(|(_, about), _| awaited.contains(about));
     }
 
     pub(super) fn forget(&mut self, peer: Incarnation) {
-        self.told.remove(&peer);
+        self.sent.remove(&peer);
         self.relayed.retain(|(to, _), _| *to != peer);
     }
 }

@@ -5,7 +5,7 @@
 //! their way when a leader is lost.
 
 use super::event::{Effect, Effects};
-use crate::atomic::{Asking, Reply, Request, RequestId};
+use crate::atomic::{NewRequest, Reply, Request, RequestId};
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
 use crate::message::{AtomicMessage, Message};
@@ -17,38 +17,38 @@ use alloc::vec::Vec;
 
 /// Milliseconds without a reply after which new requests wait for the answer to a probe. Also the
 /// interval of probes that get no answer.
-const LATE: u64 = 200;
+const REPLY_LATE_AFTER: u64 = 200;
 
 /// Milliseconds between two probes of a leader that does not execute requests yet.
-const AGAIN: u64 = 20;
+const NOT_READY_PROBE_INTERVAL: u64 = 20;
 
 /// Milliseconds for which a request waits for a leader that was lost, and may come back.
-const IN_DOUBT: u64 = 1_000;
+const LOST_LEADER_WAIT: u64 = 1_000;
 
 /// Milliseconds after which a relayed request is repeated, because a relay may have dropped its
 /// queue. The pause doubles with each attempt.
-const REPEAT: u64 = 1_000;
+const RELAY_RETRY_INTERVAL: u64 = 1_000;
 
 /// Longest life of a request in milliseconds. Nodes remember executed requests for twice as long.
-const LONGEST: u64 = 300_000;
+const MAX_REQUEST_AGE: u64 = 300_000;
 
 /// Number of requests that may be sent from the oldest unanswered one on. Every node remembers the
 /// results of that many.
-const WINDOW: u64 = 1_024;
+const REQUEST_WINDOW: u64 = 1_024;
 
 /// Bytes of unanswered requests beyond which no more are sent: half of a link's queue.
-const WINDOW_BYTES: usize = 4 << 20;
+const REQUEST_WINDOW_BYTES: usize = 4 << 20;
 
 /// The requests of this node to one table that have no answer yet.
 #[derive(Debug)]
 pub(super) struct Requests {
     table: TableId,
-    way: Option<Way>,
-    contact: Contact,
+    leader_path: Option<LeaderPath>,
+    contact: LeaderContact,
     /// The requests that were never sent, oldest first.
-    queue: VecDeque<Pending>,
+    queue: VecDeque<PendingRequest>,
     /// The requests that were sent at least once, by their numbers.
-    open: BTreeMap<u64, Pending>,
+    open: BTreeMap<u64, PendingRequest>,
     /// Size of the operations in `open`.
     open_bytes: usize,
     /// Number of requests that have ever left `queue`.
@@ -57,7 +57,7 @@ pub(super) struct Requests {
 
 /// The route on which requests are sent.
 #[derive(Debug)]
-struct Way {
+struct LeaderPath {
     /// This node first, the leader last.
     path: Vec<Incarnation>,
     serial: u64,
@@ -65,7 +65,7 @@ struct Way {
 
 /// The state of the conversation with the leader.
 #[derive(Clone, Copy, Debug)]
-enum Contact {
+enum LeaderContact {
     /// Requests are sent. The leader has owed a reply since this time, if it owes one.
     Open { since: Millis },
     /// Replies are late: the leader is busy or lost. The time limits of requests do not run.
@@ -75,21 +75,21 @@ enum Contact {
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingRequest {
     request: Request,
     timeout: u64,
     created: Millis,
     /// Position among the admitted requests.
-    place: u64,
-    stage: Stage,
+    position: u64,
+    stage: RequestStage,
     /// Start of the wait for a leader, which `timeout` limits.
     leaderless: Option<Millis>,
     /// The leaders that left an attempt unanswered, and so may have executed the request.
-    doubts: Vec<Doubt>,
+    in_doubt: Vec<InDoubtAttempt>,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum RequestStage {
     Unsent,
     Sent {
         leader: Incarnation,
@@ -105,7 +105,7 @@ enum Stage {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Doubt {
+struct InDoubtAttempt {
     leader: Incarnation,
     /// The first attempt that this leader left unanswered.
     attempt: u32,
@@ -113,7 +113,7 @@ struct Doubt {
 }
 
 /// Facts outside of the requests that decide their fate.
-pub(super) trait Witness {
+pub(super) trait RequestFacts {
     /// Returns true if this node has the write `dot`, and all earlier writes of its origin.
     fn has(&self, dot: Dot) -> bool;
 
@@ -121,7 +121,7 @@ pub(super) trait Witness {
     fn has_ended(&self, process: Incarnation) -> bool;
 }
 
-impl Way {
+impl LeaderPath {
     fn leader(&self) -> Incarnation {
         self.path[self.path.len() - 1]
     }
@@ -145,18 +145,22 @@ impl Way {
     }
 }
 
-impl Pending {
+impl PendingRequest {
     /// Notes that the last attempt may get no reply.
     fn interrupt(&mut self, now: Millis) {
-        let Stage::Sent { leader, .. } = self.stage else { return };
-        self.stage = Stage::Unsent;
+        let RequestStage::Sent { leader, .. } = self.stage else { return };
+        self.stage = RequestStage::Unsent;
         self.leaderless = None;
-        if self.request.is_recall {
+        if self.request.is_lookup_only {
             return;
         }
-        match self.doubts.iter_mut().find(|doubt| doubt.leader == leader) {
-            Some(doubt) => doubt.since = now,
-            None => self.doubts.push(Doubt { leader, attempt: self.request.attempt, since: now }),
+        match self.in_doubt.iter_mut().find(|unanswered| unanswered.leader == leader) {
+            Some(unanswered) => unanswered.since = now,
+            None => self.in_doubt.push(InDoubtAttempt {
+                leader,
+                attempt: self.request.attempt,
+                since: now,
+            }),
         }
     }
 
@@ -164,46 +168,65 @@ impl Pending {
     ///
     /// Nothing proves that the write of another leader is gone. A firewall can make a process seem
     /// to have ended, and the write of one that has ended may return with its snapshot.
-    fn is_recall(&self, now: Millis, leader: Incarnation, seen: &impl Witness) -> Option<bool> {
-        let others = || self.doubts.iter().filter(|doubt| doubt.leader != leader);
-        let is_over = |it: &Doubt| now.since(it.since) >= IN_DOUBT || seen.has_ended(it.leader);
+    fn is_lookup_only(
+        &self,
+        now: Millis,
+        leader: Incarnation,
+        facts: &impl RequestFacts,
+    ) -> Option<bool> {
+        let others = || self.in_doubt.iter().filter(|unanswered| unanswered.leader != leader);
+        let is_over = |it: &InDoubtAttempt| {
+            now.since(it.since) >= LOST_LEADER_WAIT || facts.has_ended(it.leader)
+        };
         others().all(is_over).then(|| others().next().is_some())
     }
 
-    fn send(&mut self, now: Millis, table: TableId, way: &Way, floor: u64) -> Effect {
-        self.stage = Stage::Sent { leader: way.leader(), by: way.first_hop(), at: now };
+    fn send(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        leader_path: &LeaderPath,
+        floor: u64,
+    ) -> Effect {
+        self.stage = RequestStage::Sent {
+            leader: leader_path.leader(),
+            by: leader_path.first_hop(),
+            at: now,
+        };
         self.request.floor = floor;
         self.request.attempt += 1;
-        way.send(table, AtomicMessage::Request(self.request.clone()))
+        leader_path.send(table, AtomicMessage::Request(self.request.clone()))
     }
 
     /// Returns true if the request has waited for longer than it may.
     fn is_over(&self, now: Millis) -> bool {
         let limit = match self.stage {
-            Stage::Unsent => self.timeout,
-            Stage::Sent { .. } => u64::MAX,
-            Stage::Arriving { .. } => IN_DOUBT,
+            RequestStage::Unsent => self.timeout,
+            RequestStage::Sent { .. } => u64::MAX,
+            RequestStage::Arriving { .. } => LOST_LEADER_WAIT,
         };
-        now.since(self.created) >= LONGEST
+        now.since(self.created) >= MAX_REQUEST_AGE
             || self.leaderless.is_some_and(|since| now.since(since) >= limit)
     }
 
     /// The leader that may have executed the request.
     fn suspect(&self) -> Option<Incarnation> {
         let last = match self.stage {
-            Stage::Unsent => None,
-            Stage::Sent { leader, .. } | Stage::Arriving { leader, .. } => Some(leader),
+            RequestStage::Unsent => None,
+            RequestStage::Sent { leader, .. } | RequestStage::Arriving { leader, .. } => {
+                Some(leader)
+            }
         };
-        self.doubts.first().map(|doubt| doubt.leader).or(last)
+        self.in_doubt.first().map(|unanswered| unanswered.leader).or(last)
     }
 
     fn answered(&self, reply: Reply) -> Effect {
-        Effect::Answered { id: self.request.id, reply, asked: self.suspect() }
+        Effect::Replied { id: self.request.id, reply, executor: self.suspect() }
     }
 
     /// The answer to a request that ends without a reply.
     fn unanswered(&self) -> Effect {
-        self.answered(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Again })
+        self.answered(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Retry })
     }
 }
 
@@ -211,8 +234,8 @@ impl Requests {
     pub(super) fn new(table: TableId) -> Requests {
         Requests {
             table,
-            way: None,
-            contact: Contact::Absent { probe_at: Millis(0) },
+            leader_path: None,
+            contact: LeaderContact::Absent { probe_at: Millis(0) },
             queue: VecDeque::new(),
             open: BTreeMap::new(),
             open_bytes: 0,
@@ -226,35 +249,50 @@ impl Requests {
 
     /// Returns true if requests are sent to `peer`, or wait for its answer.
     pub(super) fn needs(&self, peer: Incarnation) -> bool {
-        let is_with_peer = |it: &Pending| matches!(it.stage, Stage::Sent { by, .. } if by == peer);
-        self.way.as_ref().is_some_and(|way| way.first_hop() == peer)
+        let is_with_peer =
+            |it: &PendingRequest| matches!(it.stage, RequestStage::Sent { by, .. } if by == peer);
+        self.leader_path.as_ref().is_some_and(|leader_path| leader_path.first_hop() == peer)
             || self.open.values().any(is_with_peer)
     }
 
     /// Adds a request, and sends it if the leader takes requests.
-    pub(super) fn add(&mut self, now: Millis, id: RequestId, asking: Asking, out: &mut Effects) {
-        let is_newest = |last: &Pending| last.request.id.number < id.number;
+    pub(super) fn add(
+        &mut self,
+        now: Millis,
+        id: RequestId,
+        new_request: NewRequest,
+        out: &mut Effects,
+    ) {
+        let is_newest = |last: &PendingRequest| last.request.id.number < id.number;
         assert!(self.queue.back().is_none_or(is_newest), "the floor relies on growing numbers");
-        let Asking { call, copies, timeout, after } = asking;
+        let NewRequest { call, copies, timeout, after } = new_request;
         // A fifth of the time is left for the reply to come back.
-        let patience = timeout - timeout / 5;
-        let request =
-            Request { id, floor: 0, attempt: 0, is_recall: false, after, call, copies, patience };
-        self.queue.push_back(Pending {
+        let ack_timeout = timeout - timeout / 5;
+        let request = Request {
+            id,
+            floor: 0,
+            attempt: 0,
+            is_lookup_only: false,
+            after,
+            call,
+            copies,
+            ack_timeout,
+        };
+        self.queue.push_back(PendingRequest {
             request,
             timeout: timeout.into(),
             created: now,
-            place: 0,
-            stage: Stage::Unsent,
-            leaderless: matches!(self.contact, Contact::Absent { .. }).then_some(now),
-            doubts: Vec::new(),
+            position: 0,
+            stage: RequestStage::Unsent,
+            leaderless: matches!(self.contact, LeaderContact::Absent { .. }).then_some(now),
+            in_doubt: Vec::new(),
         });
         self.admit(now, out);
         self.probe(now, out);
     }
 
     /// Drops a request without an answer.
-    pub(super) fn give_up(&mut self, id: RequestId) {
+    pub(super) fn cancel_request(&mut self, id: RequestId) {
         if self.close(id.number).is_none()
             && let Ok(at) = self.position_in_queue(id)
         {
@@ -264,7 +302,7 @@ impl Requests {
 
     /// Replaces the call of a request, if the request still waits for its answer.
     pub(super) fn rewrite(&mut self, id: RequestId, rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>) {
-        if let Some(Pending { request, .. }) = self.open.get_mut(&id.number) {
+        if let Some(PendingRequest { request, .. }) = self.open.get_mut(&id.number) {
             self.open_bytes -= request.call.len();
             request.call = rewrite(&request.call);
             self.open_bytes += request.call.len();
@@ -279,27 +317,27 @@ impl Requests {
     }
 
     /// Sends a call at once, however full the window is. It is not repeated, and gets no answer.
-    pub(super) fn send_aside(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
+    pub(super) fn send_unqueued(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
         let request = Request {
             id,
             floor: 0,
             attempt: 1,
-            is_recall: false,
+            is_lookup_only: false,
             after: 0,
             call,
             copies: Some(1),
-            patience: 0,
+            ack_timeout: 0,
         };
         let body = AtomicMessage::Request(request);
-        out.extend(self.way.as_ref().map(|way| way.send(self.table, body)));
+        out.extend(self.leader_path.as_ref().map(|leader_path| leader_path.send(self.table, body)));
     }
 
     /// Answers all requests, because their table is gone.
     pub(super) fn end(self, out: &mut Effects) {
-        out.extend(self.open.values().chain(&self.queue).map(Pending::unanswered));
+        out.extend(self.open.values().chain(&self.queue).map(PendingRequest::unanswered));
     }
 
-    fn close(&mut self, number: u64) -> Option<Pending> {
+    fn close(&mut self, number: u64) -> Option<PendingRequest> {
         let pending = self.open.remove(&number)?;
         self.open_bytes -= pending.request.call.len();
         Some(pending)
@@ -309,10 +347,10 @@ impl Requests {
     /// there. One that was relayed may not be.
     pub(super) fn reroute(&mut self, now: Millis, following: &Following) {
         let path = following.route.as_ref().map(|it| it.path.iter().rev().copied().collect());
-        self.way = path.map(|path| Way { path, serial: following.serial });
-        self.contact = Contact::Absent { probe_at: now };
+        self.leader_path = path.map(|path| LeaderPath { path, serial: following.serial });
+        self.contact = LeaderContact::Absent { probe_at: now };
         for pending in self.open.values_mut() {
-            if matches!(pending.stage, Stage::Sent { leader, by, .. } if leader != by) {
+            if matches!(pending.stage, RequestStage::Sent { leader, by, .. } if leader != by) {
                 pending.interrupt(now);
             }
         }
@@ -321,7 +359,7 @@ impl Requests {
     /// Notes that the link to `peer` is gone, or has dropped messages.
     pub(super) fn interrupt(&mut self, now: Millis, peer: Incarnation) {
         for pending in self.open.values_mut() {
-            if matches!(pending.stage, Stage::Sent { by, .. } if by == peer) {
+            if matches!(pending.stage, RequestStage::Sent { by, .. } if by == peer) {
                 pending.interrupt(now);
             }
         }
@@ -329,10 +367,13 @@ impl Requests {
 
     /// Takes the leader's answer to a probe on the route with the number `serial`.
     pub(super) fn on_echo(&mut self, now: Millis, serial: u64, serves: bool) {
-        if self.way.as_ref().is_some_and(|way| way.serial == serial) {
-            let probe_at = now.plus(AGAIN);
-            self.contact =
-                if serves { Contact::Open { since: now } } else { Contact::Absent { probe_at } };
+        if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
+            let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
+            self.contact = if serves {
+                LeaderContact::Open { since: now }
+            } else {
+                LeaderContact::Absent { probe_at }
+            };
         }
     }
 
@@ -342,29 +383,29 @@ impl Requests {
         now: Millis,
         (id, attempt): (RequestId, u32),
         reply: Reply,
-        seen: &impl Witness,
+        facts: &impl RequestFacts,
         out: &mut Effects,
     ) {
         let Some(pending) = self.open.get_mut(&id.number) else { return };
         // The last attempt may still be executed if an earlier one did nothing.
-        if attempt != pending.request.attempt && !reply.is_done() {
+        if attempt != pending.request.attempt && !reply.has_written() {
             return;
         }
         let leader = match pending.stage {
-            Stage::Sent { leader, .. } => Some(leader),
-            Stage::Unsent => pending.suspect(),
-            Stage::Arriving { .. } => return,
+            RequestStage::Sent { leader, .. } => Some(leader),
+            RequestStage::Unsent => pending.suspect(),
+            RequestStage::Arriving { .. } => return,
         };
-        if let Contact::Open { since } = &mut self.contact {
+        if let LeaderContact::Open { since } = &mut self.contact {
             *since = now;
         }
-        if reply == Reply::Again {
-            pending.stage = Stage::Unsent;
+        if reply == Reply::Retry {
+            pending.stage = RequestStage::Unsent;
             pending.leaderless.get_or_insert(now);
-            pending.doubts.retain(|doubt| doubt.attempt != attempt);
-            self.contact = Contact::Absent { probe_at: now.plus(AGAIN) };
-        } else if let Some(dot) = reply.dot().filter(|dot| !seen.has(*dot)) {
-            pending.stage = Stage::Arriving { leader: leader.unwrap_or(dot.origin), reply };
+            pending.in_doubt.retain(|unanswered| unanswered.attempt != attempt);
+            self.contact = LeaderContact::Absent { probe_at: now.plus(NOT_READY_PROBE_INTERVAL) };
+        } else if let Some(dot) = reply.dot().filter(|dot| !facts.has(*dot)) {
+            pending.stage = RequestStage::Arriving { leader: leader.unwrap_or(dot.origin), reply };
             pending.leaderless = None;
         } else {
             out.push(pending.answered(reply));
@@ -375,28 +416,30 @@ impl Requests {
 
     /// Takes the steps that follow from time, from a new route, and from writes that have arrived.
     /// The cost grows with the number of requests.
-    pub(super) fn drive(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
-        self.finish(now, seen, out);
-        self.retry(now, seen, out);
+    pub(super) fn drive(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        self.finish(now, facts, out);
+        self.retry(now, facts, out);
         self.admit(now, out);
         self.probe(now, out);
     }
 
     /// Answers the requests whose write has arrived, or whose time is over.
-    fn finish(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
-        let is_absent = matches!(self.contact, Contact::Absent { .. });
-        let current = self.way.as_ref().map(Way::leader);
+    fn finish(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        let is_absent = matches!(self.contact, LeaderContact::Absent { .. });
+        let current = self.leader_path.as_ref().map(LeaderPath::leader);
         self.open.retain(|_, pending| {
             let lacks_leader = match &pending.stage {
-                Stage::Unsent => is_absent,
-                Stage::Sent { .. } => false,
-                Stage::Arriving { leader, .. } => current != Some(*leader),
+                RequestStage::Unsent => is_absent,
+                RequestStage::Sent { .. } => false,
+                RequestStage::Arriving { leader, .. } => current != Some(*leader),
             };
             if lacks_leader {
                 pending.leaderless.get_or_insert(now);
             }
             out.push(match &pending.stage {
-                Stage::Arriving { reply, .. } if reply.dot().is_some_and(|dot| seen.has(dot)) => {
+                RequestStage::Arriving { reply, .. }
+                    if reply.dot().is_some_and(|dot| facts.has(dot)) =>
+                {
                     pending.answered(reply.clone())
                 }
                 _ if pending.is_over(now) => pending.unanswered(),
@@ -414,57 +457,80 @@ impl Requests {
     }
 
     /// Sends again the requests whose last attempt was refused, or may be lost.
-    fn retry(&mut self, now: Millis, seen: &impl Witness, out: &mut Effects) {
-        let (Contact::Open { .. }, Some(way)) = (self.contact, &self.way) else { return };
+    fn retry(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        let (LeaderContact::Open { .. }, Some(leader_path)) = (self.contact, &self.leader_path)
+        else {
+            return;
+        };
         let Some(floor) = self.open.keys().next().copied() else { return };
         for pending in self.open.values_mut() {
-            if let Stage::Sent { leader, by, at } = pending.stage
+            if let RequestStage::Sent { leader, by, at } = pending.stage
                 && leader != by
-                && now.since(at) >= REPEAT << pending.request.attempt.saturating_sub(1).min(5)
+                && now.since(at)
+                    >= RELAY_RETRY_INTERVAL << pending.request.attempt.saturating_sub(1).min(5)
             {
                 pending.interrupt(now);
             }
-            if matches!(pending.stage, Stage::Unsent)
-                && let Some(is_recall) = pending.is_recall(now, way.leader(), seen)
+            if matches!(pending.stage, RequestStage::Unsent)
+                && let Some(is_lookup_only) =
+                    pending.is_lookup_only(now, leader_path.leader(), facts)
             {
-                pending.request.is_recall = is_recall;
-                out.push(pending.send(now, self.table, way, floor));
+                pending.request.is_lookup_only = is_lookup_only;
+                out.push(pending.send(now, self.table, leader_path, floor));
             }
         }
     }
 
     /// Sends new requests, as far as the window has room.
     fn admit(&mut self, now: Millis, out: &mut Effects) {
-        let (Contact::Open { since }, Some(way)) = (&mut self.contact, &self.way) else { return };
+        let (LeaderContact::Open { since }, Some(leader_path)) =
+            (&mut self.contact, &self.leader_path)
+        else {
+            return;
+        };
         if self.open.is_empty() {
             *since = now;
         }
-        while self.open_bytes < WINDOW_BYTES
-            && self.open.values().next().is_none_or(|it| self.admitted - it.place < WINDOW)
+        while self.open_bytes < REQUEST_WINDOW_BYTES
+            && self
+                .open
+                .values()
+                .next()
+                .is_none_or(|it| self.admitted - it.position < REQUEST_WINDOW)
             && let Some(mut pending) = self.queue.pop_front()
         {
             let number = pending.request.id.number;
             // Leaders forget the requests below the floor, because nobody asks for them again.
             let floor = self.open.keys().next().copied().unwrap_or(number);
-            pending.place = self.admitted;
+            pending.position = self.admitted;
             self.admitted += 1;
             self.open_bytes += pending.request.call.len();
-            out.push(pending.send(now, self.table, way, floor));
+            out.push(pending.send(now, self.table, leader_path, floor));
             self.open.insert(number, pending);
         }
     }
 
     /// Probes the leader if that is due. This node needs no probe to know if it serves itself.
     fn probe(&mut self, now: Millis, out: &mut Effects) {
-        let Some(way) = self.way.as_ref().filter(|way| way.path.len() > 1) else { return };
-        let next = now.plus(LATE);
+        let Some(leader_path) =
+            self.leader_path.as_ref().filter(|leader_path| leader_path.path.len() > 1)
+        else {
+            return;
+        };
+        let next = now.plus(REPLY_LATE_AFTER);
         self.contact = match self.contact {
             _ if self.is_empty() => return,
-            Contact::Open { since } if now.since(since) >= LATE => Contact::Late { probe_at: next },
-            Contact::Late { probe_at } if now >= probe_at => Contact::Late { probe_at: next },
-            Contact::Absent { probe_at } if now >= probe_at => Contact::Absent { probe_at: next },
+            LeaderContact::Open { since } if now.since(since) >= REPLY_LATE_AFTER => {
+                LeaderContact::Late { probe_at: next }
+            }
+            LeaderContact::Late { probe_at } if now >= probe_at => {
+                LeaderContact::Late { probe_at: next }
+            }
+            LeaderContact::Absent { probe_at } if now >= probe_at => {
+                LeaderContact::Absent { probe_at: next }
+            }
             _ => return,
         };
-        out.push(way.send(self.table, AtomicMessage::Probe { serial: way.serial }));
+        out.push(leader_path.send(self.table, AtomicMessage::Probe { serial: leader_path.serial }));
     }
 }

@@ -20,7 +20,7 @@ pub struct Settings {
     /// after five times that.
     pub sync_interval: u64,
     /// After how much silence an open sync is asked for again.
-    pub ask_timeout: u64,
+    pub sync_timeout: u64,
     /// Milliseconds for which a member may be down before it is forgotten.
     pub forget_after: u64,
     /// The first and the longest pause between two attempts to dial an address.
@@ -31,12 +31,12 @@ pub struct Settings {
     /// The time in which a node that starts tries the addresses that it knows, before it is filled
     /// by the peers that are linked by then. A new table waits as long for the declaration of each
     /// linked peer.
-    pub patience: u64,
+    pub startup_timeout: u64,
     /// Longest time for which writers do not wait for a peer whose links keep breaking, after it
     /// has caught up. It ends early once a link has lasted as long.
-    pub steady_after: u64,
+    pub flap_reset_after: u64,
     /// The conditions on which the node begins a cluster if it finds none.
-    pub begin: BeginRule,
+    pub begin: BootstrapRule,
     /// By how much right clocks may differ.
     pub max_drift: u64,
     /// The pause between two measurements of a peer's clock.
@@ -54,13 +54,13 @@ impl Settings {
             site: String::new(),
             report_interval: 100,
             sync_interval: 1_000,
-            ask_timeout: 5_000,
+            sync_timeout: 5_000,
             forget_after: 3_600_000,
             redial: (100, 3_000),
             reconnect: None,
-            patience: 1_500,
-            steady_after: 60_000,
-            begin: BeginRule::default(),
+            startup_timeout: 1_500,
+            flap_reset_after: 60_000,
+            begin: BootstrapRule::default(),
             max_drift: 1_000,
             clock_interval: 1_000,
             timeouts: LivenessTimeouts::default(),
@@ -70,7 +70,7 @@ impl Settings {
 
 /// The conditions on which a node that finds no cluster begins one. Times are in milliseconds.
 #[derive(Clone, Debug)]
-pub struct BeginRule {
+pub struct BootstrapRule {
     /// Begins a cluster as soon as every known address was tried once, even without an answer. Does
     /// not begin one if an address leads to a node that has joined.
     pub at_once: bool,
@@ -84,8 +84,8 @@ pub struct BeginRule {
     pub after_closed: u64,
 }
 
-impl Default for BeginRule {
-    fn default() -> BeginRule {
-        BeginRule { at_once: false, expect: None, after: Some(30_000), after_closed: 3_000 }
+impl Default for BootstrapRule {
+    fn default() -> BootstrapRule {
+        BootstrapRule { at_once: false, expect: None, after: Some(30_000), after_closed: 3_000 }
     }
 }

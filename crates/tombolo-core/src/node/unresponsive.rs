@@ -18,17 +18,17 @@
 //! on this module: see [`requests`](super::requests).
 
 use super::context::Context;
-use super::host::Tables;
-use super::leadership::Leadership;
+use super::host::TableHost;
+use super::leadership::Election;
 use crate::id::{Incarnation, NodeId, TableId};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Returns the unresponsive peers that an election among this node and `electors` may skip.
 pub(super) fn skippable_peers(
-    cx: &Context<impl Tables>,
+    cx: &Context<impl TableHost>,
     table: TableId,
-    leadership: &Leadership,
+    election: &Election,
     electors: &BTreeSet<Incarnation>,
 ) -> BTreeSet<Incarnation> {
     let mut peers: BTreeSet<Incarnation> =
@@ -37,32 +37,32 @@ pub(super) fn skippable_peers(
         return BTreeSet::new();
     }
     peers.retain(|peer| {
-        !leadership.is_leader(*peer)
-            && hides_no_node(cx, table, leadership, electors, *peer)
+        !election.is_leader(*peer)
+            && hides_no_node(cx, table, election, electors, *peer)
             && has_reported_writes(cx, table, *peer)
     });
     peers
 }
 
 /// Returns true if `node` cannot share a leader with this node, because the table is zonal.
-fn is_in_other_site(cx: &Context<impl Tables>, table: TableId, node: Incarnation) -> bool {
-    cx.catalog[table].declaration.is_zonal() && cx.liveness.is_in_other_site(node)
+fn is_in_other_site(cx: &Context<impl TableHost>, table: TableId, node: Incarnation) -> bool {
+    cx.catalog[table].config.is_zonal() && cx.liveness.is_in_other_site(node)
 }
 
 /// Returns true if this node and the responsive `electors` are a majority of the members that may
 /// still be running. A member that has said goodbye counts for neither part.
 fn is_responsive_majority(
-    cx: &Context<impl Tables>,
+    cx: &Context<impl TableHost>,
     table: TableId,
     electors: &BTreeSet<Incarnation>,
 ) -> bool {
-    let members = cx.members.others().chain([cx.members.me()]).map(|known| &known.member);
-    let counted = members.filter(|member| {
-        let node = member.id.incarnation();
-        !member.left && !cx.liveness.has_closed_port(node) && !is_in_other_site(cx, table, node)
+    let nodes = cx.nodes.others().chain([cx.nodes.me()]).map(|known| &known.node);
+    let counted = nodes.filter(|node| {
+        let process = node.id.incarnation();
+        !node.left && !cx.liveness.has_closed_port(process) && !is_in_other_site(cx, table, process)
     });
     let (responsive, absent): (Vec<&NodeId>, Vec<&NodeId>) =
-        counted.map(|member| &member.id).partition(|id| {
+        counted.map(|node| &node.id).partition(|id| {
             let node = id.incarnation();
             node == cx.me() || electors.contains(&node) && !cx.liveness.is_unresponsive(node)
         });
@@ -73,15 +73,15 @@ fn is_responsive_majority(
 /// Returns true if each node that `peer` is linked with, or reaches its leader through, is an
 /// elector or has ended.
 fn hides_no_node(
-    cx: &Context<impl Tables>,
+    cx: &Context<impl TableHost>,
     table: TableId,
-    leadership: &Leadership,
+    election: &Election,
     electors: &BTreeSet<Incarnation>,
     peer: Incarnation,
 ) -> bool {
-    let Some(known) = cx.members.find(peer) else { return false };
-    let linked = known.member.linked_to.iter().filter(|it| !is_in_other_site(cx, table, **it));
-    let route = leadership.route_of(peer).into_iter().flat_map(|route| &route.path);
+    let Some(known) = cx.nodes.find(peer) else { return false };
+    let linked = known.node.linked_to.iter().filter(|it| !is_in_other_site(cx, table, **it));
+    let route = election.route_of(peer).into_iter().flat_map(|route| &route.path);
     linked.chain(route).all(|node| {
         *node == cx.me()
             || electors.contains(node)
@@ -90,6 +90,6 @@ fn hides_no_node(
 }
 
 /// Returns true if this node has all writes that `peer` has reported.
-fn has_reported_writes(cx: &Context<impl Tables>, table: TableId, peer: Incarnation) -> bool {
+fn has_reported_writes(cx: &Context<impl TableHost>, table: TableId, peer: Incarnation) -> bool {
     cx.catalog.with(table, |it| it.reported(peer).is_none_or(|(seen, _)| it.seen().includes(&seen)))
 }

@@ -26,7 +26,7 @@ pub struct TableView {
     /// The name of the table.
     pub name: String,
     /// The declaration of the table here.
-    pub declaration: TableConfig,
+    pub config: TableConfig,
     /// True if the table accepts writes.
     pub writable: bool,
     /// The linked peers with which the table is not synced yet. Empty if the table is complete.
@@ -37,9 +37,9 @@ pub struct TableView {
     /// The linked peers that declare the table differently, with their declarations.
     pub mismatches: Vec<(Incarnation, TableConfig)>,
     /// The linked peers that the table is held apart from.
-    pub held: Vec<HeldView>,
+    pub blocked: Vec<BlockedMergeView>,
     /// Number of alterations of the table.
-    pub epoch: u8,
+    pub config_version: u8,
     /// The linked peers that also have the table.
     pub carried_by: Vec<Incarnation>,
     /// True while the table is paused.
@@ -48,22 +48,22 @@ pub struct TableView {
 
 /// A peer that a table is kept apart from.
 #[derive(Clone, Debug)]
-pub struct HeldView {
+pub struct BlockedMergeView {
     /// The peer.
     pub peer: Incarnation,
     /// The time at which the hold began.
     pub since: Millis,
     /// True if the two nodes are known to be in different islands.
-    pub apart: bool,
+    pub is_diverged: bool,
     /// The last preview of a join here, with its time.
     pub preview: Option<(Preview, Millis)>,
     /// The memory that the merge lacks, if that is why the table is kept apart.
-    pub shortage: Option<Shortage>,
+    pub shortfall: Option<MemoryShortfall>,
 }
 
 /// The memory that a node lacks to merge a table (rule 19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shortage {
+pub struct MemoryShortfall {
     /// True if this node lacks it, and false if the peer does.
     pub is_here: bool,
     /// Bytes by which the limit is too low, at least.
@@ -72,7 +72,7 @@ pub struct Shortage {
 
 /// A reason why a node is not ready.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Unready {
+pub enum UnreadyReason {
     /// A peer refuses this process because its node name is already in use.
     NameTaken,
     /// A discovery back-end has not answered since the node started.
@@ -100,7 +100,7 @@ pub enum Unready {
         timeout: u64,
     },
     /// The table was not filled yet.
-    Filling(TableId),
+    InitialSync(TableId),
     /// The table is paused.
     Paused(TableId),
     /// Linked peers declare the table differently.
@@ -109,4 +109,4 @@ pub enum Unready {
 
 /// The `seen` of each table when the node began to leave, for the tables that no peer is known to
 /// have caught up with.
-pub type Unshared = BTreeMap<TableId, VersionVector>;
+pub type UnsharedWrites = BTreeMap<TableId, VersionVector>;

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 /// The part of `seen` that this process has named in its ops, and the part that is due.
 #[derive(Default, Debug)]
-pub(super) struct Basis {
+pub(super) struct LeaderDependencies {
     leads: bool,
     /// True if the next op must name what has changed in `seen`.
     is_due: bool,
@@ -15,7 +15,7 @@ pub(super) struct Basis {
     after: Vec<Dot>,
 }
 
-impl Basis {
+impl LeaderDependencies {
     /// Notes that this process leads, or not. A new leader has the writes of the earlier one.
     pub(super) fn set_leads(&mut self, leads: bool) {
         self.is_due = leads && (self.is_due || !self.leads);

@@ -59,7 +59,7 @@ impl Deferral {
     /// Returns the time up to which `op` proves that its key was not renewed. That is the time of
     /// the op, unless `origins` lacks a write that came before the op.
     pub(super) fn time_proved_by(self, op: &OpRef<'_>, origins: &Origins) -> Millis {
-        let written = op.entry.stamp.millis();
+        let written = op.entry.timestamp.millis();
         let Dot { origin, seq } = op.entry.dot;
         let follows_known_writes = seq.saturating_sub(1) <= origins.seen(origin)
             && op.replaces.iter().all(|dot| origins.refuses(*dot));
@@ -68,7 +68,7 @@ impl Deferral {
 
     /// Returns true if the value `old` has a deferred deadline before `new` was written.
     pub(super) fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
-        let is_deferred = |at: Millis| self.since < at && at <= new.stamp.millis();
+        let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)
     }
 }

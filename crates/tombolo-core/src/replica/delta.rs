@@ -1,7 +1,7 @@
 //! The effect of one change on one key.
 
 use crate::clock::Dot;
-use crate::entry::{Entry, EntryRef, Original, fingerprint_of};
+use crate::entry::{Entry, EntryRef, OriginalWrite, fingerprint_of};
 use crate::id::Incarnation;
 use crate::time::Millis;
 use alloc::vec::Vec;
@@ -14,7 +14,7 @@ pub struct Delta {
     /// The dots that were removed, or that an outcome supersedes.
     removed: Vec<Dot>,
     /// The events that were removed.
-    events: Vec<Removed>,
+    versions: Vec<RemovedVersion>,
     discarded: Vec<Discarded>,
     values_before: usize,
     values_after: usize,
@@ -24,23 +24,23 @@ pub struct Delta {
 
 /// An event that a change removes, as far as the replica counts it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Removed {
+pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
     /// Its share in the fingerprint; `None` for a tombstone.
-    pub(super) print: Option<u64>,
+    pub(super) fingerprint: Option<u64>,
     /// Its owner, if that is not its origin.
     pub(super) owner: Option<Incarnation>,
-    pub(super) original: Original,
+    pub(super) original: OriginalWrite,
     pub(super) expires: Option<Millis>,
 }
 
-impl Removed {
+impl RemovedVersion {
     #[inline]
-    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Removed {
-        Removed {
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> RemovedVersion {
+        RemovedVersion {
             dot: entry.dot,
-            print: fingerprint_of(key, entry),
-            owner: entry.mark.owner,
+            fingerprint: fingerprint_of(key, entry),
+            owner: entry.meta.owner,
             original: entry.original(),
             expires: entry.expires,
         }
@@ -49,7 +49,7 @@ impl Removed {
     /// Returns the owner of the event, unless the event is a tombstone.
     #[inline]
     pub(super) fn owner_of_value(&self) -> Option<Incarnation> {
-        self.print.map(|_| self.owner.unwrap_or(self.dot.origin))
+        self.fingerprint.map(|_| self.owner.unwrap_or(self.dot.origin))
     }
 }
 
@@ -62,7 +62,7 @@ pub struct Discarded {
     /// The events that were discarded.
     pub lost: Vec<Entry>,
     /// True if the discarded events were siblings that an outcome replaced.
-    pub by_outcome: bool,
+    pub by_resolution: bool,
 }
 
 impl Discarded {
@@ -70,9 +70,9 @@ impl Discarded {
     pub fn new(
         kept: Option<EntryRef<'_>>,
         mut lost: Vec<Entry>,
-        by_outcome: bool,
+        by_resolution: bool,
     ) -> Option<Discarded> {
-        let value = kept.and_then(|event| event.value);
+        let value = kept.and_then(|version| version.value);
         // Skip tombstones left by expiry: no client deleted the key.
         lost.retain(|entry| {
             entry.value.as_deref() != value && (entry.value.is_some() || entry.expires.is_none())
@@ -80,8 +80,8 @@ impl Discarded {
         if lost.is_empty() {
             return None;
         }
-        let kept = kept.filter(|event| event.value.is_some()).map(|event| event.to_entry());
-        Some(Discarded { kept, lost, by_outcome })
+        let kept = kept.filter(|version| version.value.is_some()).map(|version| version.to_entry());
+        Some(Discarded { kept, lost, by_resolution })
     }
 }
 
@@ -92,10 +92,13 @@ impl Delta {
     }
 
     /// Returns the originals of the removed values, except for those that had expired by `time`.
-    pub(crate) fn removed_originals(&self, time: Millis) -> impl Iterator<Item = Original> + Clone {
-        let values = self.events.iter().filter(|event| event.print.is_some());
-        let unexpired = values.filter(move |event| event.expires.is_none_or(|at| time < at));
-        unexpired.map(|event| event.original)
+    pub(crate) fn removed_originals(
+        &self,
+        time: Millis,
+    ) -> impl Iterator<Item = OriginalWrite> + Clone {
+        let values = self.versions.iter().filter(|version| version.fingerprint.is_some());
+        let unexpired = values.filter(move |version| version.expires.is_none_or(|at| time < at));
+        unexpired.map(|version| version.original)
     }
 
     /// Returns true if the key had, or has, more than one value.
@@ -134,7 +137,7 @@ impl Delta {
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.removed.clear();
-        self.events.clear();
+        self.versions.clear();
         self.discarded.clear();
         self.values_before = 0;
         self.values_after = 0;
@@ -145,9 +148,9 @@ impl Delta {
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, event: Removed) {
-        self.removed.push(event.dot);
-        self.events.push(event);
+    pub(super) fn remove(&mut self, version: RemovedVersion) {
+        self.removed.push(version.dot);
+        self.versions.push(version);
     }
 
     #[inline]
@@ -156,14 +159,14 @@ impl Delta {
     }
 
     #[inline]
-    pub(super) fn removed_events(&self) -> &[Removed] {
-        &self.events
+    pub(super) fn removed_versions(&self) -> &[RemovedVersion] {
+        &self.versions
     }
 
     /// Swaps the removed events with `other`, for a caller that cannot borrow the delta.
     #[inline]
-    pub(super) fn swap_removed_events(&mut self, other: &mut Vec<Removed>) {
-        core::mem::swap(&mut self.events, other);
+    pub(super) fn swap_removed_versions(&mut self, other: &mut Vec<RemovedVersion>) {
+        core::mem::swap(&mut self.versions, other);
     }
 
     /// Sets all dots that an outcome supersedes, including those that this replica does not hold.
@@ -197,8 +200,8 @@ impl Delta {
         &mut self,
         kept: Option<EntryRef<'_>>,
         lost: Vec<Entry>,
-        by_outcome: bool,
+        by_resolution: bool,
     ) {
-        self.discarded.extend(Discarded::new(kept, lost, by_outcome));
+        self.discarded.extend(Discarded::new(kept, lost, by_resolution));
     }
 }

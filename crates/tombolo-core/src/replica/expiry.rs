@@ -1,18 +1,18 @@
 //! Removal of expired values, and of records whose owner was superseded (rules 9 and 10).
 
 use super::deferral::Deferral;
-use super::{Removed, Replica, key_writer};
+use super::{RemovedVersion, Replica, key_writer};
 use crate::clock::Dot;
 use crate::entry::{EntryRef, fingerprint_of};
 use crate::message::OpRef;
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 /// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sweep {
+pub enum SweepScope {
     /// No expired value may be removed.
     Nothing,
     /// Only expired values that this process wrote may be removed.
@@ -23,18 +23,18 @@ pub enum Sweep {
 
 /// The result of one step of a sweep.
 #[derive(Debug)]
-pub struct Swept {
+pub struct SweepStep {
     /// The events to remove, each with its key and the reason.
-    pub found: Vec<(Box<[u8]>, Dot, End)>,
+    pub found: Vec<(Box<[u8]>, Dot, SweepCause)>,
     /// The start of the next step; none at the end of the store.
-    pub next: Option<Cursor>,
+    pub next: Option<WalkCursor>,
     /// Number of records that the step examined.
-    pub looked_at: usize,
+    pub examined: usize,
 }
 
 /// The reason why a sweep removes an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum SweepCause {
     /// The value expired.
     Expired,
     /// The record's owner was superseded by a newer process.
@@ -43,18 +43,18 @@ pub enum End {
 
 /// Tracks the earliest expiry that the table may hold. Sweeps rest until then.
 #[derive(Default, Debug)]
-pub(super) struct Expiring {
+pub(super) struct EarliestExpiry {
     earliest: Option<Millis>,
     /// The earliest expiry that was added or left behind since the sweep began.
-    met: Option<Millis>,
+    earliest_in_sweep: Option<Millis>,
 }
 
-impl Expiring {
+impl EarliestExpiry {
     /// Notes an entry that is added, or that a sweep leaves behind.
     #[inline]
     pub(super) fn note(&mut self, entry: &EntryRef<'_>) {
         let Some(at) = entry.expires.filter(|_| entry.value.is_some()) else { return };
-        for earliest in [&mut self.earliest, &mut self.met] {
+        for earliest in [&mut self.earliest, &mut self.earliest_in_sweep] {
             *earliest = Some(earliest.map_or(at, |known| known.min(at)));
         }
     }
@@ -67,39 +67,45 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns true if a sweep at `time` may find records to remove.
-    pub fn is_sweep_due(&self, time: Millis, max_drift: u64, which: Sweep) -> bool {
+    pub fn is_sweep_due(&self, time: Millis, max_drift: u64, which: SweepScope) -> bool {
         let has_expired = self.expiring.earliest.is_some_and(|at| time >= at.plus(max_drift));
-        has_expired && which != Sweep::Nothing || self.owners.purges_any()
+        has_expired && which != SweepScope::Nothing || self.owners.purges_any()
     }
 
     /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
     /// owners, in the step of a walk that begins at `from`. `which` limits only the expired
     /// values: no clock is needed to tell that an owner is superseded.
-    pub fn sweep(&mut self, from: &Cursor, time: Millis, max_drift: u64, which: Sweep) -> Swept {
+    pub fn sweep(
+        &mut self,
+        from: &WalkCursor,
+        time: Millis,
+        max_drift: u64,
+        which: SweepScope,
+    ) -> SweepStep {
         let mut found = Vec::new();
-        let mut looked_at = 0;
+        let mut examined = 0;
         let me = self.me();
         let Replica { store, owners, expiring, .. } = self;
         // A sweep starts at position 0, and has then found no expiring value yet.
-        expiring.met.take_if(|_| *from == Cursor::START);
+        expiring.earliest_in_sweep.take_if(|_| *from == WalkCursor::START);
         let next = store.walk(from, &mut |key, entry| {
-            looked_at += 1;
+            examined += 1;
             // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
             // value (rule 9).
             let is_over = entry.expires.is_some_and(|at| time >= at.plus(max_drift))
-                && (which == Sweep::All || which == Sweep::Own && entry.dot.origin == me);
+                && (which == SweepScope::All || which == SweepScope::Own && entry.dot.origin == me);
             if entry.value.is_some() && owners.purges(entry.owner()) {
-                found.push((key.into(), entry.dot, End::Purged));
+                found.push((key.into(), entry.dot, SweepCause::Purged));
             } else if is_over && entry.value.is_some() {
-                found.push((key.into(), entry.dot, End::Expired));
+                found.push((key.into(), entry.dot, SweepCause::Expired));
             } else {
                 expiring.note(&entry);
             }
         });
         if next.is_none() {
-            expiring.earliest = expiring.met;
+            expiring.earliest = expiring.earliest_in_sweep;
         }
-        Swept { found, next, looked_at }
+        SweepStep { found, next, examined }
     }
 
     /// Removes the value `dot` of `key`, which has expired.
@@ -113,29 +119,32 @@ impl<S: Store> Replica<S> {
         self.store.entries(key, &mut |entry| {
             values += usize::from(entry.value.is_some());
             // A tombstone has no fingerprint, so no event expires twice.
-            if let Some(print) = fingerprint_of(key, &entry).filter(|_| entry.dot == dot) {
-                expired = Some((EntryRef { value: None, ..entry }.to_entry(), print));
+            if let Some(fingerprint) = fingerprint_of(key, &entry).filter(|_| entry.dot == dot) {
+                expired = Some((EntryRef { value: None, ..entry }.to_entry(), fingerprint));
             }
         });
-        let Some((tombstone, print)) = expired else { return };
+        let Some((tombstone, fingerprint)) = expired else { return };
         self.expired += 1;
-        if !self.precedence.removes_older(tombstone.mark.epoch) {
+        if !self.precedence.removes_older(tombstone.meta.config_version) {
             self.merge(key, &[dot], None, false);
             return;
         }
-        self.stirred = true;
+        self.is_dirty = true;
         // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
         // value.
-        self.delta.remove(Removed { print: Some(print), ..Removed::of(key, &tombstone.as_ref()) });
+        self.delta.remove(RemovedVersion {
+            fingerprint: Some(fingerprint),
+            ..RemovedVersion::of(key, &tombstone.as_ref())
+        });
         key_writer::open(&mut self.store, &mut self.delta, &S::locate(key))
             .replace(Some(tombstone.as_ref()));
         debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");
-        self.origins.expire(dot, print);
+        self.origins.expire(dot, fingerprint);
         self.tombstones.insert(dot, key, true);
         self.store.note_change(key, None);
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
-        self.with_removed_events(|this, removed| {
+        self.with_removed_versions(|this, removed| {
             this.owners.leases.note_change(key, removed, None);
             this.regroup_key(key, values - 1, removed, None);
         });
@@ -192,7 +201,7 @@ impl<S: Store> Replica<S> {
     pub fn time_proved_by(&self, op: &OpRef<'_>) -> Millis {
         match self.deferral {
             Some(deferral) => deferral.time_proved_by(op, &self.origins),
-            None => op.entry.stamp.millis(),
+            None => op.entry.timestamp.millis(),
         }
     }
 

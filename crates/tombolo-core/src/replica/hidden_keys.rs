@@ -14,7 +14,7 @@
 //! group, which is always hidden. When a lease ends or returns, `leases/visibility.rs` moves its
 //! keys one by one.
 
-use super::{Removed, Replica};
+use super::{RemovedVersion, Replica};
 use crate::client_lease::LeaseId;
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
@@ -43,7 +43,7 @@ impl<S: Store> Replica<S> {
         &mut self,
         key: &[u8],
         kept: usize,
-        removed: &[Removed],
+        removed: &[RemovedVersion],
         new: Option<&EntryRef<'_>>,
     ) {
         if !is_counted(key) {
@@ -54,7 +54,7 @@ impl<S: Store> Replica<S> {
             return self.regroup_siblings(key, removed, added);
         }
         // Most keys have one value, and need neither a lookup nor an allocation.
-        let before = removed.first().and_then(Removed::owner_of_value);
+        let before = removed.first().and_then(RemovedVersion::owner_of_value);
         let after = added.map(EntryRef::owner);
         if before != after {
             self.move_key(before.as_slice(), after.as_slice());
@@ -62,8 +62,14 @@ impl<S: Store> Replica<S> {
     }
 
     #[cold]
-    fn regroup_siblings(&mut self, key: &[u8], removed: &[Removed], added: Option<&EntryRef<'_>>) {
-        let mut before: Vec<_> = removed.iter().filter_map(Removed::owner_of_value).collect();
+    fn regroup_siblings(
+        &mut self,
+        key: &[u8],
+        removed: &[RemovedVersion],
+        added: Option<&EntryRef<'_>>,
+    ) {
+        let mut before: Vec<_> =
+            removed.iter().filter_map(RemovedVersion::owner_of_value).collect();
         let mut after = Vec::new();
         self.store.entries(key, &mut |entry| {
             if entry.value.is_some() {

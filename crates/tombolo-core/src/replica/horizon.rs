@@ -6,14 +6,14 @@ use crate::time::Millis;
 
 /// The writes beyond `seen` that may have changed a record since the table began to catch up.
 #[derive(Default, Debug)]
-pub struct Horizon {
+pub struct HighWaterMark {
     /// Empty unless the table is catching up.
     ahead: VersionVector,
     /// The time since which `ahead` has not grown, and none of its writes can still arrive.
     calm_since: Option<Millis>,
 }
 
-impl Horizon {
+impl HighWaterMark {
     /// Adds the writes of an origin up to `dot`, which `seen` does not cover.
     pub(super) fn raise(&mut self, dot: Dot) {
         self.ahead.raise(dot.origin, dot.seq);

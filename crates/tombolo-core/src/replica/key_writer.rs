@@ -12,7 +12,7 @@
 //! Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
 //! Local writes, ops of peers, syncs, eviction and garbage collection all end here.
 
-use super::delta::{Delta, Removed};
+use super::delta::{Delta, RemovedVersion};
 use crate::entry::EntryRef;
 use crate::key_cursor::{KeyCursor, RecordKey};
 use crate::page::{ChunkPage, PageRecords};
@@ -44,28 +44,30 @@ pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRec
 }
 
 impl<C: KeyCursor> KeyWriter<'_, C> {
-    /// Removes the versions that `takes` chooses, and adds `new`. The table must have no watchers.
+    /// Removes the versions that `should_remove` chooses, and adds `new`. The table must have no watchers.
     #[inline(always)]
     pub(super) fn take(
         &mut self,
-        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        mut should_remove: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
         let KeyWriter { cursor, record, delta } = self;
         debug_assert!(!delta.is_recording(), "only `replace` records the values");
-        let takes = |version: &EntryRef<'_>| {
-            takes(version).then(|| delta.remove(Removed::of(record.encoded, version))).is_some()
+        let should_remove = |version: &EntryRef<'_>| {
+            should_remove(version)
+                .then(|| delta.remove(RemovedVersion::of(record.encoded, version)))
+                .is_some()
         };
-        cursor.exchange(record, takes, new);
+        cursor.exchange(record, should_remove, new);
     }
 
-    /// Notes the versions that `takes` chooses as removed, but leaves them in the store.
+    /// Notes the versions that `should_remove` chooses as removed, but leaves them in the store.
     #[inline]
-    pub(super) fn choose(&mut self, mut takes: impl FnMut(&EntryRef<'_>) -> bool) {
+    pub(super) fn choose(&mut self, mut should_remove: impl FnMut(&EntryRef<'_>) -> bool) {
         let KeyWriter { cursor, record, delta } = self;
         cursor.versions(record, &mut |version| {
-            if takes(&version) {
-                delta.remove(Removed::of(record.encoded, &version));
+            if should_remove(&version) {
+                delta.remove(RemovedVersion::of(record.encoded, &version));
             }
         });
     }

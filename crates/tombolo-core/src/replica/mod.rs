@@ -23,31 +23,31 @@ mod reclaiming;
 mod tombstones;
 mod write;
 
-use basis::Basis;
+use basis::LeaderDependencies;
 use deferral::Deferral;
-use delta::Removed;
+use delta::RemovedVersion;
 pub use delta::{Delta, Discarded};
-use expiry::Expiring;
-pub use expiry::{End, Sweep};
-use horizon::Horizon;
+use expiry::EarliestExpiry;
+pub use expiry::{SweepCause, SweepScope};
+use horizon::HighWaterMark;
 use key_groups::KeyGroups;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
 pub use paged_writes::PrebuiltPages;
 pub use pending::NeedsStaging;
 use pending::PendingWrites;
-pub use reclaimed::Reclaimed;
+pub use reclaimed::ReclaimedDots;
 pub use reclaiming::Reclaimer;
-pub use write::Written;
+pub use write::LocalWrite;
 
 use crate::client_lease::LeaseId;
-use crate::clock::{Clock, Dot, Origins, VersionVector};
-use crate::declaration::{Epochs, Kind, OwnerDown, TableConfig};
+use crate::clock::{Dot, HybridClock, Origins, VersionVector};
+use crate::declaration::{ConfigHistory, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::page::{ChunkPage, PageRecords};
 use crate::store::{BatchKind, NO_KEYS, Store};
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
@@ -60,9 +60,9 @@ use tombstones::Tombstones;
 pub struct Replica<S> {
     me: Incarnation,
     store: S,
-    clock: Clock,
+    clock: HybridClock,
     origins: Origins,
-    reclaimed: Reclaimed,
+    reclaimed: ReclaimedDots,
     tombstones: Tombstones,
     owners: Owners,
     key_groups: KeyGroups,
@@ -74,8 +74,8 @@ pub struct Replica<S> {
     is_bag: bool,
     /// True if the declaration has `owner_down=hide`.
     allows_leases: bool,
-    horizon: Horizon,
-    basis: Basis,
+    high_water_mark: HighWaterMark,
+    dependencies: LeaderDependencies,
     /// The cluster time that was passed to the last step.
     time: Millis,
     /// `Some` while the effects of expiry are deferred.
@@ -85,7 +85,7 @@ pub struct Replica<S> {
     /// Bytes of the key and the value of the largest record that this replica has ever stored.
     largest_record: usize,
     /// Values with an expiry. Without any, a sweep has nothing to find.
-    expiring: Expiring,
+    expiring: EarliestExpiry,
     /// Number of expired values that this process has removed.
     expired: u64,
     /// Number of times that a sync has advanced `seen`.
@@ -93,7 +93,7 @@ pub struct Replica<S> {
     /// Number of those times at which a write may never have been applied here.
     skips: u64,
     /// True if records, their owners or `seen` changed.
-    stirred: bool,
+    is_dirty: bool,
     delta: Delta,
     /// The open batch. The local writes of a direct one are `pending` until its commit.
     batch: Option<BatchKind>,
@@ -102,32 +102,37 @@ pub struct Replica<S> {
 
 impl<S: Store> Replica<S> {
     /// Creates the empty replica of the process `me`.
-    pub fn new(me: Incarnation, store: S, declaration: &TableConfig, epochs: Epochs) -> Replica<S> {
+    pub fn new(
+        me: Incarnation,
+        store: S,
+        config: &TableConfig,
+        history: ConfigHistory,
+    ) -> Replica<S> {
         Replica {
             me,
             store,
-            clock: Clock::default(),
+            clock: HybridClock::default(),
             origins: Origins::default(),
-            reclaimed: Reclaimed::default(),
+            reclaimed: ReclaimedDots::default(),
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             key_groups: KeyGroups::default(),
-            precedence: Precedence::new(declaration, epochs),
-            has_collections: declaration.takes_collections(),
+            precedence: Precedence::new(config, history),
+            has_collections: config.takes_collections(),
             small_key_entries: 0,
-            is_bag: declaration.kind == Kind::Bag,
-            allows_leases: declaration.owner_down == OwnerDown::Hide,
-            horizon: Horizon::default(),
-            basis: Basis::default(),
+            is_bag: config.kind == Kind::Bag,
+            allows_leases: config.owner_down == OwnerDown::Hide,
+            high_water_mark: HighWaterMark::default(),
+            dependencies: LeaderDependencies::default(),
             time: Millis(0),
             deferral: None,
             keys: 0,
             largest_record: 0,
-            expiring: Expiring::default(),
+            expiring: EarliestExpiry::default(),
             expired: 0,
             claims: 0,
             skips: 0,
-            stirred: false,
+            is_dirty: false,
             delta: Delta::default(),
             batch: None,
             pending: PendingWrites::default(),
@@ -135,15 +140,15 @@ impl<S: Store> Replica<S> {
     }
 
     /// Applies an altered declaration: events written from now on belong to the new epoch.
-    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
-        self.precedence = Precedence::new(declaration, epochs);
-        self.has_collections = declaration.takes_collections();
-        self.allows_leases = declaration.owner_down == OwnerDown::Hide;
+    pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
+        self.precedence = Precedence::new(config, history);
+        self.has_collections = config.takes_collections();
+        self.allows_leases = config.owner_down == OwnerDown::Hide;
     }
 
     /// The epoch that events written now belong to.
-    pub fn epoch(&self) -> u8 {
-        self.precedence.epoch()
+    pub fn config_version(&self) -> u8 {
+        self.precedence.config_version()
     }
 
     /// The incarnation of this process.
@@ -187,19 +192,20 @@ impl<S: Store> Replica<S> {
     }
 
     /// The keys of the clear markers (rule 15).
-    pub fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
-        if self.has_collections { self.store.clear_markers() } else { NO_KEYS }
+    pub fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
+        if self.has_collections { self.store.range_tombstones() } else { NO_KEYS }
     }
 
     /// Returns true if `key` is a clear marker whose members may still arrive.
-    pub fn awaits_members(&self, key: &[u8]) -> bool {
-        self.clear_markers().contains(key) && !self.origins().covers_all(&self.store.reach_of(key))
+    pub fn awaits_elements(&self, key: &[u8]) -> bool {
+        self.range_tombstones().contains(key)
+            && !self.origins().covers_all(&self.store.tombstone_range(key))
     }
 
     /// The events of `key` that a clear marker deletes.
     pub fn cleared(&self, key: &[u8]) -> Vec<Dot> {
         let mut dots = Vec::new();
-        if !self.clear_markers().is_empty() {
+        if !self.range_tombstones().is_empty() {
             self.store.entries(key, &mut |entry| {
                 dots.extend(self.store.is_cleared(key, &entry).then_some(entry.dot));
             });
@@ -233,23 +239,23 @@ impl<S: Store> Replica<S> {
     }
 
     /// The highest stamp given out or observed.
-    pub fn last_stamp(&self) -> Stamp {
+    pub fn last_timestamp(&self) -> Timestamp {
         self.clock.last()
     }
 
-    /// Makes the stamps of later writes higher than `stamp`.
-    pub fn observe(&mut self, stamp: Stamp) {
-        self.clock.observe(stamp);
+    /// Makes the stamps of later writes higher than `timestamp`.
+    pub fn observe(&mut self, timestamp: Timestamp) {
+        self.clock.observe(timestamp);
     }
 
     /// Returns true if records, their owners or `seen` changed since the last call.
-    pub fn take_stirred(&mut self) -> bool {
-        core::mem::take(&mut self.stirred)
+    pub fn take_dirty(&mut self) -> bool {
+        core::mem::take(&mut self.is_dirty)
     }
 
     /// Advances `seen` of `origin` to `seq`.
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
-        self.stirred = true;
+        self.is_dirty = true;
         self.origins.advance(origin, seq);
     }
 
@@ -263,18 +269,18 @@ impl<S: Store> Replica<S> {
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
         if seq > self.origins.seen(origin) {
             self.claims += 1;
-            self.skips += u64::from(!self.holds_unseen(origin, seq));
-            self.basis.on_claim();
+            self.skips += u64::from(!self.are_all_live(origin, seq));
+            self.dependencies.on_claim();
         }
         self.advance(origin, seq);
     }
 
     /// Returns true if all writes of `origin` between `seen` and `last` are known to be live.
-    fn holds_unseen(&self, origin: Incarnation, last: u64) -> bool {
+    fn are_all_live(&self, origin: Incarnation, last: u64) -> bool {
         /// Largest number of writes that one step looks up.
-        const MOST: u64 = 1 << 16;
+        const MAX_LOOKUPS: u64 = 1 << 16;
         let seen = self.origins.seen(origin);
-        last - seen <= MOST
+        last - seen <= MAX_LOOKUPS
             && (seen + 1..=last).all(|seq| self.origins.is_live(Dot { origin, seq }))
     }
 
@@ -285,44 +291,49 @@ impl<S: Store> Replica<S> {
 
     /// Notes that the records reflect some of `writes`: of each origin, those up to the sequence
     /// number. The table is catching up, unless `seen` covers them (rule 16).
-    pub fn run_ahead(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
+    pub fn raise_high_water_mark(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
         for (origin, seq) in writes {
             // Only a faulty peer names writes that this process has not made.
             if origin != self.me && seq > self.origins.seen(origin) {
-                self.horizon.raise(Dot { origin, seq });
+                self.high_water_mark.raise(Dot { origin, seq });
                 self.store.show_catching_up(true);
-                self.stirred = true;
+                self.is_dirty = true;
             }
         }
     }
 
     /// Returns true if the records reflect exactly the writes that `seen` covers.
-    pub fn is_whole(&self) -> bool {
-        self.horizon.is_covered(&self.origins)
+    pub fn is_consistent(&self) -> bool {
+        self.high_water_mark.is_covered(&self.origins)
     }
 
     /// The components of the horizon that `seen` does not cover.
     pub fn ahead(&self) -> VersionVector {
-        self.horizon.beyond(&self.origins)
+        self.high_water_mark.beyond(&self.origins)
     }
 
     /// The writes that the records may reflect beyond `seen`.
-    pub fn horizon(&self) -> &Horizon {
-        &self.horizon
+    pub fn high_water_mark(&self) -> &HighWaterMark {
+        &self.high_water_mark
     }
 
     /// Drops the horizon, and so ends catching up.
-    pub fn drop_horizon(&mut self) {
-        self.horizon = Horizon::default();
+    pub fn drop_high_water_mark(&mut self) {
+        self.high_water_mark = HighWaterMark::default();
         self.store.show_catching_up(false);
     }
 
     /// Drops the horizon once `expects_more` has been false for `calm` milliseconds. Returns true
     /// if it is dropped now.
-    pub fn drop_horizon_when_calm(&mut self, expects_more: bool, now: Millis, calm: u64) -> bool {
-        let ends = self.horizon.is_calm(expects_more, now, calm);
+    pub fn drop_high_water_mark_when_calm(
+        &mut self,
+        expects_more: bool,
+        now: Millis,
+        calm: u64,
+    ) -> bool {
+        let ends = self.high_water_mark.is_calm(expects_more, now, calm);
         if ends {
-            self.drop_horizon();
+            self.drop_high_water_mark();
         }
         ends
     }
@@ -333,8 +344,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Has the node look at the table at its next tick.
-    pub fn stir(&mut self) {
-        self.stirred = true;
+    pub fn mark_dirty(&mut self) {
+        self.is_dirty = true;
     }
 
     /// Returns the components of `seen` that moved since the last call.
@@ -343,8 +354,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Stores those origins compactly that are not `present` and have no live dots.
-    pub fn settle_origins(&mut self, present: &BTreeSet<Incarnation>) {
-        self.origins.settle(present);
+    pub fn deactivate_origins(&mut self, present: &BTreeSet<Incarnation>) {
+        self.origins.deactivate(present);
     }
 
     /// See [`Origins::shrink`].
@@ -416,12 +427,12 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if deletes written now are kept until they are stable (rule 7).
     pub fn remembers_deletes(&self) -> bool {
-        self.remembers_deletes_of(self.epoch())
+        self.remembers_deletes_of(self.config_version())
     }
 
-    /// Returns true if the deletes of `epoch` are kept until they are stable.
-    pub(crate) fn remembers_deletes_of(&self, epoch: u8) -> bool {
-        self.precedence.removes_older(epoch)
+    /// Returns true if the deletes of `config_version` are kept until they are stable.
+    pub(crate) fn remembers_deletes_of(&self, config_version: u8) -> bool {
+        self.precedence.removes_older(config_version)
     }
 
     /// Returns true if an event that `key` holds would remove `new` (rule 7).
@@ -436,23 +447,23 @@ impl<S: Store> Replica<S> {
     ///
     /// `exact` says that `replaces` are exactly the dots that the writer of `new` superseded.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
-        self.admit(key, replaces, new.filter(|event| !self.origins.refuses(event.dot)), exact);
+        self.admit(key, replaces, new.filter(|version| !self.origins.refuses(version.dot)), exact);
     }
 
     /// Does the same as [`Replica::merge`] for a `new` event whose dot is not dead.
     fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
         // A tombstone outlasts its owner, because older writes may still be on their way.
-        let value = new.filter(|event| event.value.is_some());
-        let banned = value.filter(|event| self.owners.refuses(event.owner()));
-        if let Some(event) = banned {
-            self.origins.remember_removed(event.dot);
+        let value = new.filter(|version| version.value.is_some());
+        let banned = value.filter(|version| self.owners.refuses(version.owner()));
+        if let Some(version) = banned {
+            self.origins.remember_removed(version.dot);
         }
         let new = new.filter(|_| banned.is_none());
         // A delete that leaves no tombstone is not stored, but still removes the entries that it
         // replaces.
-        let put = new.and_then(|event| self.precedence.to_keep(event));
-        let by_outcome = exact && new.is_some_and(|event| event.mark.outcome);
+        let put = new.and_then(|version| self.precedence.to_keep(version));
+        let by_resolution = exact && new.is_some_and(|version| version.meta.is_resolution);
         let mut kept = 0;
         let mut beaten_by = None;
         let mut lost: Vec<Entry> = Vec::new();
@@ -462,29 +473,29 @@ impl<S: Store> Replica<S> {
         let is_plain = !self.remembers_deletes() && !self.delta.is_recording();
         let Replica { store, delta, precedence, .. } = self;
         let record = &S::locate(key);
-        let takes = |entry: &EntryRef<'_>| {
+        let should_remove = |entry: &EntryRef<'_>| {
             let replaced = replaces.contains(&entry.dot);
-            let loses = put.is_some_and(|event| precedence.beats(&event, entry));
+            let loses = put.is_some_and(|version| precedence.beats(&version, entry));
             if replaced || loses {
                 // An event that the writer had seen is simply overwritten. The ledger gets only
                 // unseen events, and those that an outcome replaces.
-                if !replaced || by_outcome {
+                if !replaced || by_resolution {
                     lost.push(entry.to_entry());
                 }
                 return true;
             }
             kept += usize::from(entry.value.is_some());
-            if by_outcome && entry.value.is_some() {
+            if by_resolution && entry.value.is_some() {
                 left = Some(entry.to_entry());
             }
-            if put.is_some_and(|event| precedence.beats(entry, &event)) {
+            if put.is_some_and(|version| precedence.beats(entry, &version)) {
                 beaten_by = Some(entry.to_entry());
             }
             false
         };
         match is_plain && (put.is_some() || !replaces.is_empty()) {
-            true => key_writer::open(store, delta, record).take(takes, put),
-            false => key_writer::open(store, delta, record).choose(takes),
+            true => key_writer::open(store, delta, record).take(should_remove, put),
+            false => key_writer::open(store, delta, record).choose(should_remove),
         }
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
@@ -493,14 +504,14 @@ impl<S: Store> Replica<S> {
                 self.owners.leases.revisit_waiting();
             }
         }
-        if let (Some(by), Some(event)) = (&beaten_by, put) {
+        if let (Some(by), Some(version)) = (&beaten_by, put) {
             // The event that arrived is the older one, so rule 7 removes it at once.
-            self.origins.remember_removed(event.dot);
-            self.delta.discard(Some(by.as_ref()), vec![event.to_entry()], false);
+            self.origins.remember_removed(version.dot);
+            self.delta.discard(Some(by.as_ref()), vec![version.to_entry()], false);
         }
         if !lost.is_empty() {
-            let winner = new.filter(|event| event.value.is_some());
-            self.delta.discard(winner.or(left.as_ref().map(Entry::as_ref)), lost, by_outcome);
+            let winner = new.filter(|version| version.value.is_some());
+            self.delta.discard(winner.or(left.as_ref().map(Entry::as_ref)), lost, by_resolution);
         }
         if !is_plain {
             self.substitute(record, kept, put.filter(|_| beaten_by.is_none()));
@@ -540,7 +551,7 @@ impl<S: Store> Replica<S> {
 
     /// Does the same as [`Replica::substitute`] for a store that has changed already.
     fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
-        self.with_removed_events(|this, gone| this.count_change(key, kept, gone, new.as_ref()));
+        self.with_removed_versions(|this, gone| this.count_change(key, kept, gone, new.as_ref()));
         debug_assert_eq!(
             self.count_values(key),
             self.delta.values_after(),
@@ -550,11 +561,11 @@ impl<S: Store> Replica<S> {
 
     /// Calls `then` with the events that the delta has as removed. The delta lacks them meanwhile.
     #[inline]
-    fn with_removed_events(&mut self, then: impl FnOnce(&mut Self, &[Removed])) {
+    fn with_removed_versions(&mut self, then: impl FnOnce(&mut Self, &[RemovedVersion])) {
         let mut removed = Vec::new();
-        self.delta.swap_removed_events(&mut removed);
+        self.delta.swap_removed_versions(&mut removed);
         then(self, &removed);
-        self.delta.swap_removed_events(&mut removed);
+        self.delta.swap_removed_versions(&mut removed);
     }
 
     /// Updates the derived state for a change of `key` that has replaced the events `removed` by
@@ -565,21 +576,21 @@ impl<S: Store> Replica<S> {
         &mut self,
         key: &[u8],
         kept: usize,
-        removed: &[Removed],
+        removed: &[RemovedVersion],
         new: Option<&EntryRef<'_>>,
     ) {
-        self.stirred = true;
+        self.is_dirty = true;
         self.owners.count_change(removed, new);
         let mut before = kept;
-        for &Removed { dot, print, .. } in removed {
+        for &RemovedVersion { dot, fingerprint, .. } in removed {
             // A hostile peer can forge a dot of this process, which then stands for two events.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
-            if print.is_none() {
+            if fingerprint.is_none() {
                 self.tombstones.remove(dot);
             }
-            before += usize::from(print.is_some());
-            self.origins.remove(dot, print);
+            before += usize::from(fingerprint.is_some());
+            self.origins.remove(dot, fingerprint);
         }
         let mut after = kept;
         if let Some(entry) = new {
@@ -589,7 +600,7 @@ impl<S: Store> Replica<S> {
             );
             self.origins.insert(entry.dot, fingerprint_of(key, entry));
             // The next local write must win over this event.
-            self.clock.observe(entry.stamp);
+            self.clock.observe(entry.timestamp);
             if let Some(value) = entry.value {
                 after += 1;
                 self.largest_record = self.largest_record.max(key.len() + value.len());
@@ -619,7 +630,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Removes the events of `key` that lose against its other events under the current rules.
-    pub fn judge_anew(&mut self, key: &[u8]) {
+    pub fn reapply_policy(&mut self, key: &[u8]) {
         self.delta.clear();
         let mut entries: Vec<Entry> = Vec::new();
         self.store.entries(key, &mut |entry| entries.push(entry.to_entry()));
@@ -645,7 +656,7 @@ impl<S: Store> Replica<S> {
         let mut worse = None;
         self.store.entries(key, &mut |mine| {
             if mine.dot == theirs.dot && is_greater(&theirs, &mine) {
-                worse = Some(Removed::of(key, &mine));
+                worse = Some(RemovedVersion::of(key, &mine));
             } else {
                 kept += usize::from(mine.value.is_some());
             }

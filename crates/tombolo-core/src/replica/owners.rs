@@ -1,7 +1,7 @@
 //! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
 
 use super::leases::LeaseIndex;
-use super::{Removed, Replica};
+use super::{RemovedVersion, Replica};
 use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::entry::{Entry, EntryRef};
@@ -23,7 +23,7 @@ pub(super) struct Owners {
     /// Superseded owners with live records here, which a sweep must remove.
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
-    lent: usize,
+    written_for_others: usize,
     /// By process: the number of live records that the process owns, minus the number that it
     /// wrote. Entries of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
@@ -66,27 +66,27 @@ impl Owners {
 
     /// Counts a change that has replaced the events `removed` by `new`.
     #[inline]
-    pub(super) fn count_change(&mut self, removed: &[Removed], new: Option<&EntryRef<'_>>) {
+    pub(super) fn count_change(&mut self, removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
         // A client that overwrites its own records through the same leader changes no count.
         if let ([old], Some(new)) = (removed, new)
-            && (old.owner, old.dot.origin) == (new.mark.owner, new.dot.origin)
+            && (old.owner, old.dot.origin) == (new.meta.owner, new.dot.origin)
         {
             return;
         }
         for old in removed {
             if let Some(owner) = old.owner {
-                self.count_lent(old.dot, owner, -1);
+                self.count_written_for_other(old.dot, owner, -1);
             }
         }
-        if let Some((new, owner)) = new.and_then(|new| Some((new, new.mark.owner?))) {
-            self.count_lent(new.dot, owner, 1);
+        if let Some((new, owner)) = new.and_then(|new| Some((new, new.meta.owner?))) {
+            self.count_written_for_other(new.dot, owner, 1);
         }
     }
 
     /// Counts the event `dot` as added or removed. Its `owner` is not its origin.
-    fn count_lent(&mut self, dot: Dot, owner: Incarnation, by: i64) {
-        debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
-        self.lent = self.lent.saturating_add_signed(by as isize);
+    fn count_written_for_other(&mut self, dot: Dot, owner: Incarnation, by: i64) {
+        debug_assert!(by > 0 || self.written_for_others > 0, "a lent record that goes was counted");
+        self.written_for_others = self.written_for_others.saturating_add_signed(by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
         // its owner's. The index of leases counts the records of leases.
         let is_lease = LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_some();
@@ -136,7 +136,7 @@ impl<S: Store> Replica<S> {
         self.show_hidden_keys();
         let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
         self.store.show_owners(visible, turned);
-        self.stirred = true;
+        self.is_dirty = true;
     }
 
     /// Returns true if the table hides the records of owners that are not up.
@@ -165,7 +165,7 @@ impl<S: Store> Replica<S> {
     pub fn supersede(&mut self, owner: Incarnation) {
         if self.owners.superseded.insert(owner) && self.owned(owner) > 0 {
             self.owners.purged.insert(owner);
-            self.stirred = true;
+            self.is_dirty = true;
         }
     }
 

@@ -14,12 +14,12 @@
 
 use super::Replica;
 use crate::clock::Dot;
-use crate::entry::{EntryRef, Mark};
+use crate::entry::{EntryRef, WriteMeta};
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::page::{ChunkPage, PageRecords};
 use crate::store::Store;
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::vec::Vec;
 
 /// Pages that the local store has built, with new values of many records of one collection.
@@ -31,7 +31,7 @@ pub struct PrebuiltPages {
     /// The origin of the dots in the rows.
     pub origin: Incarnation,
     /// The mark in the rows.
-    pub mark: Mark,
+    pub meta: WriteMeta,
     /// The pages, in the order in which their records are written.
     pub pages: Vec<ChunkPage>,
 }
@@ -47,33 +47,34 @@ impl<S: Store> Replica<S> {
     ) -> usize {
         debug_assert!(!self.is_direct(), "pages cannot be rolled back");
         let owner = (owner != self.me).then_some(owner);
-        let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
+        let meta =
+            WriteMeta { config_version: self.config_version(), owner, ..WriteMeta::default() };
         // Watchers and leases must see each record right before it changes.
-        if built.origin != self.me || built.mark != mark || !self.allows_direct() {
+        if built.origin != self.me || built.meta != meta || !self.allows_direct() {
             return 0;
         }
         let before = self.last_written();
         let mut of_page = PageRecords::of_prebuilt_pages();
         self.time = now;
         for mut page in built.pages {
-            let first = self.next_version(now, mark);
+            let first = self.next_version(now, meta);
             of_page.clear();
             for (distance, (key, value)) in (0..page.records.into()).zip(&mut records) {
                 let dot = Dot { seq: first.dot.seq + distance, ..first.dot };
-                let stamp = Stamp(first.stamp.0.wrapping_add(distance));
-                of_page.push([key, &[]], &EntryRef { dot, stamp, value: Some(value), ..first });
+                let timestamp = Timestamp(first.timestamp.0.wrapping_add(distance));
+                of_page.push([key, &[]], &EntryRef { dot, timestamp, value: Some(value), ..first });
             }
             S::rebase_page(&mut page, &first);
-            let has_stamps = first.stamp.0.checked_add(page.records.into()).is_some();
-            if !has_stamps || !self.adopt_page(&page, &of_page) {
+            let has_timestamps = first.timestamp.0.checked_add(page.records.into()).is_some();
+            if !has_timestamps || !self.adopt_page(&page, &of_page) {
                 break;
             }
             // A dot that is covered and not live counts as dead, so `seen` advances last.
             self.origins.advance(self.me, self.last_written() + u64::from(page.records));
             for (key, entry) in of_page.iter() {
                 debug_assert_eq!(self.values(key), [entry.to_entry()], "the page has the record");
-                self.basis.on_write(self.me, &self.origins);
-                let after = self.basis.after();
+                self.dependencies.on_write(self.me, &self.origins);
+                let after = self.dependencies.after();
                 wrote(&OpRef { key, entry, replaces: &[], after, request: None });
             }
         }
@@ -82,11 +83,11 @@ impl<S: Store> Replica<S> {
 
     /// Returns the version that the next local write gets, without its value. The clock advances
     /// only when a version is counted.
-    fn next_version(&mut self, now: Millis, mark: Mark) -> EntryRef<'static> {
+    fn next_version(&mut self, now: Millis, meta: WriteMeta) -> EntryRef<'static> {
         if !self.precedence.last_writer_wins() {
             self.clock.rewind_to(now);
         }
         let dot = Dot { origin: self.me, seq: self.last_written() + 1 };
-        EntryRef { dot, stamp: self.clock.clone().next(now), mark, expires: None, value: None }
+        EntryRef { dot, timestamp: self.clock.clone().next(now), meta, expires: None, value: None }
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! Invariant: the dots of the pending writes follow the last counted write without a gap.
 
-use super::delta::Removed;
+use super::delta::RemovedVersion;
 use crate::entry::EntryRef;
 use crate::time::Millis;
 use alloc::vec::Vec;
@@ -26,7 +26,7 @@ const KEPT_BYTES: usize = 16 << 10;
 /// delta has the events that the write has removed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edit<'c> {
-    pub(super) event: EntryRef<'c>,
+    pub(super) version: EntryRef<'c>,
     /// False for a delete that leaves no tombstone.
     pub(super) is_stored: bool,
     /// Number of the key's values that stay beside the event.
@@ -45,11 +45,11 @@ pub(super) struct PendingWrites {
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     /// Its value is empty, and stands for the one in `bytes`.
-    pub(super) event: EntryRef<'static>,
+    pub(super) version: EntryRef<'static>,
     /// See [`Edit::is_stored`].
     pub(super) is_stored: bool,
     /// The event that the write has replaced.
-    pub(super) removed: Option<Removed>,
+    pub(super) removed: Option<RemovedVersion>,
     key_length: usize,
     /// The offset in `bytes` at which the next write begins.
     end: usize,
@@ -78,16 +78,16 @@ impl PendingWrites {
         &mut self,
         now: Millis,
         key: &[u8],
-        Edit { event, is_stored, kept }: &Edit<'_>,
-        removed: &[Removed],
+        Edit { version, is_stored, kept }: &Edit<'_>,
+        removed: &[RemovedVersion],
     ) -> Result<(), NeedsStaging> {
-        if *kept > 0 || removed.len() > 1 || event.stamp.millis() > now {
+        if *kept > 0 || removed.len() > 1 || version.timestamp.millis() > now {
             return Err(NeedsStaging);
         }
         self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(event.value.unwrap_or_default());
+        self.bytes.extend_from_slice(version.value.unwrap_or_default());
         self.writes.push(PendingWrite {
-            event: EntryRef { value: event.value.map(|_| &[][..]), ..*event },
+            version: EntryRef { value: version.value.map(|_| &[][..]), ..*version },
             is_stored: *is_stored,
             removed: removed.first().copied(),
             key_length: key.len(),
@@ -103,7 +103,7 @@ impl PendingWrites {
         self.writes.iter().map(move |write| {
             let (key, value) = self.bytes[start..write.end].split_at(write.key_length);
             start = write.end;
-            (key, write.event.value.map(|_| value), write)
+            (key, write.version.value.map(|_| value), write)
         })
     }
 

@@ -7,7 +7,7 @@ use core::mem;
 
 /// The reclaimed dots of a table. Each is in one of four generations.
 #[derive(Default, Debug)]
-pub struct Reclaimed {
+pub struct ReclaimedDots {
     /// The dots since the last rotation.
     fresh: Dots,
     /// The dots of the period before.
@@ -21,12 +21,12 @@ pub struct Reclaimed {
     /// The writes that a node without a link may have, whether or not it is still a member.
     shared: VersionVector,
     /// True if such a node may have any write that this node has now.
-    is_disturbed: bool,
-    /// See [`Reclaimed::take_news`].
+    is_possibly_shared: bool,
+    /// See [`ReclaimedDots::take_news`].
     news: Dots,
 }
 
-impl Reclaimed {
+impl ReclaimedDots {
     fn generations(&self) -> [&Dots; 4] {
         [&self.fresh, &self.aging, &self.kept, &self.retiring]
     }
@@ -106,28 +106,28 @@ impl Reclaimed {
     }
 
     /// Notes that a node which has no link may have all writes up to now.
-    pub fn disturb(&mut self) {
-        self.is_disturbed = true;
+    pub fn note_possibly_shared(&mut self) {
+        self.is_possibly_shared = true;
     }
 
     /// Ends a period: the dots of the one before are kept if another node may have them, and are
     /// dead otherwise. Returns the number of kept dots that were dropped because they took more
     /// than `budget` bytes.
     pub fn rotate(&mut self, seen: VersionVector, stable: &VersionVector, budget: usize) -> u64 {
-        if mem::take(&mut self.is_disturbed) {
+        if mem::take(&mut self.is_possibly_shared) {
             self.shared.clone_from(&seen);
         }
         let aged = mem::replace(&mut self.aging, mem::take(&mut self.fresh));
         // Only a client's write can follow the retirement, so a node without clients drops nothing.
         let follows = |(origin, dots): (&Incarnation, &DotSet)| {
-            dots.rank(stable.reach(*origin)) > dots.rank(self.retired_at.reach(*origin))
+            dots.rank(stable.seq_of(*origin)) > dots.rank(self.retired_at.seq_of(*origin))
         };
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
             // A dot beyond `seen` came with a sync that broke off, so its peer has lost the link.
-            let shared = self.shared.reach(origin);
-            let seen = seen.reach(origin);
+            let shared = self.shared.seq_of(origin);
+            let seen = seen.seq_of(origin);
             if shared < seen {
                 dots.remove_range(shared + 1..=seen);
             }
@@ -165,15 +165,15 @@ mod tests {
     }
 
     /// Rotates until no dot ages any more. Returns the number of dots dropped for the budget.
-    fn age(reclaimed: &mut Reclaimed, seen: u64, stable: u64, budget: usize) -> u64 {
+    fn age(reclaimed: &mut ReclaimedDots, seen: u64, stable: u64, budget: usize) -> u64 {
         let vector = |seq| VersionVector::from_iter([(ORIGIN, seq)]);
         (0..2).map(|_| reclaimed.rotate(vector(seen), &vector(stable), budget)).sum()
     }
 
     #[test]
     fn only_dots_from_before_a_disturbance_outlast_two_periods() {
-        let mut reclaimed = Reclaimed::default();
-        reclaimed.disturb();
+        let mut reclaimed = ReclaimedDots::default();
+        reclaimed.note_possibly_shared();
         age(&mut reclaimed, 5, 0, 1_000);
         [5, 6].into_iter().for_each(|seq| reclaimed.insert(dot(seq)));
         age(&mut reclaimed, 9, 9, 1_000);
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_dot_that_came_ahead_of_its_turn_is_kept() {
-        let mut reclaimed = Reclaimed::default();
+        let mut reclaimed = ReclaimedDots::default();
         [5, 6].into_iter().for_each(|seq| reclaimed.insert(dot(seq)));
         age(&mut reclaimed, 5, 0, 1_000);
         assert!(!reclaimed.contains(dot(5)) && reclaimed.contains(dot(6)));
@@ -191,9 +191,9 @@ mod tests {
 
     #[test]
     fn dots_beyond_the_budget_stay_until_a_later_write_is_reclaimed_and_stable() {
-        let mut reclaimed = Reclaimed::default();
+        let mut reclaimed = ReclaimedDots::default();
         for seq in [1, 2] {
-            reclaimed.disturb();
+            reclaimed.note_possibly_shared();
             reclaimed.insert(dot(seq));
             assert_eq!(age(&mut reclaimed, 5, 5, 0), 0, "no client has written");
         }

@@ -1,9 +1,9 @@
 //! The decision between a record that one node holds and another has reclaimed (rule 18).
 
-use super::{LeasePhase, Reclaimed, Replica};
+use super::{LeasePhase, ReclaimedDots, Replica};
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, Origins, VersionVector};
-use crate::entry::{EntryRef, Original};
+use crate::entry::{EntryRef, OriginalWrite};
 use crate::message::SyncEnd;
 use crate::store::Store;
 use crate::time::Millis;
@@ -17,28 +17,28 @@ pub enum Reclaimer<'a> {
     /// counts as known, also one that a client has made since the sync began.
     ThisNode,
     /// The node asks for a sync, and has seen these writes.
-    Asker(&'a VersionVector),
+    Requester(&'a VersionVector),
     /// The node has answered a sync: its `seen`, and the end of its response.
-    Answerer(&'a VersionVector, &'a SyncEnd),
+    Responder(&'a VersionVector, &'a SyncEnd),
 }
 
 impl Reclaimer<'_> {
-    /// Returns true if the write `lifetime` may have kept `member` alive while the reclaimer let it
+    /// Returns true if the write `ttl_record` may have kept `element` alive while the reclaimer let it
     /// expire. `here` is the causal context of this node.
     fn is_covered(
         self,
-        member: &EntryRef<'_>,
-        (lifetime, birth): (Dot, Original),
+        element: &EntryRef<'_>,
+        (ttl_record, creation_time): (Dot, OriginalWrite),
         here: &Origins,
     ) -> bool {
         // A lifetime that was born later belongs to a new collection under the same key.
-        let is_its_own = birth.stamp.millis() <= member.original().stamp.millis();
+        let is_its_own = creation_time.timestamp.millis() <= element.original().timestamp.millis();
         match self {
             Reclaimer::Unknown => true,
-            Reclaimer::ThisNode => is_its_own || here.seen(lifetime.origin) < lifetime.seq,
-            Reclaimer::Answerer(seen, end) if end.is_dead(lifetime, seen) => false,
-            Reclaimer::Asker(seen) | Reclaimer::Answerer(seen, _) => {
-                is_its_own || !seen.covers(lifetime)
+            Reclaimer::ThisNode => is_its_own || here.seen(ttl_record.origin) < ttl_record.seq,
+            Reclaimer::Responder(seen, end) if end.is_dead(ttl_record, seen) => false,
+            Reclaimer::Requester(seen) | Reclaimer::Responder(seen, _) => {
+                is_its_own || !seen.covers(ttl_record)
             }
         }
     }
@@ -46,12 +46,12 @@ impl Reclaimer<'_> {
 
 impl<S: Store> Replica<S> {
     /// The dots that were freed because they had expired.
-    pub fn reclaimed(&self) -> &Reclaimed {
+    pub fn reclaimed(&self) -> &ReclaimedDots {
         &self.reclaimed
     }
 
     /// The same, to age them.
-    pub fn reclaimed_mut(&mut self) -> &mut Reclaimed {
+    pub fn reclaimed_mut(&mut self) -> &mut ReclaimedDots {
         &mut self.reclaimed
     }
 
@@ -66,7 +66,7 @@ impl<S: Store> Replica<S> {
             // A lease may time out and be renewed during one sync, so its term does not count.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
-                let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Asker(_));
+                let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Requester(_));
                 lease.granted.is_some() || awaits_grant && !is_requester
             });
         }
@@ -76,18 +76,18 @@ impl<S: Store> Replica<S> {
         }
         if self.store.may_hide_others(key) {
             // Without the winner, a sibling that has lost would count.
-            return self.store.hides_members(key, time)
+            return self.store.hides_elements(key, time)
                 || self.store.winner_of(key) == Some(entry.dot);
         }
-        let record = self.store.lifetime_of(key).filter(|_| !self.store.is_cleared(key, entry));
-        let showing = record.and_then(|record| self.store.lifetime_showing(&record, entry, time));
+        let record = self.store.ttl_record_of(key).filter(|_| !self.store.is_cleared(key, entry));
+        let showing = record.and_then(|record| self.store.ttl_record_showing(&record, entry, time));
         showing.is_some_and(|ttl_record| by.is_covered(entry, ttl_record, &self.origins))
     }
 
     pub(super) fn is_of_collection(&self, key: &[u8]) -> bool {
         self.store.may_hide_others(key)
-            || self.store.lifetime_of(key).is_some()
-            || self.store.clear_markers().contains(key)
+            || self.store.ttl_record_of(key).is_some()
+            || self.store.range_tombstones().contains(key)
     }
 
     /// Does [`Replica::keeps`] for the event `dot`. Returns `None` if `key` does not hold it.
@@ -122,14 +122,14 @@ impl<S: Store> Replica<S> {
             let reclaimed = end.reclaimed.get(&theirs.origin);
             has_dead |= self.reclaimed.change(theirs.origin, |mine| {
                 let mut dead = &*mine - &theirs.live;
-                dead.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
+                dead.remove_range(seen.seq_of(theirs.origin).saturating_add(1)..);
                 reclaimed.into_iter().for_each(|reclaimed| dead -= reclaimed);
                 *mine -= &dead;
                 !dead.is_empty()
             });
         }
         let has_adopted = self.adopt_unknown(&end.reclaimed);
-        for dot in Dot::each(&end.removed_ahead) {
+        for dot in Dot::each(&end.pending_removals) {
             if !dot.is_in(&end.reclaimed) {
                 has_dead |= self.reclaimed.remove(dot);
             }
@@ -145,7 +145,7 @@ impl<S: Store> Replica<S> {
             // One of the dead dots may be the grant of a lease whose records wait.
             self.owners.leases.revisit_waiting();
         }
-        self.reclaimed.disturb();
+        self.reclaimed.note_possibly_shared();
         self.adopt_lease_notes(&end.leases);
         has_adopted
     }
@@ -154,12 +154,12 @@ impl<S: Store> Replica<S> {
     /// there are any.
     fn adopt_unknown(&mut self, theirs: &Dots) -> bool {
         let mut has_adopted = false;
-        let removed_ahead = self.origins.removed_ahead();
+        let pending_removals = self.origins.pending_removals();
         for (origin, dots) in theirs.iter().filter(|(origin, _)| **origin != self.me) {
             let seen = self.origins.seen(*origin);
             let mut unknown = dots - self.origins.live_above(*origin, seen);
             unknown.remove_range(..=seen);
-            removed_ahead.get(origin).into_iter().for_each(|removed| unknown -= removed);
+            pending_removals.get(origin).into_iter().for_each(|removed| unknown -= removed);
             has_adopted |= !unknown.is_empty();
             self.reclaimed.insert_all(*origin, unknown);
         }

@@ -54,21 +54,21 @@ impl Tombstones {
         self.expired.get(&origin)
     }
 
-    /// At most `most` tombstones that are stable. `stable` returns the sequence number up to which
+    /// At most `limit` tombstones that are stable. `stable` returns the sequence number up to which
     /// the dots of an origin are stable.
     pub fn stable(
         &self,
         stable: impl Fn(Incarnation) -> u64,
-        most: usize,
+        limit: usize,
     ) -> Vec<(Box<[u8]>, Dot)> {
         let mut found = Vec::new();
         for origin in self.all.keys().copied() {
             // Dots are sorted by origin first, so the stable ones of an origin lie side by side.
             let range = Dot { origin, seq: 0 }..=Dot { origin, seq: stable(origin) };
-            let room = most - found.len();
-            let old = self.keys.range(range).take(room);
+            let remaining = limit - found.len();
+            let old = self.keys.range(range).take(remaining);
             found.extend(old.map(|(dot, key)| (key.clone(), *dot)));
-            if found.len() == most {
+            if found.len() == limit {
                 break;
             }
         }

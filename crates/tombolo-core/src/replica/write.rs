@@ -8,25 +8,25 @@ use super::pending::{Edit, NeedsStaging};
 use super::precedence::Precedence;
 use super::{Replica, key_writer};
 use crate::atomic::RequestRef;
-use crate::clock::{Clock, Dot};
-use crate::entry::{Change, EntryRef, Mark};
+use crate::clock::{Dot, HybridClock};
+use crate::entry::{Change, EntryRef, WriteMeta};
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::OpRef;
 use crate::store::{BatchKind, Store};
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::vec::Vec;
 use core::{mem, slice};
 
 /// A local write, with the fields that its op carries to the peers.
 #[derive(Debug)]
-pub struct Written<'a> {
+pub struct LocalWrite<'a> {
     /// The identity of the write.
     pub dot: Dot,
     /// The stamp of the write.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
-    pub mark: Mark,
+    pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
     /// The dots that the write supersedes.
@@ -35,7 +35,7 @@ pub struct Written<'a> {
     pub after: &'a [Dot],
 }
 
-impl<'a> Written<'a> {
+impl<'a> LocalWrite<'a> {
     /// Returns the op that tells the peers of this write of `value` under `key`.
     #[inline]
     pub fn op(
@@ -44,10 +44,10 @@ impl<'a> Written<'a> {
         value: Option<&'a [u8]>,
         request: Option<RequestRef<'a>>,
     ) -> OpRef<'a> {
-        let Written { dot, stamp, mark, expires, replaces, after } = *self;
+        let LocalWrite { dot, timestamp, meta, expires, replaces, after } = *self;
         OpRef {
             key,
-            entry: EntryRef { dot, stamp, mark, expires, value },
+            entry: EntryRef { dot, timestamp, meta, expires, value },
             replaces,
             after,
             request,
@@ -60,32 +60,43 @@ impl<'a> Written<'a> {
 fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation) -> bool {
     let owner = match change {
         Change::Put { owner, .. } => owner.unwrap_or(me),
-        Change::Renew { owner, .. } => owner,
+        Change::UpdateTtl { owner, .. } => owner,
         _ => return false,
     };
     entry.value == change.value() && entry.owner() != owner
 }
 
 /// Creates the event of the next local write.
-struct EventSource<'r> {
+struct VersionSource<'r> {
     dot: Dot,
     now: Millis,
-    clock: &'r mut Clock,
+    clock: &'r mut HybridClock,
     precedence: &'r Precedence,
 }
 
-impl EventSource<'_> {
+impl VersionSource<'_> {
     #[inline(always)]
-    fn event(self, value: Option<&[u8]>, expires: Option<Millis>, mark: Mark) -> EntryRef<'_> {
-        let EventSource { dot, now, clock, precedence } = self;
+    fn version(
+        self,
+        value: Option<&[u8]>,
+        expires: Option<Millis>,
+        meta: WriteMeta,
+    ) -> EntryRef<'_> {
+        let VersionSource { dot, now, clock, precedence } = self;
         // In tables with siblings, dots alone say what a write replaces. So the clock may rewind
         // after a stamp from the far future.
         if !precedence.last_writer_wins() {
             clock.rewind_to(now);
         }
         // Omit the owner if it is this process, which the dot names already.
-        let owner = mark.owner.filter(|owner| *owner != dot.origin);
-        EntryRef { dot, stamp: clock.next(now), mark: Mark { owner, ..mark }, expires, value }
+        let owner = meta.owner.filter(|owner| *owner != dot.origin);
+        EntryRef {
+            dot,
+            timestamp: clock.next(now),
+            meta: WriteMeta { owner, ..meta },
+            expires,
+            value,
+        }
     }
 }
 
@@ -100,16 +111,16 @@ impl<S: Store> Replica<S> {
         change: Change<'c>,
     ) -> Option<EntryRef<'c>> {
         debug_assert!(!self.is_direct(), "a direct transaction counts its writes at the commit");
-        let Edit { event, is_stored, kept } = self.edit(now, record, change)?;
-        self.basis.on_write(self.me, &self.origins);
-        self.count(record.encoded, kept, is_stored.then_some(event));
-        if event.value.is_none() && event.expires.is_some() {
+        let Edit { version, is_stored, kept } = self.edit(now, record, change)?;
+        self.dependencies.on_write(self.me, &self.origins);
+        self.count(record.encoded, kept, is_stored.then_some(version));
+        if version.value.is_none() && version.expires.is_some() {
             self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
         }
         // A dot that is covered and not live counts as dead, so `seen` advances last.
-        self.origins.advance(self.me, event.dot.seq);
-        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
-        Some(event)
+        self.origins.advance(self.me, version.dot.seq);
+        debug_assert_eq!(self.last_written(), version.dot.seq, "own dots have no gap");
+        Some(version)
     }
 
     /// Writes `record` in a direct transaction, and appends the write to the pending list.
@@ -125,7 +136,7 @@ impl<S: Store> Replica<S> {
         change: Change<'_>,
     ) -> Result<(), NeedsStaging> {
         let Some(edit) = &self.edit(now, record, change) else { return Ok(()) };
-        self.pending.push(now, record.encoded, edit, self.delta.removed_events())
+        self.pending.push(now, record.encoded, edit, self.delta.removed_versions())
     }
 
     /// Does the first half of a write: changes the store, and describes that in the delta.
@@ -140,11 +151,15 @@ impl<S: Store> Replica<S> {
         self.delta.clear();
         match change {
             Change::Put { value, expires, owner } if self.needs_one_pass() => {
-                let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
-                let event = self.next_event(now).event(Some(value), expires, mark);
+                let meta = WriteMeta {
+                    config_version: self.config_version(),
+                    owner,
+                    ..WriteMeta::default()
+                };
+                let version = self.next_version_source(now).version(Some(value), expires, meta);
                 key_writer::open(&mut self.store, &mut self.delta, record)
-                    .take(|_| true, Some(event));
-                Some(Edit { event, is_stored: true, kept: 0 })
+                    .take(|_| true, Some(version));
+                Some(Edit { version, is_stored: true, kept: 0 })
             }
             Change::Delete if self.needs_one_pass() && !self.remembers_deletes() => {
                 self.delete(now, record)
@@ -204,11 +219,11 @@ impl<S: Store> Replica<S> {
         for (key, value, write) in pending.iter() {
             let removed = write.removed.as_slice();
             let replaces = removed.first().map_or(&[][..], |old| slice::from_ref(&old.dot));
-            let entry = EntryRef { value, ..write.event };
+            let entry = EntryRef { value, ..write.version };
             let mut op = OpRef { key, entry, replaces, after: &[], request: None };
-            self.basis.on_write(self.me, &self.origins);
+            self.dependencies.on_write(self.me, &self.origins);
             self.count_change(key, 0, removed, write.is_stored.then_some(&op.entry));
-            op.after = self.basis.after();
+            op.after = self.dependencies.after();
             follow(self, &op);
         }
         pending.truncate(0);
@@ -233,9 +248,10 @@ impl<S: Store> Replica<S> {
             writer.take(|_| true, None);
         }
         drop(writer);
-        let mark = Mark { epoch: self.epoch(), original, ..Mark::default() };
+        let meta =
+            WriteMeta { config_version: self.config_version(), original, ..WriteMeta::default() };
         Some(Edit {
-            event: self.next_event(now).event(None, None, mark),
+            version: self.next_version_source(now).version(None, None, meta),
             is_stored: false,
             kept: 0,
         })
@@ -257,10 +273,10 @@ impl<S: Store> Replica<S> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
-        let spared = match change {
+        let protected = match change {
             Change::Reclaim { .. } => self.store.winner_of(record.encoded),
             // A reset must not expire with the increments that it has not seen.
-            Change::Renew { value, .. } => self.store.reset_beside(record.encoded, value),
+            Change::UpdateTtl { value, .. } => self.store.reset_beside(record.encoded, value),
             _ => None,
         };
         let dot = self.next_dot();
@@ -271,10 +287,12 @@ impl<S: Store> Replica<S> {
         writer.choose(|entry| {
             let hidden = owners.hides_from_writers(entry.owner());
             let stays = match change {
-                Change::Withdraw { owner } => entry.owner() != owner,
+                Change::DeleteOwned { owner } => entry.owner() != owner,
                 _ => hidden || keeps_copies && is_copy_of_another(entry, change, dot.origin),
             };
-            if stays && !precedence.removes_unseen(entry.mark.epoch) || spared == Some(entry.dot) {
+            if stays && !precedence.removes_unseen(entry.meta.config_version)
+                || protected == Some(entry.dot)
+            {
                 // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
                 // remove it.
@@ -283,40 +301,48 @@ impl<S: Store> Replica<S> {
             }
             visible |= !stays && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
-            meant = meant.max(Some((entry.is_visible(now), entry.original(), entry.mark.epoch)));
+            meant = meant.max(Some((
+                entry.is_visible(now),
+                entry.original(),
+                entry.meta.config_version,
+            )));
             true
         });
         let newest = meant.map(|(_, original, _)| original);
-        let epoch = match (change, meant) {
+        let config_version = match (change, meant) {
             // In a later epoch, these would rank above the writes that have replaced the value.
-            (Change::Renew { .. } | Change::Retract, Some((.., epoch))) => epoch,
-            _ => precedence.epoch(),
+            (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., config_version))) => {
+                config_version
+            }
+            _ => precedence.config_version(),
         };
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
-            Change::Renew { expires, owner, original, .. } => {
+            Change::UpdateTtl { expires, owner, original, .. } => {
                 (expires, Some(owner), original.or(newest))
             }
             // Only the delta has changed so far, so returning leaves the table untouched.
-            Change::Delete | Change::Withdraw { .. } | Change::Retract if !visible => return None,
+            Change::Delete | Change::DeleteOwned { .. } | Change::WeakDelete if !visible => {
+                return None;
+            }
             Change::Reclaim { .. } if meant.is_none() => return None,
-            Change::Retract => (None, None, newest),
+            Change::WeakDelete => (None, None, newest),
             Change::Reclaim { deadline } => {
-                ((reclaims && spared.is_none()).then_some(deadline), None, None)
+                ((reclaims && protected.is_none()).then_some(deadline), None, None)
             }
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
-            Change::Delete | Change::Withdraw { .. } => {
-                (None, None, newest.filter(|_| !precedence.removes_older(epoch)))
+            Change::Delete | Change::DeleteOwned { .. } => {
+                (None, None, newest.filter(|_| !precedence.removes_older(config_version)))
             }
         };
-        let mark = Mark { epoch, owner, original, outcome: false };
-        let event =
-            EventSource { dot, now, clock, precedence }.event(change.value(), expires, mark);
+        let meta = WriteMeta { config_version, owner, original, is_resolution: false };
+        let version =
+            VersionSource { dot, now, clock, precedence }.version(change.value(), expires, meta);
         // No need for `merge`: no event of the key has a higher stamp.
-        let stored = precedence.to_keep(event);
+        let stored = precedence.to_keep(version);
         writer.replace(stored);
-        Some(Edit { event, is_stored: stored.is_some(), kept })
+        Some(Edit { version, is_stored: stored.is_some(), kept })
     }
 
     /// Returns true if `change` leaves the record `key` restorable. Otherwise it acts as a delete.
@@ -324,51 +350,55 @@ impl<S: Store> Replica<S> {
         matches!(change, Change::Reclaim { .. }) && self.reclaims() && self.is_of_collection(key)
     }
 
-    /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `mark` supplies the
+    /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `meta` supplies the
     /// epoch, the owner and the original.
-    pub fn write_outcome<'v>(
+    pub fn write_resolution<'v>(
         &mut self,
         now: Millis,
         key: &[u8],
         dots: Vec<Dot>,
         value: Option<&'v [u8]>,
         expires: Option<Millis>,
-        mark: Mark,
+        meta: WriteMeta,
     ) -> EntryRef<'v> {
         self.time = now;
-        self.basis.on_write(self.me, &self.origins);
-        let event = self.next_event(now).event(value, expires, Mark { outcome: true, ..mark });
+        self.dependencies.on_write(self.me, &self.origins);
+        let version = self.next_version_source(now).version(
+            value,
+            expires,
+            WriteMeta { is_resolution: true, ..meta },
+        );
         // Advance `seen` after the merge, because `merge` refuses a dot that `seen` covers.
-        self.merge(key, &dots, Some(event), true);
-        self.origins.advance(self.me, event.dot.seq);
+        self.merge(key, &dots, Some(version), true);
+        self.origins.advance(self.me, version.dot.seq);
         // `merge` recorded only the dots that the key held here, but the op must name all replaced
         // dots.
         self.delta.supersede(dots);
-        event
+        version
     }
 
-    /// The last local write, `event`, with the fields that its op carries to the peers.
-    pub fn written(&self, event: &EntryRef<'_>) -> Written<'_> {
-        let EntryRef { dot, stamp, mark, expires, .. } = *event;
-        Written {
+    /// The last local write, `version`, with the fields that its op carries to the peers.
+    pub fn written(&self, version: &EntryRef<'_>) -> LocalWrite<'_> {
+        let EntryRef { dot, timestamp, meta, expires, .. } = *version;
+        LocalWrite {
             dot,
-            stamp,
-            mark,
+            timestamp,
+            meta,
             expires,
             replaces: self.delta.removed(),
-            after: self.basis.after(),
+            after: self.dependencies.after(),
         }
     }
 
     /// Notes that this process executes the requests of its island from now on, or not.
     pub fn set_leads(&mut self, leads: bool) {
-        self.basis.set_leads(leads);
+        self.dependencies.set_leads(leads);
     }
 
     /// Notes that a leader has applied an op that its peers may lack: one of another site that it
     /// has not passed on (rule 21), or one that has arrived during a merge (rule 12).
     pub fn note_unrelayed(&mut self) {
-        self.basis.on_claim();
+        self.dependencies.on_claim();
     }
 
     /// Returns the dot of the next local write.
@@ -378,8 +408,8 @@ impl<S: Store> Replica<S> {
     }
 
     #[inline(always)]
-    fn next_event(&mut self, now: Millis) -> EventSource<'_> {
+    fn next_version_source(&mut self, now: Millis) -> VersionSource<'_> {
         let dot = self.next_dot();
-        EventSource { dot, now, clock: &mut self.clock, precedence: &self.precedence }
+        VersionSource { dot, now, clock: &mut self.clock, precedence: &self.precedence }
     }
 }

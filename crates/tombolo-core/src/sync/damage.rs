@@ -6,7 +6,7 @@
 //! records of these origins again, and the greater of two contents wins on both nodes.
 
 use crate::clock::VersionVector;
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::id::Incarnation;
 use crate::message::{ChunkKey, LiveSet};
 use crate::replica::Replica;
@@ -15,14 +15,14 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 /// For each peer, the origins whose records differ in content from those here.
 #[derive(Default, Debug)]
-pub(super) struct Damage {
+pub(super) struct DamagedOrigins {
     found: BTreeMap<Incarnation, BTreeSet<Incarnation>>,
     /// The fingerprint difference at the last repair attempt with each peer. A record with a
     /// damaged key cannot be repaired, so an unchanged difference is not tried again.
     read_again: BTreeMap<Incarnation, u64>,
 }
 
-impl Damage {
+impl DamagedOrigins {
     /// Forgets `peer`, whose link is gone. Repairs may be tried again on the next link.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.found.remove(&peer);
@@ -32,22 +32,22 @@ impl Damage {
     /// Notes the origins whose dots are the same at `peer` as here, while the checksums of their
     /// values differ.
     ///
-    /// `asked` is our `seen` at the request, `seen` that of the peer at its capture.
+    /// `sent_at` is our `seen` at the request, `seen` that of the peer at its capture.
     pub(super) fn search<S: Store>(
         &mut self,
         peer: Incarnation,
-        asked: &VersionVector,
+        sent_at: &VersionVector,
         seen: &VersionVector,
         live: &[LiveSet],
         replica: &Replica<S>,
     ) {
         let origins = replica.origins();
         let has_same_dots = |theirs: &&LiveSet| {
-            let reach = origins.seen(theirs.origin);
+            let seen_seq = origins.seen(theirs.origin);
             // While one side has seen more, different checksums do not indicate damage.
-            let same_reach =
-                seen.reach(theirs.origin) == reach && asked.reach(theirs.origin) == reach;
-            same_reach && origins.live(theirs.origin).as_ref() == Some(&theirs.live)
+            let is_same_seq =
+                seen.seq_of(theirs.origin) == seen_seq && sent_at.seq_of(theirs.origin) == seen_seq;
+            is_same_seq && origins.live(theirs.origin).as_ref() == Some(&theirs.live)
         };
         let found: BTreeSet<Incarnation> =
             live.iter().filter(has_same_dots).map(|theirs| theirs.origin).collect();
@@ -72,7 +72,7 @@ impl Damage {
 }
 
 /// Replaces content of `found.key` for which the peer has greater content under the same dot.
-pub(super) fn repair<S: Store>(content: &mut Content<S>, found: &ChunkKey) {
+pub(super) fn repair<S: Store>(content: &mut TableContent<S>, found: &ChunkKey) {
     for theirs in &found.entries {
         content.repair(&found.key, theirs.as_ref());
     }

@@ -5,16 +5,16 @@
 //! table is catching up (rule 16).
 
 use super::damage;
-use super::removals::Dead;
+use super::removals::DeadVersion;
 use super::small_keys::{self, KeyRemovals};
-use super::survey::{Growth, Survey};
+use super::survey::{Growth, SizeEstimate};
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, unite};
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::page::{MalformedPage, PageRecords};
-use crate::progress::Peers;
+use crate::progress::PeerSet;
 use crate::replica::{Reclaimer, Replica};
 use crate::store::Store;
 use crate::time::Millis;
@@ -25,7 +25,7 @@ use alloc::vec::Vec;
 /// Number of reclaimed leases that one step of a join restores.
 const GRANTS_PER_STEP: usize = 64;
 
-const VALID: &str = "pages are validated before they wait";
+const PAGES_ARE_VALID: &str = "pages are validated before they wait";
 
 /// The effect of a sync on the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -41,12 +41,12 @@ pub struct SyncReport {
 
 /// A sync response that is being merged.
 #[derive(Default)]
-pub(super) struct Join {
+pub(super) struct MergeSink {
     /// True if the response also contains records that this table has, to repair damaged ones.
     repairs: bool,
     /// [`Replica::lease_reclaims`] at the request.
     lease_reclaims: u64,
-    /// The reclaimed grants that the response has brought. See [`Join::restore_grants`].
+    /// The reclaimed grants that the response has brought. See [`MergeSink::restore_grants`].
     grants: Vec<(LeaseId, Entry)>,
     /// The dots that the chunks have named as reclaimed.
     pub(super) reclaimed: Dots,
@@ -57,13 +57,13 @@ pub(super) struct Join {
     report: SyncReport,
     pub(super) growth: Growth,
     /// All writes that the response may reflect so far.
-    horizon: VersionVector,
+    high_water_mark: VersionVector,
     /// The pieces that are not merged yet, the oldest first.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<BufferedPiece>,
     /// Memory of the waiting pieces.
     bytes: usize,
     /// The dead clear markers that must keep their members away until `seen` advances (rule 15).
-    markers: Vec<Dead>,
+    range_tombstones: Vec<DeadVersion>,
     /// True once the response is complete, and waits for writes that it reflects.
     has_ended: bool,
     /// The time of the first tick after that.
@@ -71,89 +71,96 @@ pub(super) struct Join {
 }
 
 /// A piece that waits, with the horizon of the response at its arrival.
-struct Waiting {
-    piece: Piece,
-    horizon: VersionVector,
+struct BufferedPiece {
+    piece: ResponsePiece,
+    high_water_mark: VersionVector,
     bytes: usize,
 }
 
-enum Piece {
+enum ResponsePiece {
     /// The keys and the valid pages of a chunk, and what the responder had seen when it read them.
     Records(Box<Chunk>, VersionVector),
-    Dead(Vec<Dead>),
+    Dead(Vec<DeadVersion>),
 }
 
 /// The responder's `seen` and the end of its response, once that has arrived.
-pub(super) type Ended<'a> = Option<(&'a VersionVector, &'a SyncEnd)>;
+pub(super) type ResponseEnd<'a> = Option<(&'a VersionVector, &'a SyncEnd)>;
 
-impl Join {
-    pub(super) fn new(repairs: bool, lease_reclaims: u64) -> Join {
-        Join { repairs, lease_reclaims, ..Join::default() }
+impl MergeSink {
+    pub(super) fn new(repairs: bool, lease_reclaims: u64) -> MergeSink {
+        MergeSink { repairs, lease_reclaims, ..MergeSink::default() }
     }
 
     pub(super) fn report(&self) -> SyncReport {
         self.report
     }
 
-    pub(super) fn horizon(&self) -> &VersionVector {
-        &self.horizon
+    pub(super) fn high_water_mark(&self) -> &VersionVector {
+        &self.high_water_mark
     }
 
     /// Returns the survey that takes the place of this join, and has the pieces that wait.
-    pub(super) fn survey<S: Store>(&self, replica: &Replica<S>) -> Survey {
-        let mut survey =
-            Survey::after(self.horizon.clone(), self.reclaimed.clone(), self.has_merged);
+    pub(super) fn estimate<S: Store>(&self, replica: &Replica<S>) -> SizeEstimate {
+        let mut estimate = SizeEstimate::after(
+            self.high_water_mark.clone(),
+            self.reclaimed.clone(),
+            self.has_merged,
+        );
         for waiting in &self.waiting {
-            if let Piece::Records(chunk, seen) = &waiting.piece {
-                survey.on_keys(replica, &chunk.without_pages::<S>().expect(VALID).keys, seen);
+            if let ResponsePiece::Records(chunk, seen) = &waiting.piece {
+                estimate.on_keys(
+                    replica,
+                    &chunk.without_pages::<S>().expect(PAGES_ARE_VALID).keys,
+                    seen,
+                );
             }
         }
-        survey
+        estimate
     }
 
     /// Notes `seen` of the responder at its capture.
     pub(super) fn on_begin(&mut self, seen: &VersionVector) {
-        self.horizon.join(seen);
+        self.high_water_mark.join(seen);
     }
 
     /// Takes in a chunk. `seen` is what the responder had seen when it read the chunk. After an
     /// error, a part of the chunk may be merged, and the sync must be abandoned.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         chunk: &Chunk,
         seen: VersionVector,
-        room: usize,
+        buffer_bytes: usize,
     ) -> Result<(), MalformedPage> {
         // Record the requests before the entries: an interrupted sync must leave no write whose
         // request is unknown.
         content.executed_mut().learn_all(&chunk.requests);
-        self.horizon.join(&chunk.seen_since);
-        self.horizon.join(&chunk.ahead);
+        self.high_water_mark.join(&chunk.seen_since);
+        self.high_water_mark.join(&chunk.ahead);
         unite(&mut self.reclaimed, &chunk.reclaimed);
         if chunk.keys.is_empty() && chunk.pages.is_empty() {
             return Ok(());
         }
-        if room > 0 {
+        if buffer_bytes > 0 {
             let mut records = PageRecords::default();
             chunk.pages.iter().try_for_each(|page| S::unpack_page(page, &mut records))?;
             let copy =
                 Chunk { keys: chunk.keys.clone(), pages: chunk.pages.clone(), ..Chunk::default() };
-            self.keep(Piece::Records(copy.into(), seen), chunk.size());
-            self.release(content, room, None);
+            self.buffer(ResponsePiece::Records(copy.into(), seen), chunk.size());
+            self.release(content, buffer_bytes, None);
             return Ok(());
         }
         // A large sync does not pay for copies of its chunks.
-        self.release(content, room, None);
-        content.replica_mut().run_ahead(self.horizon.iter());
+        self.release(content, buffer_bytes, None);
+        content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
         self.merge_chunk(content, chunk, &seen)
     }
 
     /// Adds a piece with events that are dead at the responder.
-    pub(super) fn keep_dead(&mut self, found: Vec<Dead>) {
+    pub(super) fn buffer_dead(&mut self, found: Vec<DeadVersion>) {
         if !found.is_empty() {
-            let bytes = found.iter().map(|dead| size_of::<Dead>() + dead.key.len()).sum();
-            self.keep(Piece::Dead(found), bytes);
+            let bytes = found.iter().map(|dead| size_of::<DeadVersion>() + dead.key.len()).sum();
+            self.buffer(ResponsePiece::Dead(found), bytes);
         }
     }
 
@@ -161,72 +168,87 @@ impl Join {
     /// Otherwise only the claim of `seen` is left.
     pub(super) fn on_end<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         seen: &VersionVector,
-        room: usize,
+        buffer_bytes: usize,
     ) -> bool {
-        self.has_ended = room > 0 && content.replica().is_whole();
+        self.has_ended = buffer_bytes > 0 && content.replica().is_consistent();
         if !self.has_ended {
             // The response lacks values that were deleted during its walk, even without a chunk.
-            content.replica_mut().run_ahead(self.horizon.beyond(seen).iter());
+            content.replica_mut().raise_high_water_mark(self.high_water_mark.beyond(seen).iter());
         }
         self.has_ended
     }
 
-    /// Makes the table catch up if the complete response has waited for `patience` milliseconds.
+    /// Makes the table catch up if the complete response has waited for `timeout` milliseconds.
     pub(super) fn end_wait<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         now: Millis,
-        patience: u64,
+        timeout: u64,
     ) {
-        if self.has_ended && now.since(*self.ended_at.get_or_insert(now)) >= patience {
-            content.replica_mut().run_ahead(self.horizon.iter());
+        if self.has_ended && now.since(*self.ended_at.get_or_insert(now)) >= timeout {
+            content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
         }
     }
 
-    fn keep(&mut self, piece: Piece, of_piece: usize) {
-        let bytes = of_piece + 2 * size_of::<Dot>() * self.horizon.len();
+    fn buffer(&mut self, piece: ResponsePiece, of_piece: usize) {
+        let bytes = of_piece + 2 * size_of::<Dot>() * self.high_water_mark.len();
         self.bytes += bytes;
-        self.waiting.push_back(Waiting { piece, horizon: self.horizon.clone(), bytes });
+        self.waiting.push_back(BufferedPiece {
+            piece,
+            high_water_mark: self.high_water_mark.clone(),
+            bytes,
+        });
     }
 
     /// Merges the pieces that need not wait because `seen` covers their writes, or all pieces if
-    /// they take more than `room` bytes.
+    /// they take more than `buffer_bytes` bytes.
     pub(super) fn release<S: Store>(
         &mut self,
-        content: &mut Content<S>,
-        room: usize,
-        ended: Ended<'_>,
+        content: &mut TableContent<S>,
+        buffer_bytes: usize,
+        ended: ResponseEnd<'_>,
     ) {
-        let is_large = self.bytes > room;
+        let is_large = self.bytes > buffer_bytes;
         while let Some(next) = self.waiting.front()
-            && (is_large || content.replica().origins().covers_all(&next.horizon))
-            && let Some(Waiting { piece, horizon, bytes }) = self.waiting.pop_front()
+            && (is_large || content.replica().origins().covers_all(&next.high_water_mark))
+            && let Some(BufferedPiece { piece, high_water_mark, bytes }) = self.waiting.pop_front()
         {
             self.bytes -= bytes;
-            content.replica_mut().run_ahead(horizon.iter());
+            content.replica_mut().raise_high_water_mark(high_water_mark.iter());
             self.merge_piece(content, piece, ended);
         }
     }
 
     /// Merges the pieces that have waited for the end, in the step that makes the table whole.
-    pub(super) fn merge_rest<S: Store>(&mut self, content: &mut Content<S>, ended: Ended<'_>) {
+    pub(super) fn merge_rest<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        ended: ResponseEnd<'_>,
+    ) {
         while let Some(waiting) = self.waiting.pop_front() {
             self.merge_piece(content, waiting.piece, ended);
         }
-        for marker in core::mem::take(&mut self.markers) {
-            self.merge_dead(content, &marker, ended);
+        for range_tombstone in core::mem::take(&mut self.range_tombstones) {
+            self.merge_dead(content, &range_tombstone, ended);
         }
     }
 
-    fn merge_piece<S: Store>(&mut self, content: &mut Content<S>, piece: Piece, ended: Ended<'_>) {
+    fn merge_piece<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        piece: ResponsePiece,
+        ended: ResponseEnd<'_>,
+    ) {
         match piece {
-            Piece::Records(chunk, seen) => self.merge_chunk(content, &chunk, &seen).expect(VALID),
-            Piece::Dead(found) => {
+            ResponsePiece::Records(chunk, seen) => {
+                self.merge_chunk(content, &chunk, &seen).expect(PAGES_ARE_VALID)
+            }
+            ResponsePiece::Dead(found) => {
                 for step in small_keys::by_step::<S>(&found) {
-                    if content.replica().awaits_members(&step[0].key) {
-                        self.markers.extend_from_slice(step);
+                    if content.replica().awaits_elements(&step[0].key) {
+                        self.range_tombstones.extend_from_slice(step);
                         continue;
                     }
                     content.in_one_step(step.len(), |content| {
@@ -237,7 +259,12 @@ impl Join {
         }
     }
 
-    fn merge_dead<S: Store>(&mut self, content: &mut Content<S>, dead: &Dead, ended: Ended<'_>) {
+    fn merge_dead<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        dead: &DeadVersion,
+        ended: ResponseEnd<'_>,
+    ) {
         let (seen, end) = ended.expect("only the end of a response removes events");
         // An earlier piece may have replaced the event.
         let was_live = content.replica().origins().is_live(dead.dot);
@@ -248,7 +275,7 @@ impl Join {
 
     fn merge_keys<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         keys: &[ChunkKey],
         seen: &VersionVector,
     ) {
@@ -267,7 +294,7 @@ impl Join {
     /// Adds the `records` of a small key, and removes what the responder lacks, in one step.
     fn merge_small_key<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         records: &[ChunkKey],
         seen: &VersionVector,
     ) {
@@ -288,7 +315,7 @@ impl Join {
 
     fn merge_records<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         records: &[ChunkKey],
         seen: &VersionVector,
     ) {
@@ -304,7 +331,7 @@ impl Join {
     /// Merges the keys of `chunk`. Then adopts each page, or else merges its records one by one.
     fn merge_chunk<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         chunk: &Chunk,
         seen: &VersionVector,
     ) -> Result<(), MalformedPage> {
@@ -326,7 +353,7 @@ impl Join {
     /// neither lists it as live nor has reclaimed it. Returns the number of removed events.
     fn merge_key<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         found: &ChunkKey,
         seen: &VersionVector,
     ) -> u64 {
@@ -350,7 +377,7 @@ impl Join {
     }
 
     /// Takes back the reclaimed `entry` of `key`, if it is alive.
-    fn restore<S: Store>(&mut self, content: &mut Content<S>, key: &[u8], entry: &Entry) {
+    fn restore<S: Store>(&mut self, content: &mut TableContent<S>, key: &[u8], entry: &Entry) {
         match LeaseId::of_entry(&entry.as_ref()) {
             Some(id) if LeaseId::of_grant(key) == Some(id) => self.grants.push((id, entry.clone())),
             Some(id) => content.restore_lease_entry(id, key, entry.as_ref()),
@@ -365,7 +392,7 @@ impl Join {
     /// the table is catching up.
     pub(super) fn restore_surplus_grants<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         seen: &VersionVector,
         end: &SyncEnd,
     ) -> bool {
@@ -373,23 +400,23 @@ impl Join {
             return false;
         }
         self.release(content, 0, Some((seen, end)));
-        content.replica_mut().run_ahead(self.horizon.iter());
+        content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
         self.restore_grants(content, (seen, end), GRANTS_PER_STEP);
         true
     }
 
-    /// Restores the grants of at most `most` leases that are complete again. All pieces must be
+    /// Restores the grants of at most `limit` leases that are complete again. All pieces must be
     /// merged. The responder has `seen`.
     ///
     /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. Had
     /// the grant come back with its chunk too, a broken sync would leave half of a live lease.
     pub(super) fn restore_grants<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         (seen, end): (&VersionVector, &SyncEnd),
-        most: usize,
+        limit: usize,
     ) {
-        let rest = self.grants.len().saturating_sub(most);
+        let rest = self.grants.len().saturating_sub(limit);
         for (id, grant) in self.grants.drain(rest..) {
             let replica = content.replica();
             // The grant may have been deleted, or restored by another sync.
@@ -416,8 +443,8 @@ impl Join {
 
 /// Completes a join: advances this table's `seen` to that of the responder.
 pub(super) fn claim<S: Store>(
-    content: &mut Content<S>,
-    peers: &mut Peers,
+    content: &mut TableContent<S>,
+    peers: &mut PeerSet,
     seen: &VersionVector,
     end: &SyncEnd,
 ) {
@@ -429,19 +456,19 @@ pub(super) fn claim<S: Store>(
     for (origin, seq) in seen.iter().filter(|(origin, _)| *origin != me) {
         replica.claim(origin, seq);
     }
-    peers.join_all_arrivals(replica);
+    peers.advance_seen_for_all(replica);
 }
 
 /// Removes an event that is dead or reclaimed at the responder, which has `seen`.
 pub(super) fn remove<S: Store>(
-    content: &mut Content<S>,
-    dead: &Dead,
+    content: &mut TableContent<S>,
+    dead: &DeadVersion,
     seen: &VersionVector,
     end: &SyncEnd,
 ) {
-    let Dead { ref key, dot, expires, .. } = *dead;
+    let DeadVersion { ref key, dot, expires, .. } = *dead;
     if dot.is_in(&end.reclaimed) {
-        content.reclaim(key, dot, content.replica().time(), Reclaimer::Answerer(seen, end));
+        content.reclaim(key, dot, content.replica().time(), Reclaimer::Responder(seen, end));
     } else if expires {
         // The value may have expired at the responder. Expire it here too, so that a tombstone
         // keeps older values from reappearing.
@@ -455,26 +482,31 @@ pub(super) fn remove<S: Store>(
 mod tests {
     use super::*;
     use crate::conflict::Conflicts;
-    use crate::declaration::{Consistency, Epochs, TableConfig};
-    use crate::entry::Mark;
+    use crate::declaration::{ConfigHistory, Consistency, TableConfig};
+    use crate::entry::WriteMeta;
     use crate::feed::Feed;
     use crate::id::Incarnation;
-    use crate::{BTreeStore, Stamp};
+    use crate::{BTreeStore, Timestamp};
 
     const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
 
     /// Returns true if a response with [`DOT`] is progress for a replica after `before`.
     fn is_progress(before: impl FnOnce(&mut Replica<BTreeStore>)) -> bool {
-        let declaration = TableConfig::database(Consistency::Ordered);
+        let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
-        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
+        let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
         before(&mut replica);
-        let mut content = Content::new(replica, Conflicts::new(0, &declaration), Feed::new(0));
+        let mut content = TableContent::new(replica, Conflicts::new(0, &config), Feed::new(0));
         let value = Some([7].into());
-        let entry =
-            Entry { dot: DOT, stamp: Stamp(1), mark: Mark::default(), expires: None, value };
+        let entry = Entry {
+            dot: DOT,
+            timestamp: Timestamp(1),
+            meta: WriteMeta::default(),
+            expires: None,
+            value,
+        };
         let found = ChunkKey::new((*b"k").into(), Vec::new(), [entry].into());
-        let mut join = Join::default();
+        let mut join = MergeSink::default();
         join.merge_key(&mut content, &found, &VersionVector::default());
         join.has_merged
     }

@@ -1,7 +1,7 @@
 //! Anti-entropy: a sync brings one node the writes that another node has (rule 4).
 //!
 //! The asker sends a request, and the responder streams a response. The request chooses a sink for
-//! the response: [`join`] merges it, [`preview`] only counts what a join would change, [`survey`]
+//! the response: [`join`] merges it, [`preview`] only counts what a join would change, [`estimate`]
 //! measures its memory, and [`overriding`] collects the writes that the other island made alone.
 
 mod damage;
@@ -17,7 +17,7 @@ mod survey;
 pub use join::SyncReport;
 pub use overriding::ExclusiveWrite;
 pub use preview::Preview;
-pub use request::{Aim, Checkpoint, Finished, SyncProgress, Syncs};
-pub use response::{Answered, Responses};
+pub use request::{FinishStep, SyncGoal, SyncProgress, SyncStage, Syncs};
+pub use response::{ResponseStep, Responses};
 pub use small_keys::MAX_SMALL_KEY_ENTRIES;
-pub use survey::{MemoryUse, Need};
+pub use survey::{MemoryNeed, MemoryUse};

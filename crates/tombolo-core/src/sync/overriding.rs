@@ -3,12 +3,12 @@
 
 use crate::client_lease::LeaseId;
 use crate::clock::Dot;
-use crate::conflict::Resolved;
-use crate::content::Content;
+use crate::conflict::Resolution;
+use crate::content::TableContent;
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::message::{Chunk, ChunkKey};
-use crate::replica::{Discarded, Written};
+use crate::replica::{Discarded, LocalWrite};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -58,7 +58,7 @@ impl Overriding {
     /// Returns the exclusive writes in a chunk.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         chunk: &Chunk,
     ) -> Vec<ExclusiveWrite> {
         chunk.keys.iter().filter_map(|found| self.find(content, found)).collect()
@@ -66,7 +66,7 @@ impl Overriding {
 
     fn find<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         found: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
         // An override keeps only what readers see, so it would delete a grant or a term. These
@@ -80,7 +80,7 @@ impl Overriding {
                 continue;
             }
             // The overriding write must get a higher stamp than this entry.
-            content.replica_mut().observe(entry.stamp);
+            content.replica_mut().observe(entry.timestamp);
             self.exclusive.insert(entry.dot, entry.clone());
             writes.push(entry.dot);
         }
@@ -91,11 +91,11 @@ impl Overriding {
     /// island's writes `exclusive` or its delete. Also returns the entry that was rewritten.
     pub(super) fn write<'c, S: Store>(
         &mut self,
-        content: &'c mut Content<S>,
+        content: &'c mut TableContent<S>,
         now: Millis,
         key: &[u8],
         exclusive: &[Dot],
-    ) -> Option<(Written<'c>, Option<Entry>)> {
+    ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
         let replica = content.replica();
         // Later writes of the other island are not overridden: they are concurrent with this write.
         let is_later = |dot: Dot| self.peers.get(&dot.origin).is_some_and(|seen| dot.seq > *seen);
@@ -113,9 +113,9 @@ impl Overriding {
         let shown = mine.pop();
         let resolved = match &shown {
             Some(Entry { value: Some(value), expires, .. }) => {
-                Resolved::Value { value, expires: *expires }
+                Resolution::Value { value, expires: *expires }
             }
-            _ => Resolved::Delete,
+            _ => Resolution::Delete,
         };
         let owner = shown.as_ref().and_then(|entry| replica.owner_of_copy(entry));
         // Record the other island's discarded writes in the ledger.
@@ -124,7 +124,7 @@ impl Overriding {
         if let Some(discarded) = Discarded::new(kept, lost, true) {
             content.note_discarded(now, key, discarded);
         }
-        let written = content.write_outcome(now, key, dots, resolved, owner);
+        let written = content.write_resolution(now, key, dots, resolved, owner);
         Some((written, shown))
     }
 }

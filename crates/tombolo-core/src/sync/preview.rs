@@ -1,6 +1,6 @@
 //! The sink that counts what a join would change, and changes nothing.
 
-use super::removals::Dead;
+use super::removals::DeadVersion;
 use crate::clock::{Dot, VersionVector};
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
@@ -10,7 +10,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Maximum number of keys of each kind that a preview lists.
-const NAMED: usize = 100;
+const MAX_LISTED_KEYS: usize = 100;
 
 /// The changes that a join with a peer would make here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,7 +40,7 @@ impl Preview {
 
     fn delete(&mut self, key: &[u8]) {
         self.deletes += 1;
-        if self.deleted.len() < NAMED {
+        if self.deleted.len() < MAX_LISTED_KEYS {
             self.deleted.push(key.into());
         }
     }
@@ -48,13 +48,13 @@ impl Preview {
 
 /// A sync response that is being turned into a preview.
 #[derive(Default)]
-pub(super) struct Previewing {
+pub(super) struct PreviewSink {
     preview: Preview,
     /// Events that chunks counted as removed already. The end of the response names them again.
     counted: BTreeSet<Dot>,
 }
 
-impl Previewing {
+impl PreviewSink {
     pub(super) fn into_preview(self) -> Preview {
         self.preview
     }
@@ -72,13 +72,13 @@ impl Previewing {
     }
 
     /// Counts as deleted the keys whose values are all dead at the responder.
-    pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[Dead]) {
+    pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[DeadVersion]) {
         let dots: BTreeSet<Dot> = found.iter().map(|dead| dead.dot).collect();
         let mut last: Option<&[u8]> = None;
-        for Dead { key, dot, .. } in found {
+        for DeadVersion { key, dot, .. } in found {
             // Siblings that are all removed count as one key. They are found one after the other.
             let is_counted = self.counted.contains(dot) || last == Some(key);
-            if !is_counted && holds_only(replica, key, &dots) {
+            if !is_counted && contains_only(replica, key, &dots) {
                 self.preview.delete(key);
                 last = Some(key);
             }
@@ -124,16 +124,16 @@ impl Previewing {
 }
 
 fn name(named: &mut Vec<Box<[u8]>>, key: &[u8]) {
-    if named.len() < NAMED {
+    if named.len() < MAX_LISTED_KEYS {
         named.push(key.into());
     }
 }
 
 /// Returns true if `key` holds no value besides the events `dead`.
-fn holds_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot>) -> bool {
-    let mut holds_only = true;
+fn contains_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot>) -> bool {
+    let mut contains_only = true;
     replica.store().entries(key, &mut |entry| {
-        holds_only &= entry.value.is_none() || dead.contains(&entry.dot);
+        contains_only &= entry.value.is_none() || dead.contains(&entry.dot);
     });
-    holds_only
+    contains_only
 }

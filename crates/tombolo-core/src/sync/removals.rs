@@ -5,12 +5,12 @@ use crate::clock::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
 use crate::message::{OpRef, SyncEnd};
 use crate::replica::Replica;
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 /// Number of the events that come last which one step returns.
-const LAST_AT_ONCE: usize = 1_024;
+const LAST_REMOVALS_PER_STEP: usize = 1_024;
 
 /// The search for events that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
@@ -21,14 +21,14 @@ pub(super) struct Removals {
     /// The dead dots that the walk has found. They stay live while their removal waits.
     found: Dots,
     /// The found events that [may hide others](Store::may_hide_others), and so come last.
-    last: Vec<Dead>,
+    last: Vec<DeadVersion>,
     /// The start of the next step of the walk; none when the walk is over.
-    next: Option<Cursor>,
+    next: Option<WalkCursor>,
 }
 
 /// An event that is dead or reclaimed at the responder.
 #[derive(Clone)]
-pub(super) struct Dead {
+pub(super) struct DeadVersion {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
     /// True if the event has an expiry.
@@ -37,10 +37,10 @@ pub(super) struct Dead {
     pub(super) is_of_small_key: bool,
 }
 
-impl Dead {
-    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
+impl DeadVersion {
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> DeadVersion {
         let expires = entry.expires.is_some();
-        Dead { key: key.into(), dot: entry.dot, expires, is_of_small_key: false }
+        DeadVersion { key: key.into(), dot: entry.dot, expires, is_of_small_key: false }
     }
 }
 
@@ -51,7 +51,7 @@ impl Removals {
             dead: Dots::new(),
             found: Dots::new(),
             last: Vec::new(),
-            next: Some(Cursor::START),
+            next: Some(WalkCursor::START),
         }
     }
 
@@ -62,7 +62,7 @@ impl Removals {
 
     /// Returns true once the first step was done.
     pub(super) fn is_begun(&self) -> bool {
-        self.next != Some(Cursor::START)
+        self.next != Some(WalkCursor::START)
     }
 
     /// The last message of the response.
@@ -71,10 +71,10 @@ impl Removals {
     }
 
     /// Returns the value that `op` writes, if that value is dead or reclaimed at the responder.
-    pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
+    pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<DeadVersion> {
         let dot = op.entry.dot;
         let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);
-        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry))
+        (is_gone && op.entry.value.is_some()).then(|| DeadVersion::of(op.key, &op.entry))
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -86,22 +86,23 @@ impl Removals {
         seen: &VersionVector,
         replica: &Replica<S>,
         until_none: bool,
-    ) -> Option<Vec<Dead>> {
+    ) -> Option<Vec<DeadVersion>> {
         // A join searches until nothing is dead: meanwhile a third node may have sent a value that
         // is dead at the responder. A preview searches once.
-        let is_first = self.next == Some(Cursor::START) && self.dead.is_empty();
+        let is_first = self.next == Some(WalkCursor::START) && self.dead.is_empty();
         if is_first || until_none && (self.dead.is_empty() || self.next.is_none()) {
             self.dead = self.search(seen, replica);
-            self.next = Some(Cursor::START);
+            self.next = Some(WalkCursor::START);
         }
         debug_assert!(self.dead.values().all(|dots| !dots.is_empty()), "the search can end");
         let Some(from) = self.next.clone().filter(|_| !self.dead.is_empty()) else {
-            let rest = self.last.len().saturating_sub(LAST_AT_ONCE);
+            let rest = self.last.len().saturating_sub(LAST_REMOVALS_PER_STEP);
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
         let mut found = self.walk(&from, seen, replica);
         // A preview removes nothing, and needs the events of one key together.
-        let comes_last = |it: &mut Dead| until_none && replica.store().may_hide_others(&it.key);
+        let comes_last =
+            |it: &mut DeadVersion| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
         Some(found)
     }
@@ -120,12 +121,12 @@ impl Removals {
             };
             let mut gone: DotSet = mine - &theirs.live;
             // The responder has not seen dots above its `seen`, so those dots are not dead.
-            gone.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
+            gone.remove_range(seen.seq_of(theirs.origin).saturating_add(1)..);
             if !gone.is_empty() {
                 dead.insert(theirs.origin, gone);
             }
         }
-        for dot in Dot::each(&self.end.removed_ahead) {
+        for dot in Dot::each(&self.end.pending_removals) {
             if origins.is_live(dot) {
                 dead.entry(dot.origin).or_default().insert(dot.seq);
             }
@@ -147,14 +148,14 @@ impl Removals {
     /// key it returns all others, even if the walk has not reached them.
     fn walk<S: Store>(
         &mut self,
-        from: &Cursor,
+        from: &WalkCursor,
         seen: &VersionVector,
         replica: &Replica<S>,
-    ) -> Vec<Dead> {
-        let mut walked: Vec<Dead> = Vec::new();
+    ) -> Vec<DeadVersion> {
+        let mut walked: Vec<DeadVersion> = Vec::new();
         self.next = replica.store().walk(from, &mut |key, entry| {
             if entry.dot.is_in(&self.dead) {
-                walked.push(Dead::of(key, &entry));
+                walked.push(DeadVersion::of(key, &entry));
             }
         });
         let mut found = Vec::new();

@@ -1,19 +1,21 @@
 //! The requesting side of a sync (rule 4a, and what the asker does with 4b to 4d).
 
-use super::damage::Damage;
-use super::join::{self, Join, SyncReport};
+use super::damage::DamagedOrigins;
+use super::join::{self, MergeSink, SyncReport};
 use super::overriding::{ExclusiveWrite, Overriding};
-use super::preview::{Preview, Previewing};
-use super::removals::{Dead, Removals};
-use super::survey::{self, MemoryUse, Need, Survey};
+use super::preview::{Preview, PreviewSink};
+use super::removals::{DeadVersion, Removals};
+use super::survey::{self, MemoryNeed, MemoryUse, SizeEstimate};
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, digest_part};
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::entry::Entry;
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, OpRef, Purpose, Rest, SyncBody, SyncEnd};
-use crate::progress::Peers;
-use crate::replica::Written;
+use crate::message::{
+    Chunk, OpRef, OriginDigest, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
+};
+use crate::progress::PeerSet;
+use crate::replica::LocalWrite;
 use crate::stability::Stability;
 use crate::store::Store;
 use crate::time::Millis;
@@ -22,37 +24,37 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Number of origins up to which a request names all of them.
-const ORIGINS_NAMED: usize = 256;
+const MAX_NAMED_ORIGINS: usize = 256;
 
 /// Number of responses, running or broken off, whose [`PartialKeys`] are remembered.
 const MAX_REMEMBERED_RESPONSES: usize = 64;
 
 /// The aim of a sync.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Aim {
+pub enum SyncGoal {
     /// Merge the peer's table into this one.
-    Join,
+    Merge,
     /// Fetch one part of the peer's table, before a join asks for the rest.
-    Fill {
+    InitialSync {
         /// Number of the part, from 0.
         index: u32,
         /// Number of parts.
         of: u32,
     },
     /// Show what a join would change.
-    Look,
+    Preview,
     /// Find the writes that only the peer's island made, so that this island can override them.
     Override,
     /// Find the memory that a join would need.
-    Survey,
+    Estimate,
 }
 
-impl Aim {
-    fn purpose(self) -> Purpose {
+impl SyncGoal {
+    fn purpose(self) -> SyncPurpose {
         match self {
-            Aim::Join => Purpose::Join,
-            Aim::Fill { index, of } => Purpose::Fill { index, of },
-            Aim::Look | Aim::Override | Aim::Survey => Purpose::Look,
+            SyncGoal::Merge => SyncPurpose::Merge,
+            SyncGoal::InitialSync { index, of } => SyncPurpose::InitialSync { index, of },
+            SyncGoal::Preview | SyncGoal::Override | SyncGoal::Estimate => SyncPurpose::Preview,
         }
     }
 }
@@ -71,9 +73,9 @@ pub struct SyncProgress {
 /// Stages of a sync at the asker. A sync may break off after any stage. Entries that have arrived
 /// then stay, and `seen` advances only in the last step.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Checkpoint {
+pub enum SyncStage {
     /// The request was sent, and no response has arrived yet.
-    Asked,
+    Requested,
     /// The response has begun with the responder's `seen`.
     Begun,
     /// Some of the entries have arrived.
@@ -88,7 +90,7 @@ pub enum Checkpoint {
 
 /// The result of one step of a sync's final phase (rule 4d).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Finished {
+pub enum FinishStep {
     /// No complete response from the peer is waiting to be applied.
     Nothing,
     /// Some keys were scanned, and more steps follow.
@@ -98,16 +100,16 @@ pub enum Finished {
     /// The join is complete: `seen` includes that of the peer at its capture.
     Complete(SyncReport),
     /// One part of the peer's table has arrived.
-    Filled(SyncReport),
+    PartReceived(SyncReport),
     /// The preview of a join.
-    Looked(Preview),
+    Previewed(Preview),
     /// Keys that only the peer's island deleted.
     Exclusive(Vec<ExclusiveWrite>),
     /// All exclusive writes and deletes of the peer were returned.
     Overridden,
     /// The response was measured and not merged. Abandon the sync, or
     /// [prune](crate::Table::prune) (rule 19).
-    Surveyed(Need),
+    Estimated(MemoryNeed),
     /// The records that are dead at the peer were removed. The join must be requested again.
     Pruned,
 }
@@ -115,7 +117,7 @@ pub enum Finished {
 /// The syncs that a table requested, by peer.
 #[derive(Default)]
 pub struct Syncs {
-    open: BTreeMap<Incarnation, Open>,
+    open: BTreeMap<Incarnation, OpenSync>,
     /// The peers that may hold reclaimed records, and were not asked since that became known.
     offers: BTreeSet<Incarnation>,
     /// The peers whose last response had a member that was not taken back.
@@ -123,7 +125,7 @@ pub struct Syncs {
     /// By the session number of each response that is still arriving, or has broken off.
     partial_keys: BTreeMap<u64, PartialKeys>,
     last_session: u64,
-    damage: Damage,
+    damage: DamagedOrigins,
     overriding: Overriding,
 }
 
@@ -156,14 +158,14 @@ impl PartialKeys {
 }
 
 /// A sync that was requested, and is not complete.
-struct Open {
+struct OpenSync {
     session: u64,
-    aim: Aim,
+    goal: SyncGoal,
     sink: Sink,
     /// The time at which the last message of the response arrived.
-    heard: Millis,
+    last_activity: Millis,
     /// The `seen` that the request carried. The response names only the components that differ.
-    asked: VersionVector,
+    requested_seen: VersionVector,
     /// `seen` of the responder at its capture, once the response has begun.
     seen: Option<VersionVector>,
     progress: SyncProgress,
@@ -171,10 +173,12 @@ struct Open {
     removals: Option<Removals>,
 }
 
-impl Open {
+impl OpenSync {
     /// The writes that the response brings, if it is being merged and has not ended.
     fn arriving_writes(&self) -> Option<&VersionVector> {
-        self.seen.as_ref().filter(|_| matches!(self.sink, Sink::Join(_)) && self.removals.is_none())
+        self.seen
+            .as_ref()
+            .filter(|_| matches!(self.sink, Sink::Merge(_)) && self.removals.is_none())
     }
 
     fn entries_left(&self) -> u64 {
@@ -183,7 +187,7 @@ impl Open {
 
     /// Returns true if `other` brings at least three quarters of the writes of this join, has at
     /// most twice as many entries left, and arrives at least half as fast.
-    fn is_duplicate_of(&self, other: &Open, now: Millis) -> bool {
+    fn is_duplicate_of(&self, other: &OpenSync, now: Millis) -> bool {
         let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
         else {
             return false;
@@ -191,11 +195,11 @@ impl Open {
         let mut lacking = 0_u128;
         let mut exclusive = 0_u128;
         for (origin, seq) in writes.iter() {
-            let here = self.asked.reach(origin);
+            let here = self.requested_seen.seq_of(origin);
             lacking += u128::from(seq.saturating_sub(here));
-            exclusive += u128::from(seq.saturating_sub(here.max(other_writes.reach(origin))));
+            exclusive += u128::from(seq.saturating_sub(here.max(other_writes.seq_of(origin))));
         }
-        let rate = |open: &Open| {
+        let rate = |open: &OpenSync| {
             open.progress.received as f64 / (now.since(open.progress.since) as f64 + 1.0)
         };
         4 * exclusive <= lacking
@@ -206,10 +210,10 @@ impl Open {
 
 /// The consumer of a sync response.
 enum Sink {
-    Join(Join),
-    Fill(Join),
-    Preview(Previewing),
-    Survey(Survey),
+    Merge(MergeSink),
+    InitialSync(MergeSink),
+    Preview(PreviewSink),
+    Estimate(SizeEstimate),
     /// Finds writes to override. The state is in [`Overriding`], because it outlives a single sync.
     Override,
 }
@@ -219,34 +223,39 @@ impl Syncs {
     /// request.
     ///
     /// If there are many origins, those that are gone for good are sent only as a digest, except
-    /// for the digest parts listed in `whole`.
+    /// for the digest parts listed in `named_parts`.
     pub fn request<S: Store>(
         &mut self,
-        content: &Content<S>,
+        content: &TableContent<S>,
         stability: &Stability,
         peer: Incarnation,
-        aim: Aim,
-        whole: Vec<u8>,
+        goal: SyncGoal,
+        named_parts: Vec<u8>,
         now: Millis,
     ) -> (u64, SyncBody) {
-        assert!(!matches!(aim, Aim::Fill { index, of } if index >= of), "{aim:?} names no part");
+        assert!(
+            !matches!(goal, SyncGoal::InitialSync { index, of } if index >= of),
+            "{goal:?} names no part"
+        );
         // Use a new session number, so that late messages of an earlier response are recognised.
         self.last_session += 1;
-        if aim == Aim::Join {
+        if goal == SyncGoal::Merge {
             self.offers.remove(&peer);
         }
         let replica = content.replica();
-        let damaged = match aim {
-            Aim::Join => self.damage.take(peer, stability.difference(peer, replica)),
+        let damaged = match goal {
+            SyncGoal::Merge => self.damage.take(peer, stability.difference(peer, replica)),
             _ => BTreeSet::new(),
         };
         let seen = replica.origins().seen_vector();
-        let sink = match aim {
-            Aim::Join => Sink::Join(Join::new(!damaged.is_empty(), replica.lease_reclaims())),
-            Aim::Fill { .. } => Sink::Fill(Join::default()),
-            Aim::Look => Sink::Preview(Previewing::default()),
-            Aim::Survey => Sink::Survey(Survey::default()),
-            Aim::Override => {
+        let sink = match goal {
+            SyncGoal::Merge => {
+                Sink::Merge(MergeSink::new(!damaged.is_empty(), replica.lease_reclaims()))
+            }
+            SyncGoal::InitialSync { .. } => Sink::InitialSync(MergeSink::default()),
+            SyncGoal::Preview => Sink::Preview(PreviewSink::default()),
+            SyncGoal::Estimate => Sink::Estimate(SizeEstimate::default()),
+            SyncGoal::Override => {
                 self.overriding.begin(peer, replica.origins().seen(peer));
                 Sink::Override
             }
@@ -254,24 +263,31 @@ impl Syncs {
         // The responder assumes that omitted origins are equal, so name the digest parts of damaged
         // origins in full.
         let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
-        let whole: BTreeSet<u8> = parts.chain(whole).collect();
+        let named_parts: BTreeSet<u8> = parts.chain(named_parts).collect();
         // The request omits the damaged origins, so that the responder sends all of their events
         // again.
-        let asked: VersionVector =
+        let requested_seen: VersionVector =
             seen.iter().filter(|(origin, _)| !damaged.contains(origin)).collect();
-        let ask = ask(content, stability, peer, &asked, whole.into_iter().collect(), aim);
-        let open = Open {
+        let request = build_request(
+            content,
+            stability,
+            peer,
+            &requested_seen,
+            named_parts.into_iter().collect(),
+            goal,
+        );
+        let open = OpenSync {
             session: self.last_session,
-            aim,
+            goal,
             sink,
-            heard: now,
-            asked,
+            last_activity: now,
+            requested_seen,
             seen: None,
             progress: SyncProgress { since: now, ..SyncProgress::default() },
             removals: None,
         };
         self.open.insert(peer, open);
-        (self.last_session, SyncBody::Ask(ask))
+        (self.last_session, SyncBody::Request(request))
     }
 
     /// Notes that a sync with `peer` is due, even if one is open (rule 18).
@@ -311,27 +327,27 @@ impl Syncs {
     }
 
     /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
-    pub fn heard(&self, peer: Incarnation) -> Option<Millis> {
-        self.open.get(&peer).map(|open| open.heard)
+    pub fn last_activity(&self, peer: Incarnation) -> Option<Millis> {
+        self.open.get(&peer).map(|open| open.last_activity)
     }
 
     /// Notes that a message of `peer` is arriving, which may belong to the open sync.
-    pub fn hear(&mut self, peer: Incarnation, now: Millis) {
+    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
         if let Some(open) = self.open.get_mut(&peer) {
-            open.heard = now;
+            open.last_activity = now;
         }
     }
 
     /// The aim of the open sync with `peer`, if it has that session number.
-    pub fn aim(&self, peer: Incarnation, session: u64) -> Option<Aim> {
-        self.open.get(&peer).filter(|open| open.session == session).map(|open| open.aim)
+    pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
+        self.open.get(&peer).filter(|open| open.session == session).map(|open| open.goal)
     }
 
     /// The writes that the open join with `peer` brings. `None` before the response has begun, and
     /// after all of it has arrived.
-    pub(crate) fn joined_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
+    pub(crate) fn merging_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
         let open = self.open.get(&peer)?;
-        open.seen.as_ref().filter(|_| open.aim == Aim::Join && open.removals.is_none())
+        open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
     }
 
     /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
@@ -351,21 +367,22 @@ impl Syncs {
     }
 
     /// The last step that the sync with `peer` reached.
-    pub fn checkpoint(&self, peer: Incarnation) -> Checkpoint {
-        let Some(open) = self.open.get(&peer) else { return Checkpoint::Closed };
+    pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
+        let Some(open) = self.open.get(&peer) else { return SyncStage::Closed };
         match &open.removals {
-            Some(removals) if removals.is_begun() => Checkpoint::Removing,
-            Some(_) => Checkpoint::Ended,
-            None if open.progress.received > 0 => Checkpoint::Receiving,
-            None if open.seen.is_some() => Checkpoint::Begun,
-            None => Checkpoint::Asked,
+            Some(removals) if removals.is_begun() => SyncStage::Removing,
+            Some(_) => SyncStage::Ended,
+            None if open.progress.received > 0 => SyncStage::Receiving,
+            None if open.seen.is_some() => SyncStage::Begun,
+            None => SyncStage::Requested,
         }
     }
 
     /// The open syncs that change the table, with their progress.
     pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
-        let joins = self.open.iter().filter(|(_, open)| open.aim.purpose() != Purpose::Look);
-        joins.map(|(peer, open)| (*peer, open.progress))
+        let merges =
+            self.open.iter().filter(|(_, open)| open.goal.purpose() != SyncPurpose::Preview);
+        merges.map(|(peer, open)| (*peer, open.progress))
     }
 
     /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
@@ -394,14 +411,14 @@ impl Syncs {
         &mut self,
         peer: Incarnation,
         session: u64,
-        begin: &Begin,
+        begin: &SyncBegin,
         now: Millis,
     ) -> Option<VersionVector> {
         let open = self.session(peer, session, now)?;
         open.progress.expected = begin.lacking;
-        let seen = open.asked.with_changes(&begin.seen);
-        if let Sink::Join(join) | Sink::Fill(join) = &mut open.sink {
-            join.on_begin(&seen);
+        let seen = open.requested_seen.with_changes(&begin.seen);
+        if let Sink::Merge(sink_merge) | Sink::InitialSync(sink_merge) = &mut open.sink {
+            sink_merge.on_begin(&seen);
         }
         open.seen = Some(seen.clone());
         Some(seen)
@@ -411,73 +428,80 @@ impl Syncs {
     /// fit `memory`. Of a join that `is_admitted`, only the chunk must fit.
     ///
     /// Returns the bytes that the join is expected to add after `chunk`, or 0 if there is no join.
-    pub fn check_room<S: Store>(
+    pub fn check_memory<S: Store>(
         &mut self,
-        content: &Content<S>,
+        content: &TableContent<S>,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
         is_admitted: bool,
     ) -> u64 {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session);
-        let Some(Open { sink, progress, seen: Some(seen), .. }) = open else { return 0 };
-        let Sink::Join(join) = sink else { return 0 };
+        let Some(OpenSync { sink, progress, seen: Some(seen), .. }) = open else { return 0 };
+        let Sink::Merge(sink_merge) = sink else { return 0 };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        let known = (&*seen, &join.reclaimed);
+        let known = (&*seen, &sink_merge.reclaimed);
         if chunk.entries() > 0
-            && !join.growth.allows(replica, (chunk, later), known, memory, is_admitted)
+            && !sink_merge.growth.allows(replica, (chunk, later), known, memory, is_admitted)
         {
-            *sink = Sink::Survey(join.survey(replica));
+            *sink = Sink::Estimate(sink_merge.estimate(replica));
             return 0;
         }
-        join.growth.expected(later)
+        sink_merge.growth.expected(later)
     }
 
     /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
     /// anything to prune. A table that can evict then skips the survey, which would transfer the
     /// response twice. The table is catching up after `true`, so that no piece waits.
-    pub fn skip_survey<S: Store>(
+    pub fn skip_estimate<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
     ) -> bool {
         let open = self.open.get(&peer).filter(|open| open.session == session);
-        let Some(Open { sink: Sink::Join(join), progress, seen: Some(seen), .. }) = open else {
+        let Some(OpenSync { sink: Sink::Merge(sink_merge), progress, seen: Some(seen), .. }) = open
+        else {
             return false;
         };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        // `check_room` adds the chunk to the join's own estimate.
-        let mut growth = join.growth;
+        // `check_memory` adds the chunk to the join's own estimate.
+        let mut growth = sink_merge.growth;
         let skips = chunk.entries() > 0
-            && !growth.allows(replica, (chunk, later), (seen, &join.reclaimed), memory, false)
+            && !growth.allows(
+                replica,
+                (chunk, later),
+                (seen, &sink_merge.reclaimed),
+                memory,
+                false,
+            )
             && survey::has_little_to_prune(replica, seen, memory);
         if skips {
-            content.replica_mut().run_ahead(join.horizon().iter());
+            content.replica_mut().raise_high_water_mark(sink_merge.high_water_mark().iter());
         }
         skips
     }
 
     /// Makes the complete survey of `peer` remove the records that are dead there.
-    pub fn prune<S: Store>(&mut self, content: &mut Content<S>, peer: Incarnation) {
-        if let Some(Open { sink: Sink::Survey(survey), removals: Some(removals), .. }) =
+    pub fn prune<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) {
+        if let Some(OpenSync { sink: Sink::Estimate(estimate), removals: Some(removals), .. }) =
             self.open.get_mut(&peer)
         {
-            survey.prune(content, removals);
+            estimate.prune(content, removals);
         }
     }
 
     /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them. A
-    /// join keeps up to `room` bytes from the readers.
+    /// join keeps up to `buffer_bytes` bytes from the readers.
     pub fn on_chunk<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
-        room: usize,
+        buffer_bytes: usize,
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
         let Some(open) = self.open.get_mut(&peer) else { return Vec::new() };
@@ -485,12 +509,12 @@ impl Syncs {
         let Some(seen) = open.seen.as_ref().filter(|_| open.session == session) else {
             return Vec::new();
         };
-        open.heard = now;
+        open.last_activity = now;
         open.progress.received += chunk.entries();
         // The chunk was read after the capture, and may miss events that died since.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
-        if matches!(open.sink, Sink::Join(_)) && chunk.entries() > 0 {
+        if matches!(open.sink, Sink::Merge(_)) && chunk.entries() > 0 {
             self.partial_keys.entry(session).or_default().follow::<S>(chunk);
             if self.partial_keys.len() > MAX_REMEMBERED_RESPONSES {
                 self.partial_keys.pop_first();
@@ -498,12 +522,12 @@ impl Syncs {
         }
         let mut exclusive = Vec::new();
         let merged = match &mut open.sink {
-            Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
-            Sink::Fill(join) => join.on_chunk(content, chunk, seen, 0),
+            Sink::Merge(sink_merge) => sink_merge.on_chunk(content, chunk, seen, buffer_bytes),
+            Sink::InitialSync(sink_merge) => sink_merge.on_chunk(content, chunk, seen, 0),
             Sink::Preview(preview) => (chunk.without_pages::<S>())
                 .map(|chunk| preview.on_chunk(content.replica(), &chunk, &seen)),
-            Sink::Survey(survey) => (chunk.without_pages::<S>())
-                .map(|chunk| survey.on_chunk(content.replica(), &chunk, &seen)),
+            Sink::Estimate(estimate) => (chunk.without_pages::<S>())
+                .map(|chunk| estimate.on_chunk(content.replica(), &chunk, &seen)),
             Sink::Override => (chunk.without_pages::<S>())
                 .map(|chunk| exclusive = self.overriding.on_chunk(content, &chunk)),
         };
@@ -518,7 +542,7 @@ impl Syncs {
     /// ahead. [`Syncs::finish_step`] applies them.
     pub fn on_done<S: Store>(
         &mut self,
-        content: &Content<S>,
+        content: &TableContent<S>,
         peer: Incarnation,
         session: u64,
         end: SyncEnd,
@@ -527,9 +551,9 @@ impl Syncs {
         let Some(open) = self.open.get_mut(&peer).filter(|open| open.session == session) else {
             return;
         };
-        open.heard = now;
-        if let (Some(seen), Aim::Join) = (&open.seen, open.aim) {
-            self.damage.search(peer, &open.asked, seen, &end.live, content.replica());
+        open.last_activity = now;
+        if let (Some(seen), SyncGoal::Merge) = (&open.seen, open.goal) {
+            self.damage.search(peer, &open.requested_seen, seen, &end.live, content.replica());
         }
         open.removals = Some(Removals::new(end));
     }
@@ -543,31 +567,31 @@ impl Syncs {
     /// step, once nothing is left to remove. So an interrupted sync leaves `seen` unchanged.
     pub fn finish_step<S: Store>(
         &mut self,
-        content: &mut Content<S>,
-        peers: &mut Peers,
+        content: &mut TableContent<S>,
+        peers: &mut PeerSet,
         peer: Incarnation,
-        room: usize,
-    ) -> Finished {
-        let Some(open) = self.open.get_mut(&peer) else { return Finished::Nothing };
+        buffer_bytes: usize,
+    ) -> FinishStep {
+        let Some(open) = self.open.get_mut(&peer) else { return FinishStep::Nothing };
         let (Some(seen), Some(removals)) = (&open.seen, &mut open.removals) else {
-            return Finished::Nothing;
+            return FinishStep::Nothing;
         };
         match &mut open.sink {
             // A first filling covers only one part of the keys, so it must neither remove entries
             // nor advance `seen`.
-            Sink::Fill(_) => {}
-            Sink::Join(join) => {
-                join.release(content, room, Some((seen, removals.end())));
+            Sink::InitialSync(_) => {}
+            Sink::Merge(sink_merge) => {
+                sink_merge.release(content, buffer_bytes, Some((seen, removals.end())));
                 if let Some(dead) = removals.step(seen, content.replica(), true) {
-                    join.keep_dead(dead);
-                    join.release(content, room, Some((seen, removals.end())));
-                    return Finished::Walked;
+                    sink_merge.buffer_dead(dead);
+                    sink_merge.release(content, buffer_bytes, Some((seen, removals.end())));
+                    return FinishStep::Walked;
                 }
-                if join.restore_surplus_grants(content, seen, removals.end()) {
-                    return Finished::Walked;
+                if sink_merge.restore_surplus_grants(content, seen, removals.end()) {
+                    return FinishStep::Walked;
                 }
-                if join.on_end(content, seen, room) {
-                    return Finished::Waits;
+                if sink_merge.on_end(content, seen, buffer_bytes) {
+                    return FinishStep::Waits;
                 }
             }
             Sink::Preview(preview) => {
@@ -575,61 +599,67 @@ impl Syncs {
                     // A join deletes nothing that only has expired there.
                     dead.retain(|dead| !dead.dot.is_in(&removals.end().reclaimed));
                     preview.on_dead(content.replica(), &dead);
-                    return Finished::Walked;
+                    return FinishStep::Walked;
                 }
             }
-            Sink::Survey(survey) => {
-                if survey.step(content, seen, removals) {
-                    return Finished::Walked;
+            Sink::Estimate(estimate) => {
+                if estimate.step(content, seen, removals) {
+                    return FinishStep::Walked;
                 }
-                if !survey.is_pruning() {
-                    return Finished::Surveyed(survey.need(content.replica(), seen));
+                if !estimate.is_pruning() {
+                    return FinishStep::Estimated(estimate.need(content.replica(), seen));
                 }
             }
             Sink::Override => {
                 if let Some(dead) = removals.step(seen, content.replica(), false) {
                     // A record that is live here and dead at the peer was deleted by the other
                     // island, unless its lease has only timed out there.
-                    let deleted = dead.into_iter().filter(|Dead { key, dot, .. }| {
+                    let deleted = dead.into_iter().filter(|DeadVersion { key, dot, .. }| {
                         let has_timed_out = dot.is_in(&removals.end().reclaimed)
-                            && content.replica().lease_of_event(key, *dot).is_some();
+                            && content.replica().lease_of_version(key, *dot).is_some();
                         !has_timed_out && !key.starts_with(&LeaseId::RECORDS)
                     });
                     let exclusive =
                         deleted.map(|dead| ExclusiveWrite { key: dead.key, writes: Vec::new() });
-                    return Finished::Exclusive(exclusive.collect());
+                    return FinishStep::Exclusive(exclusive.collect());
                 }
             }
         }
         self.close(content, peers, peer)
     }
 
-    /// The `seen` and the horizon of the response of `peer`, if it [waits](Finished::Waits).
+    /// The `seen` and the horizon of the response of `peer`, if it [waits](FinishStep::Waits).
     pub fn waiting(&self, peer: Incarnation) -> Option<(&VersionVector, &VersionVector)> {
         let open = self.open.get(&peer)?;
-        let Sink::Join(join) = &open.sink else { return None };
-        Some((open.seen.as_ref()?, join.horizon()))
+        let Sink::Merge(sink_merge) = &open.sink else { return None };
+        Some((open.seen.as_ref()?, sink_merge.high_water_mark()))
     }
 
     /// Adds the values of `ops` that are dead at `peer` to the removals of its waiting response.
     /// The search could not find them, because the ops were waiting too.
     pub fn on_late_ops(&mut self, peer: Incarnation, ops: &[OpRef<'_>]) {
-        if let Some(Open {
-            sink: Sink::Join(join),
+        if let Some(OpenSync {
+            sink: Sink::Merge(sink_merge),
             seen: Some(seen),
             removals: Some(removals),
             ..
         }) = self.open.get_mut(&peer)
         {
-            join.keep_dead(ops.iter().filter_map(|op| removals.find_in(op, seen)).collect());
+            sink_merge
+                .buffer_dead(ops.iter().filter_map(|op| removals.find_in(op, seen)).collect());
         }
     }
 
-    /// Makes the table catch up with the responses that have waited for `patience` milliseconds.
-    pub fn end_waits<S: Store>(&mut self, content: &mut Content<S>, now: Millis, patience: u64) {
+    /// Makes the table catch up with the responses that have waited for `timeout` milliseconds.
+    pub fn end_waits<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        now: Millis,
+        timeout: u64,
+    ) {
         for open in self.open.values_mut() {
-            if let Sink::Join(join) = &mut open.sink {
-                join.end_wait(content, now, patience);
+            if let Sink::Merge(sink_merge) = &mut open.sink {
+                sink_merge.end_wait(content, now, timeout);
             }
         }
     }
@@ -637,39 +667,39 @@ impl Syncs {
     /// Ends a complete sync with `peer`.
     pub fn close<S: Store>(
         &mut self,
-        content: &mut Content<S>,
-        peers: &mut Peers,
+        content: &mut TableContent<S>,
+        peers: &mut PeerSet,
         peer: Incarnation,
-    ) -> Finished {
-        let Some(open) = self.open.remove(&peer) else { return Finished::Nothing };
+    ) -> FinishStep {
+        let Some(open) = self.open.remove(&peer) else { return FinishStep::Nothing };
         match open.sink {
-            Sink::Fill(join) => Finished::Filled(join.report()),
-            Sink::Join(mut join) => {
+            Sink::InitialSync(sink_merge) => FinishStep::PartReceived(sink_merge.report()),
+            Sink::Merge(mut sink_merge) => {
                 // Both are present: `finish_step` has checked that.
                 if let Some((seen, end)) =
                     open.seen.as_ref().zip(open.removals.as_ref().map(Removals::end))
                 {
-                    join.merge_rest(content, Some((seen, end)));
+                    sink_merge.merge_rest(content, Some((seen, end)));
                     join::claim(content, peers, seen, end);
-                    join.restore_grants(content, (seen, end), usize::MAX);
+                    sink_merge.restore_grants(content, (seen, end), usize::MAX);
                 }
                 self.partial_keys.remove(&open.session);
-                if content.replica().is_whole() && self.open.is_empty() {
+                if content.replica().is_consistent() && self.open.is_empty() {
                     self.partial_keys.clear();
                 }
                 // This very sync may have removed the lifetime that hid the member.
-                if !join.has_refused {
+                if !sink_merge.has_refused {
                     self.refused.remove(&peer);
                 } else if self.refused.insert(peer) {
                     self.offers.insert(peer);
                 }
-                Finished::Complete(join.report())
+                FinishStep::Complete(sink_merge.report())
             }
-            Sink::Preview(preview) => Finished::Looked(preview.into_preview()),
-            Sink::Survey(_) => Finished::Pruned,
+            Sink::Preview(preview) => FinishStep::Previewed(preview.into_preview()),
+            Sink::Estimate(_) => FinishStep::Pruned,
             Sink::Override => {
                 self.overriding.end(peer);
-                Finished::Overridden
+                FinishStep::Overridden
             }
         }
     }
@@ -677,62 +707,70 @@ impl Syncs {
     /// Overrides the exclusive writes `exclusive` of another island. See [`Overriding::write`].
     pub fn override_writes<'c, S: Store>(
         &mut self,
-        content: &'c mut Content<S>,
+        content: &'c mut TableContent<S>,
         now: Millis,
         key: &[u8],
         exclusive: &[Dot],
-    ) -> Option<(Written<'c>, Option<Entry>)> {
+    ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
         self.overriding.write(content, now, key, exclusive)
     }
 
     /// The open sync with `peer`, if it has this session number. Also records the time of the
     /// activity.
-    fn session(&mut self, peer: Incarnation, session: u64, now: Millis) -> Option<&mut Open> {
+    fn session(&mut self, peer: Incarnation, session: u64, now: Millis) -> Option<&mut OpenSync> {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session)?;
-        open.heard = now;
+        open.last_activity = now;
         Some(open)
     }
 }
 
-/// Builds the sync request of a node that has seen `asked`.
-fn ask<S: Store>(
-    content: &Content<S>,
+/// Builds the sync request of a node that has seen `requested_seen`.
+fn build_request<S: Store>(
+    content: &TableContent<S>,
     stability: &Stability,
     peer: Incarnation,
-    asked: &VersionVector,
-    whole: Vec<u8>,
-    aim: Aim,
-) -> Ask {
-    let purpose = aim.purpose();
+    requested_seen: &VersionVector,
+    named_parts: Vec<u8>,
+    goal: SyncGoal,
+) -> SyncRequest {
+    let purpose = goal.purpose();
     let replica = content.replica();
     let origins = replica.origins();
     let live_beyond = origins.live_beyond_seen();
-    let sums = origins.sums();
-    let reclaimed = if matches!(aim, Aim::Join | Aim::Survey) {
+    let checksums = origins.checksums();
+    let reclaimed = if matches!(goal, SyncGoal::Merge | SyncGoal::Estimate) {
         replica.reclaimed().to_dots()
     } else {
         Dots::new()
     };
     // The digest takes 2 KiB, which only pays off with many origins.
-    if origins.len() <= ORIGINS_NAMED {
-        return Ask { seen: asked.clone(), rest: None, live_beyond, sums, reclaimed, purpose };
+    if origins.len() <= MAX_NAMED_ORIGINS {
+        return SyncRequest {
+            seen: requested_seen.clone(),
+            rest: None,
+            live_beyond,
+            checksums,
+            reclaimed,
+            purpose,
+        };
     }
     // Name the origins whose state may still change. All others are gone for good, and usually
     // equal on both sides.
     let is_named = |origin: Incarnation| {
         origin == replica.me()
             || origin == peer
-            || stability.members().contains(&origin)
+            || stability.nodes().contains(&origin)
             || live_beyond.contains_key(&origin)
-            || whole.contains(&(digest_part(origin) as u8))
+            || named_parts.contains(&(digest_part(origin) as u8))
     };
-    let seen: VersionVector = asked.iter().filter(|(origin, _)| is_named(*origin)).collect();
+    let seen: VersionVector =
+        requested_seen.iter().filter(|(origin, _)| is_named(*origin)).collect();
     // An origin with sequence number 0 is absent from `seen`, so the responder treats it as
     // unnamed.
-    let digest = origins.digest(|origin| origin == peer || seen.reach(origin) > 0);
+    let digest = origins.digest(|origin| origin == peer || seen.seq_of(origin) > 0);
     // The responder fills in the checksums of unnamed origins itself, once the digests match.
-    let mut named_sums = sums;
-    named_sums.retain(|origin, _| seen.reach(*origin) > 0);
-    let rest = Some(Rest { whole, sums: digest });
-    Ask { seen, rest, live_beyond, sums: named_sums, reclaimed, purpose }
+    let mut named_checksums = checksums;
+    named_checksums.retain(|origin, _| seen.seq_of(*origin) > 0);
+    let rest = Some(OriginDigest { named_parts, checksums: digest });
+    SyncRequest { seen, rest, live_beyond, checksums: named_checksums, reclaimed, purpose }
 }

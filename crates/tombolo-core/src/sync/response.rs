@@ -2,15 +2,16 @@
 
 use super::small_keys;
 use crate::clock::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::message::{
-    Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, SyncEnd, part_of,
+    Chunk, ChunkKey, LiveSet, OriginDigest, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
+    part_of,
 };
 use crate::page::{PageChoice, StoredPage};
 use crate::replica::{Reclaimer, Replica};
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -18,7 +19,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 /// Size limit in bytes up to which the siblings of a key travel in one chunk.
-const SIBLINGS: usize = 8 << 20;
+const MAX_SIBLING_BYTES: usize = 8 << 20;
 
 /// The responses that a table is sending, by peer.
 #[derive(Default)]
@@ -27,18 +28,18 @@ pub struct Responses(BTreeMap<Incarnation, Response>);
 /// A sync response that is being sent.
 struct Response {
     session: u64,
-    purpose: Purpose,
-    asker: Context,
+    purpose: SyncPurpose,
+    requester: RequesterContext,
     /// `seen` of this table at the capture.
     seen: VersionVector,
     /// The final `Done` message, prepared at the capture. Only its reclaimed dots grow later.
-    done: SyncEnd,
+    end: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
-    next: Option<Cursor>,
+    next: Option<WalkCursor>,
     /// Position in the list of executed requests up to which the list was sent.
     requests: u64,
     /// The clear markers of the capture that are still to be sent.
-    markers: Vec<ChunkKey>,
+    range_tombstones: Vec<ChunkKey>,
     /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
     /// The last key of clients that was found not to be small.
@@ -52,7 +53,7 @@ struct Response {
 }
 
 /// The causal context of the asker.
-struct Context {
+struct RequesterContext {
     seen: VersionVector,
     live_beyond: Dots,
     reclaimed: Dots,
@@ -60,7 +61,7 @@ struct Context {
 
 /// Result of one step of a response.
 #[derive(PartialEq, Debug)]
-pub enum Answered {
+pub enum ResponseStep {
     /// No response to the peer is under way.
     Nothing,
     /// Some keys were scanned; there is nothing to send yet.
@@ -91,23 +92,23 @@ impl Responses {
     ///
     /// The walk may miss such a member, and the asker would take it for dead. That is so even if
     /// the member is restored or replaced behind the walk.
-    pub fn note_reclaimed<S: Store>(&mut self, content: &mut Content<S>) {
+    pub fn note_reclaimed<S: Store>(&mut self, content: &mut TableContent<S>) {
         let news = content.replica_mut().reclaimed_mut().take_news();
         for response in self.0.values_mut().filter(|_| !news.is_empty()) {
-            let Response { done, seen, reclaimed_beyond, .. } = response;
-            for LiveSet { origin, live } in &done.live {
+            let Response { end, seen, reclaimed_beyond, .. } = response;
+            for LiveSet { origin, live } in &end.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
                 // The requester admits a dot beyond `seen`. If the end of the response named that
                 // dot, it would be both live and reclaimed there. So only a chunk names such a dot:
                 // the requester does not add a chunk's dots to its own reclaimed dots.
                 let mut beyond = since.clone();
-                beyond.remove_range(..=seen.reach(*origin));
+                beyond.remove_range(..=seen.seq_of(*origin));
                 if !beyond.is_empty() {
                     since -= &beyond;
                     *reclaimed_beyond.entry(*origin).or_default() |= beyond;
                 }
                 if !since.is_empty() {
-                    *done.reclaimed.entry(*origin).or_default() |= since;
+                    *end.reclaimed.entry(*origin).or_default() |= since;
                 }
             }
         }
@@ -120,61 +121,66 @@ impl Responses {
     /// origins.
     pub fn begin<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         peer: Incarnation,
         session: u64,
-        ask: Ask,
+        request: SyncRequest,
     ) -> SyncBody {
         self.0.remove(&peer);
         // Dots that were reclaimed before the capture concern only the older responses.
         self.note_reclaimed(content);
         let replica = content.replica();
-        let Ask { mut seen, rest, live_beyond, mut sums, reclaimed, purpose } = ask;
+        let SyncRequest { mut seen, rest, live_beyond, mut checksums, reclaimed, purpose } =
+            request;
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
                 // The next request replaces this one, so it must again name the parts that were
                 // named in full.
-                parts.extend(&rest.whole);
-                return SyncBody::AskMore { parts };
+                parts.extend(&rest.named_parts);
+                return SyncBody::NeedOrigins { parts };
             }
-            complete(replica, peer, &rest, &mut seen, &mut sums);
+            complete(replica, peer, &rest, &mut seen, &mut checksums);
         }
         let mine = replica.origins().seen_vector();
-        let mut asker = Context { seen, live_beyond, reclaimed };
+        let mut requester = RequesterContext { seen, live_beyond, reclaimed };
         // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
         // remove a value that was overwritten behind the walk, and lack the newer one.
-        let done = match purpose {
+        let end = match purpose {
             // A partial filling neither removes entries nor advances `seen`, so it needs no live
             // dots.
-            Purpose::Fill { .. } => SyncEnd::default(),
-            Purpose::Join | Purpose::Look => SyncEnd {
-                live: live_sets(replica, &mine, &asker, &sums),
-                removed_ahead: replica.origins().removed_ahead(),
+            SyncPurpose::InitialSync { .. } => SyncEnd::default(),
+            SyncPurpose::Merge | SyncPurpose::Preview => SyncEnd {
+                live: live_sets(replica, &mine, &requester, &checksums),
+                pending_removals: replica.origins().pending_removals(),
                 reclaimed: replica.reclaimed().to_dots(),
                 leases: replica.lease_notes(),
             },
         };
         let lacking = match purpose {
             // An estimate is enough: the parts are of nearly equal size.
-            Purpose::Fill { of, .. } => lacking(replica, &asker).div_ceil(u64::from(of)),
-            Purpose::Join | Purpose::Look => lacking(replica, &asker),
+            SyncPurpose::InitialSync { of, .. } => {
+                lacking(replica, &requester).div_ceil(u64::from(of))
+            }
+            SyncPurpose::Merge | SyncPurpose::Preview => lacking(replica, &requester),
         };
-        let markers = match purpose {
-            Purpose::Fill { .. } => Vec::new(),
-            Purpose::Join | Purpose::Look => markers_for(replica, &mut asker),
+        let range_tombstones = match purpose {
+            SyncPurpose::InitialSync { .. } => Vec::new(),
+            SyncPurpose::Merge | SyncPurpose::Preview => {
+                range_tombstones_for(replica, &mut requester)
+            }
         };
-        let changes = mine.changes_from(&asker.seen);
+        let changes = mine.changes_from(&requester.seen);
         let response = Response {
             session,
             purpose,
-            asker,
+            requester,
             seen: mine,
-            done,
+            end,
             // Skip the walk if the asker lacks no entry.
-            next: (lacking > 0).then_some(Cursor::START),
+            next: (lacking > 0).then_some(WalkCursor::START),
             requests: 0,
-            markers,
+            range_tombstones,
             todo: Vec::new(),
             large_key: None,
             ahead: replica.ahead(),
@@ -182,28 +188,28 @@ impl Responses {
             reclaimed_beyond: Dots::new(),
         };
         self.0.insert(peer, response);
-        let clock = replica.last_stamp();
+        let clock = replica.last_timestamp();
         let fingerprint = replica.origins().fingerprint();
-        SyncBody::Begin(Begin { seen: changes, clock, fingerprint, lacking })
+        SyncBody::Begin(SyncBegin { seen: changes, clock, fingerprint, lacking })
     }
 
     /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk of about
     /// `chunk_bytes`.
     pub fn step<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         peer: Incarnation,
         chunk_bytes: usize,
-    ) -> Answered {
+    ) -> ResponseStep {
         let Some(response) = self.0.get_mut(&peer) else {
-            return Answered::Nothing;
+            return ResponseStep::Nothing;
         };
         // Executed requests go first, including new ones: the asker must know a request before it
         // has its write. Keys that the walk found are sent before the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
-        } else if !response.markers.is_empty() {
-            Some(response.markers_chunk(chunk_bytes))
+        } else if !response.range_tombstones.is_empty() {
+            Some(response.range_tombstones_chunk(chunk_bytes))
         } else if !response.todo.is_empty() {
             let chunk = response.keys_chunk(content, chunk_bytes);
             response.note_end_of_reads(content.replica());
@@ -212,48 +218,52 @@ impl Responses {
             let chunk = response.walk(content.replica(), &from, chunk_bytes);
             response.note_end_of_reads(content.replica());
             chunk
-        } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
+        } else if response.purpose == SyncPurpose::Merge && !response.ahead.is_empty() {
             Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
             return self.end(content, peer);
         };
         match chunk {
-            Some(chunk) => Answered::Send(response.session, SyncBody::Chunk(chunk)),
-            None => Answered::Walked,
+            Some(chunk) => ResponseStep::Send(response.session, SyncBody::Chunk(chunk)),
+            None => ResponseStep::Walked,
         }
     }
 
     /// Returns the end of the response to `peer`, or the last chunk that must precede the end.
-    fn end<S: Store>(&mut self, content: &mut Content<S>, peer: Incarnation) -> Answered {
+    fn end<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) -> ResponseStep {
         self.note_reclaimed(content);
         let mut response = self.0.remove(&peer).expect("a response is under way");
         let session = response.session;
         let reclaimed = mem::take(&mut response.reclaimed_beyond);
         // Only a join restores the grant of a lease, and must know if this table has kept it.
-        if reclaimed.is_empty() || response.purpose != Purpose::Join {
-            return Answered::Send(session, SyncBody::Done(response.done));
+        if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
+            return ResponseStep::Send(session, SyncBody::End(response.end));
         }
         self.0.insert(peer, response);
-        Answered::Send(session, SyncBody::Chunk(Chunk { reclaimed, ..Chunk::default() }))
+        ResponseStep::Send(session, SyncBody::Chunk(Chunk { reclaimed, ..Chunk::default() }))
     }
 }
 
 impl Response {
     /// The next chunk of executed requests; `None` if no request is left to send.
-    fn requests_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
-        let (requests, next) = content.executed().after(self.requests, most);
+    fn requests_chunk<S: Store>(
+        &mut self,
+        content: &TableContent<S>,
+        limit: usize,
+    ) -> Option<Chunk> {
+        let (requests, next) = content.executed().after(self.requests, limit);
         self.requests = next;
         (!requests.is_empty()).then(|| Chunk { requests, ..Chunk::default() })
     }
 
     /// A chunk with the next clear markers, as they were at the capture.
-    fn markers_chunk(&mut self, most: usize) -> Chunk {
+    fn range_tombstones_chunk(&mut self, limit: usize) -> Chunk {
         let mut chunk = Chunk { ahead: self.ahead.clone(), ..Chunk::default() };
         let mut bytes = 0;
-        while bytes < most {
-            let Some(marker) = self.markers.pop() else { break };
-            bytes += marker.size();
-            chunk.keys.push(marker);
+        while bytes < limit {
+            let Some(range_tombstone) = self.range_tombstones.pop() else { break };
+            bytes += range_tombstone.size();
+            chunk.keys.push(range_tombstone);
         }
         chunk
     }
@@ -264,25 +274,25 @@ impl Response {
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,
-        from: &Cursor,
+        from: &WalkCursor,
         max_bytes: usize,
     ) -> Option<Chunk> {
-        let Response { asker, todo, purpose, .. } = self;
+        let Response { requester, todo, purpose, .. } = self;
         let is_wanted = |key: &[u8]| match *purpose {
-            Purpose::Fill { index, of } => part_of(key, of) == index,
-            Purpose::Join | Purpose::Look => true,
+            SyncPurpose::InitialSync { index, of } => part_of(key, of) == index,
+            SyncPurpose::Merge | SyncPurpose::Preview => true,
         };
         let mut chunk = Chunk::default();
         let mut ttl_records = Vec::new();
         let mut bytes = 0;
         let offer = &mut |page: &dyn StoredPage| {
-            if !is_wanted(page.key()) || page.all_dots(&mut |dot| asker.has(dot)) {
+            if !is_wanted(page.key()) || page.all_dots(&mut |dot| requester.has(dot)) {
                 return PageChoice::Skip;
             }
             // A small key must arrive in one step, so a page with only a part of it will not do.
             let may_be_small = page.elements_of_key() <= replica.small_key_entries();
             if may_be_small && !page.is_entire_key()
-                || !page.all_dots(&mut |dot| asker.never_had(dot))
+                || !page.all_dots(&mut |dot| requester.never_had(dot))
             {
                 return PageChoice::VisitRecords;
             }
@@ -295,14 +305,14 @@ impl Response {
         self.next = replica.store().walk_pages(from, offer, &mut |key, entry| {
             // The entries of one key are visited one after the other.
             let is_new = todo.last().is_none_or(|last| **last != *key);
-            if is_new && asker.lacks(replica, key, &entry) && is_wanted(S::locate(key).key) {
+            if is_new && requester.lacks(replica, key, &entry) && is_wanted(S::locate(key).key) {
                 todo.push(key.into());
             }
         });
         // They are taken from the end. In their own order, members fill the asker's pages.
         todo.reverse();
         ttl_records.dedup();
-        chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_lifetime(replica, key)));
+        chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_ttl_record(replica, key)));
         (!chunk.pages.is_empty()).then(|| self.with_context(replica, chunk))
     }
 
@@ -311,12 +321,12 @@ impl Response {
     ///
     /// Events newer than the capture are included. A captured event may have been overwritten
     /// since, and then only the newer one can replace it.
-    fn keys_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
+    fn keys_chunk<S: Store>(&mut self, content: &TableContent<S>, limit: usize) -> Option<Chunk> {
         let replica = content.replica();
         let mut chunk = Chunk::default();
-        let mut last_lifetime = None;
+        let mut last_ttl_record = None;
         let mut bytes = 0;
-        while bytes < most {
+        while bytes < limit {
             let Some(key) = self.todo.pop() else { break };
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
@@ -324,9 +334,9 @@ impl Response {
                 bytes += added;
                 continue;
             }
-            let found = read(replica, &self.asker, &key);
-            chunk.keys.extend(self.lifetime_before(replica, &found, &mut last_lifetime));
-            if found.entries.len() > 1 && found.size() > SIBLINGS {
+            let found = read(replica, &self.requester, &key);
+            chunk.keys.extend(self.ttl_record_before(replica, &found, &mut last_ttl_record));
+            if found.entries.len() > 1 && found.size() > MAX_SIBLING_BYTES {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
                 if chunk.keys.is_empty() {
@@ -368,7 +378,7 @@ impl Response {
         let first = records.len();
         let mut rest = Vec::new();
         let is_small = small_keys::visit(replica, key, &mut |record, entry| {
-            if !self.asker.lacks(replica, record, &entry) {
+            if !self.requester.lacks(replica, record, &entry) {
                 return rest.push(entry.dot);
             }
             match records[first..].last_mut().filter(|last| *last.key == *record) {
@@ -388,7 +398,7 @@ impl Response {
         }
         // The walk may find further records of the key in its next step.
         if added.iter().any(|found| *found.key != *record) {
-            added.iter().for_each(|found| self.asker.gets(found));
+            added.iter().for_each(|found| self.requester.mark_sent(found));
         }
         if let Some(last) = added.last_mut() {
             // Ascending dots have the shortest encoding.
@@ -400,22 +410,22 @@ impl Response {
 
     /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
     /// expired member, and would not take back one that it has reclaimed.
-    fn lifetime_before<S: Store>(
+    fn ttl_record_before<S: Store>(
         &mut self,
         replica: &Replica<S>,
-        member: &ChunkKey,
+        element: &ChunkKey,
         last: &mut Option<Box<[u8]>>,
     ) -> Option<ChunkKey> {
-        let key = replica.store().lifetime_of(&member.key);
-        let key = key.filter(|it| !member.entries.is_empty() && last.as_ref() != Some(it))?;
-        self.take_lifetime(replica, last.insert(key))
+        let key = replica.store().ttl_record_of(&element.key);
+        let key = key.filter(|it| !element.entries.is_empty() && last.as_ref() != Some(it))?;
+        self.take_ttl_record(replica, last.insert(key))
     }
 
     /// Returns the TTL record `key` if the asker lacks it, and counts the record as sent.
-    fn take_lifetime<S: Store>(&mut self, replica: &Replica<S>, key: &[u8]) -> Option<ChunkKey> {
-        let lifetime = read(replica, &self.asker, key);
-        self.asker.gets(&lifetime);
-        (!lifetime.entries.is_empty()).then_some(lifetime)
+    fn take_ttl_record<S: Store>(&mut self, replica: &Replica<S>, key: &[u8]) -> Option<ChunkKey> {
+        let ttl_record = read(replica, &self.requester, key);
+        self.requester.mark_sent(&ttl_record);
+        (!ttl_record.entries.is_empty()).then_some(ttl_record)
     }
 
     /// Notes the horizon of the table, if its last key has just been read. A value that was deleted
@@ -433,16 +443,16 @@ impl Response {
         // List the remaining siblings as live, so that the asker keeps any that arrive from another
         // node.
         found.others.extend(later.iter().map(|entry| entry.dot));
-        self.asker.gets(&found);
+        self.requester.mark_sent(&found);
         found
     }
 }
 
-impl Context {
+impl RequesterContext {
     fn lacks<S: Store>(&self, replica: &Replica<S>, key: &[u8], entry: &EntryRef<'_>) -> bool {
         let dot = entry.dot;
         if dot.is_in(&self.reclaimed) {
-            return replica.keeps(key, entry, replica.time(), Reclaimer::Asker(&self.seen));
+            return replica.keeps(key, entry, replica.time(), Reclaimer::Requester(&self.seen));
         }
         !self.knows(dot)
     }
@@ -451,18 +461,18 @@ impl Context {
         self.seen.covers(dot) || dot.is_in(&self.live_beyond)
     }
 
-    /// Returns true if the asker certainly does not [lack](Context::lacks) the entry `dot`.
+    /// Returns true if the asker certainly does not [lack](RequesterContext::lacks) the entry `dot`.
     fn has(&self, dot: Dot) -> bool {
         self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Returns true if the asker certainly [lacks](Context::lacks) the entry `dot`.
+    /// Returns true if the asker certainly [lacks](RequesterContext::lacks) the entry `dot`.
     fn never_had(&self, dot: Dot) -> bool {
         !self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
     /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
-    fn gets(&mut self, sent: &ChunkKey) {
+    fn mark_sent(&mut self, sent: &ChunkKey) {
         for Entry { dot, .. } in &sent.entries {
             self.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
             self.reclaimed.get_mut(&dot.origin).map(|dots| dots.remove(dot.seq));
@@ -472,17 +482,22 @@ impl Context {
 
 /// The clear markers that the asker lacks. The capture lists the members that they hide as live,
 /// and a marker may be gone before the walk reaches it, without a write that would tell the asker.
-fn markers_for<S: Store>(replica: &Replica<S>, asker: &mut Context) -> Vec<ChunkKey> {
-    let markers = replica.clear_markers().iter().map(|key| read(replica, asker, key));
-    let lacking: Vec<ChunkKey> = markers.filter(|found| !found.entries.is_empty()).collect();
-    lacking.iter().for_each(|marker| asker.gets(marker));
+fn range_tombstones_for<S: Store>(
+    replica: &Replica<S>,
+    requester: &mut RequesterContext,
+) -> Vec<ChunkKey> {
+    let range_tombstones =
+        replica.range_tombstones().iter().map(|key| read(replica, requester, key));
+    let lacking: Vec<ChunkKey> =
+        range_tombstones.filter(|found| !found.entries.is_empty()).collect();
+    lacking.iter().for_each(|range_tombstone| requester.mark_sent(range_tombstone));
     lacking
 }
 
 /// The current content of `key`: the entries that the asker lacks, and the dots of the others.
-fn read<S: Store>(replica: &Replica<S>, asker: &Context, key: &[u8]) -> ChunkKey {
+fn read<S: Store>(replica: &Replica<S>, requester: &RequesterContext, key: &[u8]) -> ChunkKey {
     let mut found = ChunkKey::new(key.into(), Vec::new(), Vec::new());
-    replica.store().entries(key, &mut |entry| match asker.lacks(replica, key, &entry) {
+    replica.store().entries(key, &mut |entry| match requester.lacks(replica, key, &entry) {
         true => found.entries.push(entry.to_entry()),
         false => found.others.push(entry.dot),
     });
@@ -502,13 +517,14 @@ fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
     seen: &VersionVector,
-    rest: &Rest,
+    rest: &OriginDigest,
 ) -> Vec<u8> {
-    let is_named = |origin| origin == peer || origin == replica.me() || seen.reach(origin) > 0;
+    let is_named = |origin| origin == peer || origin == replica.me() || seen.seq_of(origin) > 0;
     let mine = replica.origins().digest(is_named);
-    let parts = mine.iter().zip(&rest.sums).enumerate();
-    let differing = parts
-        .filter(|(part, (mine, theirs))| mine != theirs && !rest.whole.contains(&(*part as u8)));
+    let parts = mine.iter().zip(&rest.checksums).enumerate();
+    let differing = parts.filter(|(part, (mine, theirs))| {
+        mine != theirs && !rest.named_parts.contains(&(*part as u8))
+    });
     differing.map(|(part, _)| part as u8).collect()
 }
 
@@ -516,19 +532,19 @@ fn differing<S: Store>(
 fn complete<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
-    rest: &Rest,
+    rest: &OriginDigest,
     seen: &mut VersionVector,
-    sums: &mut BTreeMap<Incarnation, u64>,
+    checksums: &mut BTreeMap<Incarnation, u64>,
 ) {
     let origins = replica.origins();
     let is_unnamed = |origin: &Incarnation| {
-        let named = *origin == peer || *origin == replica.me() || seen.reach(*origin) > 0;
-        !named && !rest.whole.contains(&(digest_part(*origin) as u8))
+        let named = *origin == peer || *origin == replica.me() || seen.seq_of(*origin) > 0;
+        !named && !rest.named_parts.contains(&(digest_part(*origin) as u8))
     };
     let unnamed: Vec<Incarnation> = origins.iter().filter(is_unnamed).collect();
     for origin in unnamed {
         seen.raise(origin, origins.seen(origin));
-        sums.insert(origin, origins.sum(origin));
+        checksums.insert(origin, origins.checksum(origin));
     }
 }
 
@@ -537,15 +553,15 @@ fn complete<S: Store>(
 fn live_sets<S: Store>(
     replica: &Replica<S>,
     mine: &VersionVector,
-    asker: &Context,
-    sums: &BTreeMap<Incarnation, u64>,
+    requester: &RequesterContext,
+    checksums: &BTreeMap<Incarnation, u64>,
 ) -> Vec<LiveSet> {
     let origins = replica.origins();
     let differs = |origin: &Incarnation| {
-        let sum = sums.get(origin).copied().unwrap_or(0);
-        asker.seen.reach(*origin) != mine.reach(*origin)
-            || sum != origins.sum(*origin)
-            || asker.reclaimed.contains_key(origin)
+        let checksum = checksums.get(origin).copied().unwrap_or(0);
+        requester.seen.seq_of(*origin) != mine.seq_of(*origin)
+            || checksum != origins.checksum(*origin)
+            || requester.reclaimed.contains_key(origin)
     };
     let live = |origin| LiveSet { origin, live: live_but_expired(replica, origin) };
     origins.iter().filter(differs).map(live).collect()
@@ -562,12 +578,12 @@ fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotS
 }
 
 /// Number of entries that the asker lacks, or may want back.
-fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
+fn lacking<S: Store>(replica: &Replica<S>, requester: &RequesterContext) -> u64 {
     let count = |origin: Incarnation| {
-        let new = replica.origins().live_above(origin, asker.seen.reach(origin));
+        let new = replica.origins().live_above(origin, requester.seen.seq_of(origin));
         let held = |dots: &DotSet| Some(replica.origins().live(origin)?.intersection_len(dots));
-        asker.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
-            + asker.reclaimed.get(&origin).and_then(held).unwrap_or(0)
+        requester.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
+            + requester.reclaimed.get(&origin).and_then(held).unwrap_or(0)
     };
     replica.origins().iter().map(count).sum()
 }
@@ -576,17 +592,23 @@ fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
 mod tests {
     use super::*;
     use crate::conflict::Conflicts;
-    use crate::declaration::{Consistency, Epochs, TableConfig};
-    use crate::entry::Mark;
+    use crate::declaration::{ConfigHistory, Consistency, TableConfig};
+    use crate::entry::WriteMeta;
     use crate::feed::Feed;
-    use crate::{BTreeStore, Stamp};
+    use crate::{BTreeStore, Timestamp};
 
     const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
-    const ASKERS: [Incarnation; 2] = [Incarnation(3), Incarnation(4)];
+    const REQUESTERS: [Incarnation; 2] = [Incarnation(3), Incarnation(4)];
 
-    fn member() -> Entry {
+    fn element() -> Entry {
         let value = Some([7].into());
-        Entry { dot: DOT, stamp: Stamp(1), mark: Mark::default(), expires: None, value }
+        Entry {
+            dot: DOT,
+            timestamp: Timestamp(1),
+            meta: WriteMeta::default(),
+            expires: None,
+            value,
+        }
     }
 
     fn reclaim(replica: &mut Replica<BTreeStore>) {
@@ -594,7 +616,7 @@ mod tests {
     }
 
     fn restore(replica: &mut Replica<BTreeStore>) {
-        replica.restore(b"k", member().as_ref());
+        replica.restore(b"k", element().as_ref());
     }
 
     fn delete(replica: &mut Replica<BTreeStore>) {
@@ -609,31 +631,38 @@ mod tests {
     /// Answers two empty askers from a table with one member, which `changes` before the capture,
     /// the walk and the end. Returns for each if the end names the member as reclaimed.
     fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
-        let declaration = TableConfig::database(Consistency::Ordered);
+        let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
-        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
-        replica.merge(b"k", &[], Some(member().as_ref()), false);
+        let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
+        replica.merge(b"k", &[], Some(element().as_ref()), false);
         replica.advance(DOT.origin, DOT.seq);
         changes[0](&mut replica);
-        let mut content = Content::new(replica, Conflicts::new(0, &declaration), Feed::new(0));
+        let mut content = TableContent::new(replica, Conflicts::new(0, &config), Feed::new(0));
         let mut responses = Responses::default();
-        for peer in ASKERS {
-            let (seen, rest, live_beyond, sums, reclaimed) = Default::default();
-            let ask = Ask { seen, rest, live_beyond, sums, reclaimed, purpose: Purpose::Join };
-            responses.begin(&mut content, peer, 1, ask);
+        for peer in REQUESTERS {
+            let (seen, rest, live_beyond, checksums, reclaimed) = Default::default();
+            let request = SyncRequest {
+                seen,
+                rest,
+                live_beyond,
+                checksums,
+                reclaimed,
+                purpose: SyncPurpose::Merge,
+            };
+            responses.begin(&mut content, peer, 1, request);
         }
         changes[1](content.replica_mut());
-        for peer in ASKERS {
+        for peer in REQUESTERS {
             while responses.0[&peer].next.is_some() {
-                assert_eq!(responses.step(&mut content, peer, 1), Answered::Walked);
+                assert_eq!(responses.step(&mut content, peer, 1), ResponseStep::Walked);
             }
         }
         changes[2](content.replica_mut());
-        ASKERS.map(|peer| {
+        REQUESTERS.map(|peer| {
             loop {
                 match responses.step(&mut content, peer, 1) {
-                    Answered::Send(_, SyncBody::Done(end)) => break DOT.is_in(&end.reclaimed),
-                    Answered::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
+                    ResponseStep::Send(_, SyncBody::End(end)) => break DOT.is_in(&end.reclaimed),
+                    ResponseStep::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
                     other => panic!("no chunk has the member: {other:?}"),
                 }
             }
@@ -641,19 +670,19 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_the_walk_missed_counts_as_reclaimed_whatever_happens_to_it_next() {
+    fn an_element_that_the_walk_missed_counts_as_reclaimed_whatever_happens_to_it_next() {
         for next in [|_: &mut _| (), restore, delete, forget] {
             assert_eq!(is_named([|_| (), reclaim, next]), [true; 2]);
         }
     }
 
     #[test]
-    fn a_member_beyond_a_gap_does_not_count_as_reclaimed() {
+    fn an_element_beyond_a_gap_does_not_count_as_reclaimed() {
         assert_eq!(is_named([|it| it.rewind(DOT.origin), reclaim, |_| ()]), [false; 2]);
     }
 
     #[test]
-    fn a_member_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
+    fn an_element_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
         let before = |replica: &mut _| {
             reclaim(replica);
             restore(replica);

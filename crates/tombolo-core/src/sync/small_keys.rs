@@ -21,7 +21,7 @@
 //! arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
 //! may have to hide an element that a third node is still sending.
 
-use super::removals::Dead;
+use super::removals::DeadVersion;
 use crate::clock::{Dot, VersionVector};
 use crate::entry::EntryRef;
 use crate::message::{ChunkKey, SyncEnd};
@@ -38,14 +38,14 @@ pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 /// records. The docs promise half of that, for the same reason.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
-/// Passes the entries of the clients' key `key` to `see`, each with the key of its record. Returns
-/// false if the key is not small. `see` has then got only some entries.
+/// Passes the entries of the clients' key `key` to `visit_entry`, each with the key of its record. Returns
+/// false if the key is not small. `visit_entry` has then got only some entries.
 ///
 /// In a table without collections every key is one record, and the result is always false.
 pub(super) fn visit<S: Store>(
     replica: &Replica<S>,
     key: &[u8],
-    see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    visit_entry: &mut dyn FnMut(&[u8], EntryRef<'_>),
 ) -> bool {
     let max_entries = replica.small_key_entries();
     if max_entries == 0 {
@@ -59,7 +59,7 @@ pub(super) fn visit<S: Store>(
         if entries > max_entries || bytes > MAX_SMALL_KEY_BYTES {
             return ControlFlow::Break(());
         }
-        see(record, entry);
+        visit_entry(record, entry);
         ControlFlow::Continue(())
     });
     walked.is_continue()
@@ -76,7 +76,7 @@ pub(super) fn by_key<S: Store>(records: &[ChunkKey]) -> impl Iterator<Item = &[C
 }
 
 /// Splits dead events into the steps of their removal: all of one small key, or else a single one.
-pub(super) fn by_step<S: Store>(found: &[Dead]) -> impl Iterator<Item = &[Dead]> {
+pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &[DeadVersion]> {
     found.chunk_by(|one, other| {
         one.is_of_small_key && other.is_of_small_key && have_same_key::<S>(&one.key, &other.key)
     })
@@ -88,12 +88,12 @@ pub(super) fn find_dead<S: Store>(
     replica: &Replica<S>,
     key: &[u8],
     is_gone: impl Fn(Dot) -> bool,
-) -> Vec<Dead> {
+) -> Vec<DeadVersion> {
     let mut found = Vec::new();
     let is_small = visit(replica, key, &mut |record, entry| {
-        let may_go = || entry.value.is_some() && !replica.clear_markers().contains(record);
+        let may_go = || entry.value.is_some() && !replica.range_tombstones().contains(record);
         if is_gone(entry.dot) && may_go() {
-            found.push(Dead { is_of_small_key: true, ..Dead::of(record, &entry) });
+            found.push(DeadVersion { is_of_small_key: true, ..DeadVersion::of(record, &entry) });
         }
     });
     if is_small { found } else { Vec::new() }
@@ -103,7 +103,7 @@ pub(super) fn find_dead<S: Store>(
 #[derive(Default)]
 pub(super) struct KeyRemovals {
     /// The values that the responder has seen, and does not list. TTL records come last.
-    dead: Vec<Dead>,
+    dead: Vec<DeadVersion>,
     /// Says of each of them if it is dead or reclaimed, as the end of the response will.
     end: SyncEnd,
 }
@@ -123,19 +123,20 @@ impl KeyRemovals {
         let is_listed = |dot| rest.contains(&dot) || records.iter().any(|found| found.lists(dot));
         let is_gone = |dot| seen.covers(dot) && !is_listed(dot);
         let mut dead = find_dead(replica, S::locate(key).key, is_gone);
-        let is_ttl_record = |dead: &Dead| replica.store().may_hide_others(&dead.key);
+        let is_ttl_record = |dead: &DeadVersion| replica.store().may_hide_others(&dead.key);
         dead.retain(|dead| !(is_ttl_record(dead) && is_reclaimed(dead.dot)));
         dead.sort_by_key(is_ttl_record);
         let mut end = SyncEnd::default();
-        for Dead { dot, .. } in &dead {
-            let dots = if is_reclaimed(*dot) { &mut end.reclaimed } else { &mut end.removed_ahead };
+        for DeadVersion { dot, .. } in &dead {
+            let dots =
+                if is_reclaimed(*dot) { &mut end.reclaimed } else { &mut end.pending_removals };
             dots.entry(dot.origin).or_default().insert(dot.seq);
         }
         KeyRemovals { dead, end }
     }
 
     /// Returns all values that are gone on the responder, in the order of their removal.
-    pub(super) fn dead(&self) -> &[Dead] {
+    pub(super) fn dead(&self) -> &[DeadVersion] {
         &self.dead
     }
 
@@ -149,10 +150,10 @@ impl KeyRemovals {
     pub(super) fn is_kept<S: Store>(
         &self,
         replica: &Replica<S>,
-        dead: &Dead,
+        dead: &DeadVersion,
         seen: &VersionVector,
     ) -> bool {
-        let by = Reclaimer::Answerer(seen, &self.end);
+        let by = Reclaimer::Responder(seen, &self.end);
         dead.dot.is_in(&self.end.reclaimed)
             && replica.keeps_held(&dead.key, dead.dot, replica.time(), by) == Some(true)
     }

@@ -4,10 +4,10 @@
 //! survey finds what the merged table needs, and can then remove the dead records first.
 
 use super::join;
-use super::removals::{Dead, Removals};
+use super::removals::{DeadVersion, Removals};
 use super::small_keys::{self, KeyRemovals};
 use crate::clock::{Dot, Dots, VersionVector, unite};
-use crate::content::Content;
+use crate::content::TableContent;
 use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::page::RECORD_OVERHEAD;
@@ -20,13 +20,13 @@ use alloc::vec::Vec;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Bytes that a record takes at most beside its key and value, with its share of its collection.
-const MOST_OVERHEAD: u64 = 512;
+const MAX_RECORD_OVERHEAD: u64 = 512;
 
 /// Further bytes to allow for a record that turns the page of its collection into a tree.
-const NEW_TREE: u64 = 2_048;
+const NEW_TREE_BYTES: u64 = 2_048;
 
 /// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
-const SMALL: u64 = 1 << 20;
+const SMALL_SYNC_BYTES: u64 = 1 << 20;
 
 /// The memory of a node that has a limit.
 #[derive(Clone, Copy, Debug)]
@@ -39,28 +39,28 @@ pub struct MemoryUse {
 
 impl MemoryUse {
     /// Returns the bytes that are left until `beyond` 32nds of the limit are used above it.
-    fn room(self, beyond: u64) -> u64 {
+    fn free_bytes(self, beyond: u64) -> u64 {
         self.limit.saturating_add(self.limit / 32 * beyond).saturating_sub(self.used)
     }
 
     fn is_small(self, bytes: u64) -> bool {
-        bytes <= SMALL.min(self.limit / 128)
+        bytes <= SMALL_SYNC_BYTES.min(self.limit / 128)
     }
 
     /// Returns true if `bytes` more stay within the limit itself, so that no key needs to go.
-    pub(crate) fn has_room_for(self, bytes: u64) -> bool {
-        bytes <= self.room(0)
+    pub(crate) fn has_space_for(self, bytes: u64) -> bool {
+        bytes <= self.free_bytes(0)
     }
 
     /// Returns true if a join that evicts must do so now. Writes begin to evict at the same level.
-    pub(crate) fn is_short(self) -> bool {
+    pub(crate) fn is_under_pressure(self) -> bool {
         self.used >= self.limit - self.limit / 32
     }
 
     /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
     /// the join goes at most a 16th above the limit.
     pub(crate) fn missing(self, bytes: u64) -> u64 {
-        let fits = bytes <= self.room(2) || self.is_small(bytes);
+        let fits = bytes <= self.free_bytes(2) || self.is_small(bytes);
         if fits { 0 } else { self.used.saturating_add(bytes).saturating_sub(self.limit) }
     }
 }
@@ -85,12 +85,12 @@ impl Growth {
     ) -> bool {
         let entries = chunk.entries();
         let count = if is_admitted { entries } else { entries + later };
-        let room = memory.room(2);
+        let free = memory.free_bytes(2);
         let sent = chunk.size() as u64;
-        let trees = NEW_TREE * (chunk.keys.len() + chunk.pages.len()) as u64;
+        let trees = NEW_TREE_BYTES * (chunk.keys.len() + chunk.pages.len()) as u64;
         // Most syncs are far from the limit, and need not look up each key twice.
-        let most = (sent / entries + MOST_OVERHEAD).saturating_mul(count);
-        let surely_fits = most <= room.saturating_sub(trees);
+        let upper_bound = (sent / entries + MAX_RECORD_OVERHEAD).saturating_mul(count);
+        let surely_fits = upper_bound <= free.saturating_sub(trees);
         // The first of several chunks is always measured, because `expected` needs a sample.
         if surely_fits && (self.entries > 0 || later == 0) {
             return true;
@@ -108,11 +108,11 @@ impl Growth {
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
         if surely_fits || is_admitted {
-            return surely_fits || of_chunk <= memory.room(3);
+            return surely_fits || of_chunk <= memory.free_bytes(3);
         }
         // One large value may follow many small ones.
         let rest = self.expected(count).max(of_chunk);
-        rest <= room || memory.is_small(before.saturating_add(rest))
+        rest <= free || memory.is_small(before.saturating_add(rest))
     }
 
     /// Estimates the bytes that `count` further entries add, from the chunks that were measured.
@@ -131,7 +131,8 @@ pub(super) fn has_little_to_prune<S: Store>(
 ) -> bool {
     let origins = replica.origins();
     let all: u64 = origins.iter().map(|origin| origins.live_count(origin)).sum();
-    let unknown = origins.iter().map(|origin| origins.live_above(origin, seen.reach(origin)).len());
+    let unknown =
+        origins.iter().map(|origin| origins.live_above(origin, seen.seq_of(origin)).len());
     let unknown_count: u64 = unknown.sum();
     let record_bytes = (replica.largest_record() + RECORD_OVERHEAD) as u64;
     unknown_count > 0 && (all - unknown_count).saturating_mul(record_bytes) <= memory.limit / 16
@@ -139,7 +140,7 @@ pub(super) fn has_little_to_prune<S: Store>(
 
 /// The result of a survey.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Need {
+pub struct MemoryNeed {
     /// Bytes by which the rest of the join would make the table grow at its peak, at least.
     pub bytes: u64,
     /// True if this table holds records that the peer has not seen.
@@ -150,7 +151,7 @@ pub struct Need {
 
 /// A sync response that is being measured.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct SizeEstimate {
     bytes: i64,
     /// Bytes that the chunks after the peak of the growth free. The join needs them until then.
     freed_late: i64,
@@ -162,33 +163,37 @@ pub(super) struct Survey {
     reclaimed: Dots,
     /// The other events of the records and small keys that the response has new entries for. They
     /// must stay until these arrive.
-    spared: Dots,
+    protected: Dots,
     /// The dots that were live at the first chunk. All others stay too: another peer may have
     /// brought them after the chunk of their key.
     present: Option<Dots>,
     /// All writes that the response may reflect.
-    horizon: VersionVector,
+    high_water_mark: VersionVector,
     /// The last TTL record of the response so far.
     last_ttl_record: Option<Box<[u8]>>,
     has_merged: bool,
-    pass: Pass,
+    pass: EstimatePass,
 }
 
 /// A walk over the records that are dead at the responder.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum Pass {
+enum EstimatePass {
     #[default]
     Counting,
     /// Removes all but lifetimes.
     Pruning,
     /// Removes the lifetimes that hide nothing any more.
-    PruningLifetimes,
+    PruningTtlRecords,
 }
 
-impl Survey {
-    /// Continues a join whose response reflects `horizon`, and has named dots as `reclaimed`.
-    pub(super) fn after(horizon: VersionVector, reclaimed: Dots, has_merged: bool) -> Survey {
-        Survey { horizon, reclaimed, has_merged, ..Survey::default() }
+impl SizeEstimate {
+    /// Continues a join whose response reflects `high_water_mark`, and has named dots as `reclaimed`.
+    pub(super) fn after(
+        high_water_mark: VersionVector,
+        reclaimed: Dots,
+        has_merged: bool,
+    ) -> SizeEstimate {
+        SizeEstimate { high_water_mark, reclaimed, has_merged, ..SizeEstimate::default() }
     }
 
     pub(super) fn on_chunk<S: Store>(
@@ -197,8 +202,8 @@ impl Survey {
         chunk: &Chunk,
         seen: &VersionVector,
     ) {
-        self.horizon.join(&chunk.seen_since);
-        self.horizon.join(&chunk.ahead);
+        self.high_water_mark.join(&chunk.seen_since);
+        self.high_water_mark.join(&chunk.ahead);
         unite(&mut self.reclaimed, &chunk.reclaimed);
         self.on_keys(replica, &chunk.keys, seen);
     }
@@ -227,13 +232,14 @@ impl Survey {
         for found in keys {
             replica.store().entries(&found.key, &mut |entry| {
                 if !stays(entry.dot) {
-                    self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+                    self.protected.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
                 }
             });
         }
         for records in small_keys::by_key::<S>(keys) {
-            for Dead { dot, .. } in KeyRemovals::find(replica, records, seen, &stays).dead() {
-                self.spared.entry(dot.origin).or_default().insert(dot.seq);
+            for DeadVersion { dot, .. } in KeyRemovals::find(replica, records, seen, &stays).dead()
+            {
+                self.protected.entry(dot.origin).or_default().insert(dot.seq);
             }
         }
     }
@@ -253,17 +259,21 @@ impl Survey {
             !is_stored && self.last_ttl_record != Some(ttl_record)
         };
         found.entries.iter().all(|entry| replica.reclaimed().contains(entry.dot))
-            && store.lifetime_of(&found.key).is_some_and(is_missing)
+            && store.ttl_record_of(&found.key).is_some_and(is_missing)
     }
 
     pub(super) fn is_pruning(&self) -> bool {
-        self.pass != Pass::Counting
+        self.pass != EstimatePass::Counting
     }
 
     /// Makes the further steps remove the dead records.
-    pub(super) fn prune<S: Store>(&mut self, content: &mut Content<S>, removals: &mut Removals) {
-        self.pass = Pass::Pruning;
-        content.replica_mut().run_ahead(self.horizon.iter());
+    pub(super) fn prune<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        removals: &mut Removals,
+    ) {
+        self.pass = EstimatePass::Pruning;
+        content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
         removals.restart();
     }
 
@@ -271,23 +281,23 @@ impl Survey {
     /// the responder.
     pub(super) fn step<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         seen: &VersionVector,
         removals: &mut Removals,
     ) -> bool {
         let Some(found) = removals.step(seen, content.replica(), false) else {
-            let goes_on = self.pass == Pass::Pruning;
+            let goes_on = self.pass == EstimatePass::Pruning;
             if goes_on {
-                self.pass = Pass::PruningLifetimes;
+                self.pass = EstimatePass::PruningTtlRecords;
                 removals.restart();
             }
             return goes_on;
         };
         let present = self.present.as_ref();
-        let is_late = |dead: &Dead| present.is_some_and(|dots| !dead.dot.is_in(dots));
+        let is_late = |dead: &DeadVersion| present.is_some_and(|dots| !dead.dot.is_in(dots));
         let steps = small_keys::by_step::<S>(&found).filter(|step| !step.iter().any(is_late));
-        let may_go = |dead: &&Dead| !dead.dot.is_in(&self.spared);
-        if self.pass == Pass::Counting {
+        let may_go = |dead: &&DeadVersion| !dead.dot.is_in(&self.protected);
+        if self.pass == EstimatePass::Counting {
             let found = steps.flatten().filter(may_go);
             let removals = prunable(content.replica(), found, seen, removals.end());
             let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
@@ -297,7 +307,7 @@ impl Survey {
         for step in steps {
             content.in_one_step(step.len(), |content| {
                 for dead in step.iter().filter(may_go) {
-                    self.prune_event(content, dead, seen, removals.end());
+                    self.prune_version(content, dead, seen, removals.end());
                 }
             });
         }
@@ -305,29 +315,30 @@ impl Survey {
     }
 
     /// Removes `dead`, unless it still has to hide other records.
-    fn prune_event<S: Store>(
+    fn prune_version<S: Store>(
         &self,
-        content: &mut Content<S>,
-        dead: &Dead,
+        content: &mut TableContent<S>,
+        dead: &DeadVersion,
         seen: &VersionVector,
         end: &SyncEnd,
     ) {
         let store = content.replica().store();
         let time = content.replica().time();
         let is_free = !store.may_hide_others(&dead.key)
-            || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
-        if is_free && !content.replica().awaits_members(&dead.key) {
+            || self.pass == EstimatePass::PruningTtlRecords
+                && !store.hides_elements(&dead.key, time);
+        if is_free && !content.replica().awaits_elements(&dead.key) {
             // The table may have stopped catching up meanwhile.
-            content.replica_mut().run_ahead(self.horizon.iter());
+            content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
             join::remove(content, dead, seen, end);
         }
     }
 
-    pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
+    pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> MemoryNeed {
         let at_end = self.bytes + self.structures.values().sum::<i64>();
-        Need {
+        MemoryNeed {
             bytes: (at_end + self.freed_late).max(0) as u64,
-            has_own_records: replica.origins().has_live_above(|origin| seen.reach(origin)),
+            has_own_records: replica.origins().has_live_above(|origin| seen.seq_of(origin)),
             has_merged: self.has_merged,
         }
     }
@@ -339,22 +350,23 @@ impl Survey {
 /// survey after the pruning finds it alone.
 fn prunable<'a, S: Store>(
     replica: &Replica<S>,
-    found: impl Iterator<Item = &'a Dead>,
+    found: impl Iterator<Item = &'a DeadVersion>,
     seen: &VersionVector,
     end: &SyncEnd,
 ) -> Vec<Replacement<'a>> {
     let store = replica.store();
     let time = replica.time();
-    let by = Reclaimer::Answerer(seen, end);
-    let is_free = |Dead { key, dot, .. }: &Dead| {
-        let hides = store.may_hide_others(key) && store.hides_members(key, time);
+    let by = Reclaimer::Responder(seen, end);
+    let is_free = |DeadVersion { key, dot, .. }: &DeadVersion| {
+        let hides = store.may_hide_others(key) && store.hides_elements(key, time);
         let is_kept = || replica.keeps_held(key, *dot, time, by) == Some(true);
         !(hides || dot.is_in(&end.reclaimed) && is_kept())
     };
-    let judged: Vec<_> = found.map(|dead| (dead, is_free(dead))).collect();
-    let free = judged.iter().filter(|(_, is_free)| *is_free);
-    let shrinking: BTreeSet<_> = free.filter_map(|(it, _)| store.lifetime_of(&it.key)).collect();
-    let counted = judged.iter().filter(|(dead, is_free)| *is_free || shrinking.contains(&dead.key));
+    let classified: Vec<_> = found.map(|dead| (dead, is_free(dead))).collect();
+    let free = classified.iter().filter(|(_, is_free)| *is_free);
+    let shrinking: BTreeSet<_> = free.filter_map(|(it, _)| store.ttl_record_of(&it.key)).collect();
+    let counted =
+        classified.iter().filter(|(dead, is_free)| *is_free || shrinking.contains(&dead.key));
     counted.map(|(it, _)| Replacement { key: &it.key, gone: vec![it.dot], new: vec![] }).collect()
 }
 
@@ -414,24 +426,24 @@ fn change_by<'a, S: Store>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::declaration::{Consistency, Epochs, TableConfig};
-    use crate::entry::Mark;
+    use crate::declaration::{ConfigHistory, Consistency, TableConfig};
+    use crate::entry::WriteMeta;
     use crate::id::Incarnation;
-    use crate::{BTreeStore, Stamp};
+    use crate::{BTreeStore, Timestamp};
 
     #[test]
-    fn a_new_entry_does_not_take_the_room_of_a_reclaimed_one() {
+    fn a_new_entry_does_not_take_the_memory_of_a_reclaimed_one() {
         let origin = Incarnation(2);
         let [old, new] = [1, 2].map(|seq| Entry {
             dot: Dot { origin, seq },
-            stamp: Stamp(seq),
-            mark: Mark::default(),
+            timestamp: Timestamp(seq),
+            meta: WriteMeta::default(),
             expires: None,
             value: Some([7; 1_000].into()),
         });
-        let declaration = TableConfig::database(Consistency::Ordered);
+        let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();
-        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
+        let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
         replica.merge(b"k", &[], Some(old.as_ref()), false);
         let found = ChunkKey::new((*b"k").into(), Vec::new(), [new].into());
         let seen = [(origin, 2)].into_iter().collect();
@@ -442,11 +454,11 @@ mod tests {
             let known = (&seen, &Dots::new());
             let fits = Growth::default().allows(&replica, (&chunk, 0), known, memory, false);
             assert_eq!(fits, !is_reclaimed);
-            let mut survey = Survey::default();
-            survey.on_chunk(&replica, &chunk, &seen);
-            assert_eq!(survey.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
+            let mut estimate = SizeEstimate::default();
+            estimate.on_chunk(&replica, &chunk, &seen);
+            assert_eq!(estimate.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
             // Only pruning can make that room.
-            assert_eq!(old.dot.is_in(&survey.spared), !is_reclaimed);
+            assert_eq!(old.dot.is_in(&estimate.protected), !is_reclaimed);
         }
     }
 }

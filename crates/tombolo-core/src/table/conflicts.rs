@@ -2,9 +2,9 @@
 
 use super::Table;
 use crate::clock::Dot;
-use crate::conflict::{Ledger, Resolvable, Resolved, Unresolved};
+use crate::conflict::{ConflictLog, Resolution, ResolvableKey, Unresolved};
 use crate::entry::Entry;
-use crate::replica::{Discarded, Written};
+use crate::replica::{Discarded, LocalWrite};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -13,13 +13,13 @@ use alloc::vec::Vec;
 
 impl<S: Store> Table<S> {
     /// The conflict ledger: events that merges discarded, or could not decide.
-    pub fn ledger(&self) -> &Ledger {
-        self.content.conflicts().ledger()
+    pub fn conflict_log(&self) -> &ConflictLog {
+        self.content.conflicts().conflict_log()
     }
 
     /// Records in the ledger a value that was deleted because another key hid it from readers.
     pub fn note_hidden(&mut self, now: Millis, key: &[u8], lost: Entry) {
-        let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_outcome: true };
+        let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_resolution: true };
         self.content.note_discarded(now, key, discarded);
     }
 
@@ -43,9 +43,9 @@ impl<S: Store> Table<S> {
         self.content.conflicts().siblings().alarms()
     }
 
-    /// At most `most` keys that wait for a decision, starting at the key `from`.
-    pub fn unresolved(&self, from: &[u8], most: usize) -> Vec<Unresolved> {
-        self.content.conflicts().siblings().unresolved(from, most)
+    /// At most `limit` keys that wait for a decision, starting at the key `from`.
+    pub fn unresolved(&self, from: &[u8], limit: usize) -> Vec<Unresolved> {
+        self.content.conflicts().siblings().unresolved(from, limit)
     }
 
     /// Returns the alarm of `key`, if the key waits for a decision.
@@ -54,8 +54,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
-    pub fn resolvable(&mut self, now: Millis, most: usize) -> Vec<Resolvable> {
+    /// and raise no alarm. Examines at most `limit` keys, and fewer if their values are large.
+    pub fn resolvable(&mut self, now: Millis, limit: usize) -> Vec<ResolvableKey> {
         if self.paused {
             return Vec::new();
         }
@@ -66,13 +66,13 @@ impl<S: Store> Table<S> {
                 seq <= *stable.entry(origin).or_insert_with(|| stability.stable(origin, replica))
             },
             now,
-            most,
+            limit,
         )
     }
 
     /// Raises an alarm, because the policy leaves the siblings of a key to a person. Returns false
     /// if the key does not hold these siblings any more.
-    pub fn alarm(&mut self, resolvable: &Resolvable, now: Millis, cause: &str) -> bool {
+    pub fn alarm(&mut self, resolvable: &ResolvableKey, now: Millis, cause: &str) -> bool {
         self.content.alarm(resolvable, now, cause)
     }
 
@@ -83,14 +83,16 @@ impl<S: Store> Table<S> {
 
     /// The outcome that keeps `sibling`. The sibling is normally not rewritten: a concurrent delete
     /// would miss the new write, and the value would come back.
-    pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolved<'e> {
+    pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolution<'e> {
         match &sibling.value {
             // A table that was once last-writer-wins still keeps tombstones. The tombstone for the
             // other siblings could remove the chosen one too, so the chosen one is renewed.
-            Some(value) if self.content.replica().remembers_deletes_of(sibling.mark.epoch) => {
-                Resolved::Amend { value, sibling }
+            Some(value)
+                if self.content.replica().remembers_deletes_of(sibling.meta.config_version) =>
+            {
+                Resolution::Amend { value, sibling }
             }
-            _ => Resolved::Keep(sibling),
+            _ => Resolution::Keep(sibling),
         }
     }
 
@@ -99,9 +101,9 @@ impl<S: Store> Table<S> {
     pub fn resolve(
         &mut self,
         now: Millis,
-        resolvable: &Resolvable,
-        resolved: Resolved<'_>,
-    ) -> Option<Written<'_>> {
+        resolvable: &ResolvableKey,
+        resolved: Resolution<'_>,
+    ) -> Option<LocalWrite<'_>> {
         if self.paused {
             return None;
         }
@@ -114,26 +116,26 @@ impl<S: Store> Table<S> {
         }
         let all = resolvable.siblings.iter().map(|entry| entry.dot);
         let dots: Vec<Dot> =
-            all.filter(|dot| !matches!(resolved, Resolved::Keep(it) if it.dot == *dot)).collect();
+            all.filter(|dot| !matches!(resolved, Resolution::Keep(it) if it.dot == *dot)).collect();
         let (value, _) = resolved.value();
         // An outcome that equals a sibling keeps that sibling's owner.
         let chosen = resolvable.siblings.iter().rev();
         let chosen =
             chosen.filter(|_| value.is_some()).find(|entry| entry.value.as_deref() == value);
         let owner = chosen.and_then(|entry| self.owner_of_copy(entry));
-        Some(self.content.write_outcome(now, &resolvable.key, dots, resolved, owner))
+        Some(self.content.write_resolution(now, &resolvable.key, dots, resolved, owner))
     }
 
     /// Deletes the next renewals of a value that another node deleted concurrently (rule 9), and
     /// returns their key. Call this after ops and sync messages, until it returns `None`. The op
     /// must be sent to every attached peer, like that of any write.
-    pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
-        if self.paused { None } else { self.content.delete_overtaken(now) }
+    pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
+        if self.paused { None } else { self.content.delete_stale_ttl_updates(now) }
     }
 
     /// Notes if the table is held apart from any peer. No renewal is overtaken meanwhile.
-    pub fn set_held(&mut self, is_held: bool) {
-        self.content.renewals_mut().set_held(is_held);
+    pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
+        self.content.recent_deletes_mut().set_merge_blocked(is_merge_blocked);
     }
 
     /// Rewrites the value of `key`, to override another island's writes `exclusive` or its delete.
@@ -143,7 +145,7 @@ impl<S: Store> Table<S> {
         now: Millis,
         key: &[u8],
         exclusive: &[Dot],
-    ) -> Option<(Written<'_>, Option<Entry>)> {
+    ) -> Option<(LocalWrite<'_>, Option<Entry>)> {
         self.syncs.override_writes(&mut self.content, now, key, exclusive)
     }
 }

@@ -12,14 +12,14 @@
 //! A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
 //! just after the network has failed. That write replaces A's value at the heal, so the key would
 //! be lost if B reclaimed it. Such a value stays until A has reported it, or until
-//! [`Limits::forgotten_wait`](super::Limits::forgotten_wait) after A has stopped being a member.
+//! [`TableLimits::forgotten_wait`](super::TableLimits::forgotten_wait) after A has stopped being a member.
 //!
 //! The table has no index of the records of a process. One walk in short steps finds them.
 
 use super::Table;
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
-use crate::store::{Cursor, Store};
+use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -27,16 +27,16 @@ use alloc::vec::Vec;
 
 /// Milliseconds for which the records of a former member stay. Departure hooks read them, and the
 /// records of a new member can arrive before the news of its membership.
-const FORMER_MEMBER_GRACE: u64 = 60_000;
+const FORMER_NODE_GRACE: u64 = 60_000;
 
 /// Milliseconds between two counts of the hidden records. A count looks at every origin.
-const COUNT_INTERVAL: u64 = 1_000;
+const HIDDEN_COUNT_INTERVAL: u64 = 1_000;
 
 /// The state of the walk for hidden records.
 #[derive(Default, Debug)]
 pub(super) struct HiddenSweep {
     /// The hidden processes that have records and are no members, each with the time since when.
-    former_members: BTreeMap<Incarnation, Millis>,
+    former_nodes: BTreeMap<Incarnation, Millis>,
     /// The `seen` that former members reported last, while the values that they lack are kept.
     last_reports: BTreeMap<Incarnation, VersionVector>,
     /// The time of the last count, and true if memory was short then.
@@ -44,7 +44,7 @@ pub(super) struct HiddenSweep {
     /// The processes whose records the present walk frees.
     targets: BTreeSet<Incarnation>,
     /// The start of the next step, while a walk is under way.
-    next: Option<Cursor>,
+    next: Option<WalkCursor>,
     /// The number of entries that the last walk for a process has left: its tombstones, and the
     /// values that it may lack. No further walk begins until the number changes.
     left: BTreeMap<Incarnation, u64>,
@@ -53,18 +53,18 @@ pub(super) struct HiddenSweep {
 impl HiddenSweep {
     /// Returns true if a walk is under way, or will become due by itself.
     pub(super) fn is_pending(&self) -> bool {
-        self.next.is_some() || !self.former_members.is_empty() || !self.last_reports.is_empty()
+        self.next.is_some() || !self.former_nodes.is_empty() || !self.last_reports.is_empty()
     }
 }
 
 impl<S: Store> Table<S> {
-    /// Does one step of freeing the hidden records of former members. If memory `is_short`, those
+    /// Does one step of freeing the hidden records of former members. If memory `is_under_pressure`, those
     /// of members that are down go too. Writes nothing. Returns false if there was nothing to do.
-    pub fn free_hidden_records(&mut self, is_short: bool) -> bool {
+    pub fn free_hidden_records(&mut self, is_under_pressure: bool) -> bool {
         if self.paused || self.defers_expiries() {
             return false;
         }
-        self.plan_hidden_sweep(is_short);
+        self.plan_hidden_sweep(is_under_pressure);
         let Some(from) = self.hidden_sweep.next.take() else { return false };
         let replica = self.content.replica();
         let targets = &self.hidden_sweep.targets;
@@ -91,15 +91,15 @@ impl<S: Store> Table<S> {
         if !self.content.replica().hides_owners() {
             return;
         }
-        for member in self.stability.members().difference(remaining) {
-            let seen = self.stability.reported(*member).map(|(seen, _)| seen);
-            self.hidden_sweep.last_reports.insert(*member, seen.unwrap_or_default());
+        for node in self.stability.nodes().difference(remaining) {
+            let seen = self.stability.reported(*node).map(|(seen, _)| seen);
+            self.hidden_sweep.last_reports.insert(*node, seen.unwrap_or_default());
         }
     }
 
     /// Returns true if the value `dot` must not be reclaimed, because its `owner` may lack it.
     fn is_kept_for(&self, owner: Incarnation, dot: Dot) -> bool {
-        if self.members().contains(&owner) {
+        if self.nodes().contains(&owner) {
             return !self.has_reported(owner, dot);
         }
         let seen = self.hidden_sweep.last_reports.get(&owner);
@@ -107,22 +107,23 @@ impl<S: Store> Table<S> {
     }
 
     /// Begins a walk if one is due.
-    fn plan_hidden_sweep(&mut self, is_short: bool) {
+    fn plan_hidden_sweep(&mut self, is_under_pressure: bool) {
         let now = self.wall;
         let sweep = &mut self.hidden_sweep;
         let (counted_at, was_short) = sweep.last_count;
-        let is_recent = now.0.abs_diff(counted_at.0) < COUNT_INTERVAL && (was_short || !is_short);
+        let is_recent = now.0.abs_diff(counted_at.0) < HIDDEN_COUNT_INTERVAL
+            && (was_short || !is_under_pressure);
         if sweep.next.is_some() || is_recent {
             return;
         }
-        sweep.last_count = (now, is_short);
+        sweep.last_count = (now, is_under_pressure);
         let hidden = self.content.replica().hidden_processes();
-        let former = hidden.keys().filter(|owner| !self.stability.members().contains(owner));
-        let since = |owner| sweep.former_members.get(owner).map_or(now, |since| now.min(*since));
-        sweep.former_members = former.map(|owner| (*owner, since(owner))).collect();
+        let former = hidden.keys().filter(|owner| !self.stability.nodes().contains(owner));
+        let since = |owner| sweep.former_nodes.get(owner).map_or(now, |since| now.min(*since));
+        sweep.former_nodes = former.map(|owner| (*owner, since(owner))).collect();
         sweep.left.retain(|owner, left| hidden.get(owner) == Some(left));
         sweep.last_reports.retain(|owner, _| {
-            let Some(since) = sweep.former_members.get(owner) else { return false };
+            let Some(since) = sweep.former_nodes.get(owner) else { return false };
             let is_awaited = now.since(*since) < self.limits.forgotten_wait;
             if !is_awaited {
                 sweep.left.remove(owner);
@@ -130,11 +131,11 @@ impl<S: Store> Table<S> {
             is_awaited
         });
         let is_due = |owner: &Incarnation| {
-            let since = sweep.former_members.get(owner);
-            let is_gone = since.is_some_and(|since| now.since(*since) >= FORMER_MEMBER_GRACE);
-            (is_short || is_gone) && !sweep.left.contains_key(owner)
+            let since = sweep.former_nodes.get(owner);
+            let is_gone = since.is_some_and(|since| now.since(*since) >= FORMER_NODE_GRACE);
+            (is_under_pressure || is_gone) && !sweep.left.contains_key(owner)
         };
         sweep.targets = hidden.keys().copied().filter(is_due).collect();
-        sweep.next = (!sweep.targets.is_empty()).then_some(Cursor::START);
+        sweep.next = (!sweep.targets.is_empty()).then_some(WalkCursor::START);
     }
 }

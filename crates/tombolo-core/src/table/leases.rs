@@ -1,15 +1,15 @@
 //! The client leases of a table: queries for operators, and the steps that end and free leases.
 //!
-//! [`Table::upkeep`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
+//! [`Table::gc`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
 //! lease that has timed out depends on the members that are absent, so the table's writer drives
-//! it: it calls [`Table::set_absent_members`] once a second, and [`Table::free_leases`] until that
+//! it: it calls [`Table::set_absent_nodes`] once a second, and [`Table::free_leases`] until that
 //! returns false. `replica/leases/reclaiming.rs` explains the rules.
 
 use super::Table;
 use crate::budgets::Budget;
 use crate::client_lease::LeaseId;
 use crate::id::Incarnation;
-use crate::lease_notes::ForgottenMember;
+use crate::lease_notes::ForgottenNode;
 use crate::replica::LeaseInfo;
 use crate::store::Store;
 use crate::time::Millis;
@@ -29,11 +29,11 @@ impl<S: Store> Table<S> {
     ///
     /// A table that allows leases also needs them while a member is down, even before its first
     /// lease. Otherwise it would not know that the member cannot have received that lease.
-    pub fn needs_lease_upkeep(&self) -> bool {
+    pub fn needs_lease_gc(&self) -> bool {
         let replica = self.content.replica();
-        let is_member_down = || self.members().iter().any(|member| replica.hides(*member));
+        let is_node_down = || self.nodes().iter().any(|node| replica.hides(*node));
         replica.remembers_leases()
-            || replica.hides_owners() && (replica.has_absent_member() || is_member_down())
+            || replica.hides_owners() && (replica.has_absent_node() || is_node_down())
     }
 
     /// Returns the state of a lease, if this node knows the lease.
@@ -41,19 +41,19 @@ impl<S: Store> Table<S> {
         self.content.replica().lease(id)
     }
 
-    /// Returns the first `most` leases whose ids follow `after`, in any phase.
-    pub fn leases(&self, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
-        self.content.replica().leases(after, most)
+    /// Returns the first `limit` leases whose ids follow `after`, in any phase.
+    pub fn leases(&self, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases(after, limit)
     }
 
     /// Does the same for the leases of `user` that have their grant, live or not.
-    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
-        self.content.replica().leases_of(user, after, most)
+    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases_of(user, after, limit)
     }
 
-    /// Returns the first `most` users that follow `after` and have a grant, in ascending order.
-    pub fn lease_users(&self, after: Option<u64>, most: usize) -> Vec<u64> {
-        self.content.replica().lease_users(after, most)
+    /// Returns the first `limit` users that follow `after` and have a grant, in ascending order.
+    pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
+        self.content.replica().lease_users(after, limit)
     }
 
     /// Computes the index of leases again from all records, for tests and simulators.
@@ -65,27 +65,27 @@ impl<S: Store> Table<S> {
         self.content.replica().check_leases()
     }
 
-    /// Returns true if writes of this node may be reaching `member`: there is a link, or the member
+    /// Returns true if writes of this node may be reaching `node`: there is a link, or the member
     /// is believed to be up because another node reaches it.
-    pub fn may_reach(&self, member: Incarnation) -> bool {
-        self.is_attached(member) || !self.content.replica().hides(member)
+    pub fn may_reach(&self, node: Incarnation) -> bool {
+        self.is_attached(node) || !self.content.replica().hides(node)
     }
 
     /// Tells the table which nodes may be renewing leases on another side of a partition. If
     /// members are absent, they know no lease that was granted after `absent_since`.
-    pub fn set_absent_members(
+    pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
-        forgotten: Vec<ForgottenMember>,
+        forgotten: Vec<ForgottenNode>,
     ) {
         let stable = absent_since.map(|_| self.all_stable()).unwrap_or_default();
-        self.content.replica_mut().set_absent_members(absent_since, stable, forgotten);
+        self.content.replica_mut().set_absent_nodes(absent_since, stable, forgotten);
     }
 
     /// Returns the forgotten members that were set last, and those that a snapshot or a sync has
     /// named since then.
-    pub fn forgotten_members(&self) -> &[ForgottenMember] {
-        self.content.replica().forgotten_members()
+    pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
+        self.content.replica().forgotten_nodes()
     }
 
     /// Returns false if all leases were granted after `time`.
@@ -93,11 +93,11 @@ impl<S: Store> Table<S> {
         self.content.replica().may_have_lease_from(time)
     }
 
-    /// Frees about [`Limits::step`](super::Limits::step) entries of leases that have ended by
+    /// Frees about [`TableLimits::step`](super::TableLimits::step) entries of leases that have ended by
     /// `time`. Writes nothing. Returns false if there was nothing to do.
     ///
-    /// If memory `is_short`, no record waits for a member, and no lease for the end of a sync.
-    pub fn free_leases(&mut self, time: Millis, is_short: bool) -> bool {
+    /// If memory `is_under_pressure`, no record waits for a member, and no lease for the end of a sync.
+    pub fn free_leases(&mut self, time: Millis, is_under_pressure: bool) -> bool {
         if self.paused || !self.has_leases() {
             return false;
         }
@@ -106,16 +106,16 @@ impl<S: Store> Table<S> {
             return true;
         }
         // A lease that seems to have timed out may have a renewal in the missing writes.
-        if self.defers_expiries() || !is_short && self.progress().next().is_some() {
+        if self.defers_expiries() || !is_under_pressure && self.progress().next().is_some() {
             return false;
         }
         let mut work = 0;
         while work < self.limits.step
-            && let Some(entries) = self.visit_next_lease(is_short, self.limits.step - work)
+            && let Some(entries) = self.visit_next_lease(is_under_pressure, self.limits.step - work)
         {
             work += entries.max(1);
         }
-        self.count_given_up_records();
+        self.count_lost_records();
         work > 0
     }
 
@@ -127,7 +127,7 @@ impl<S: Store> Table<S> {
         }
         let grace = self.lease_grace();
         let lease = self.content.replica_mut().take_lease_with_lost_record(grace);
-        self.count_given_up_records();
+        self.count_lost_records();
         lease
     }
 
@@ -156,19 +156,19 @@ impl<S: Store> Table<S> {
         work > 0
     }
 
-    /// Visits about `most` entries of the lease that is due next, and returns their number. `None`
+    /// Visits about `limit` entries of the lease that is due next, and returns their number. `None`
     /// if no lease is due.
-    fn visit_next_lease(&mut self, is_short: bool, most: usize) -> Option<usize> {
+    fn visit_next_lease(&mut self, is_under_pressure: bool, limit: usize) -> Option<usize> {
         let max_drift = self.limits.max_drift;
         let replica = self.content.replica();
         // A sync may bring the grant of an incomplete lease, however short memory is.
-        let is_complete = self.syncs.is_idle() && replica.is_whole();
+        let is_complete = self.syncs.is_idle() && replica.is_consistent();
         if let Some(id) = replica.next_timed_out_lease(max_drift) {
             return Some(self.begin_freeing_lease(id));
         }
         if let Some(id) = replica.next_incomplete_lease(max_drift).filter(|_| is_complete) {
-            if self.content.replica_mut().begin_asking_for_grant(id) {
-                self.content.ask_for_reclaimed();
+            if self.content.replica_mut().begin_requesting_grant(id) {
+                self.content.request_reclaimed();
                 return Some(0);
             }
             if self.content.replica_mut().wait_for_end_of_term(id) {
@@ -176,8 +176,8 @@ impl<S: Store> Table<S> {
             }
             return Some(self.begin_freeing_lease(id));
         }
-        let id = replica.next_lease_to_free(is_short)?;
-        Some(self.free_lease_records(id, is_short, most))
+        let id = replica.next_lease_to_free(is_under_pressure)?;
+        Some(self.free_lease_records(id, is_under_pressure, limit))
     }
 
     /// Reclaims the grant of a lease and then its terms. Returns their number.
@@ -193,13 +193,13 @@ impl<S: Store> Table<S> {
 
     /// Continues the pass over the records of a lease without a grant. Returns the number of the
     /// visited records.
-    fn free_lease_records(&mut self, id: LeaseId, is_short: bool, most: usize) -> usize {
+    fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
         let replica = self.content.replica();
         // A revocation of the other side can arrive after the grant was reclaimed.
         let is_revoked = replica.is_lease_revoked(id);
-        let unstable_wait = !is_short && replica.do_unstable_records_wait(id);
-        let cannot_wait = is_short && replica.do_unstable_records_wait(id);
-        let (records, next) = replica.lease_records(id, most);
+        let unstable_wait = !is_under_pressure && replica.do_unstable_records_wait(id);
+        let cannot_wait = is_under_pressure && replica.do_unstable_records_wait(id);
+        let (records, next) = replica.lease_records(id, limit);
         for (key, dot) in &records {
             if is_revoked {
                 self.content.merge(key, &[*dot], None);
@@ -211,7 +211,7 @@ impl<S: Store> Table<S> {
                 self.content.replica_mut().note_possible_loss(id, *dot);
             }
             let waits = unstable_wait && is_unstable
-                || !is_short && self.content.replica().waits_for_forgotten_member(id, *dot);
+                || !is_under_pressure && self.content.replica().waits_for_forgotten_node(id, *dot);
             if !waits {
                 self.content.reclaim_lease_entry(id, key, *dot, !is_unstable);
             }
@@ -224,26 +224,27 @@ impl<S: Store> Table<S> {
         GRACE_FACTOR * self.limits.max_drift
     }
 
-    fn count_given_up_records(&mut self) {
-        let given_up = self.content.replica_mut().take_given_up_records();
-        self.overruns.add(Budget::Leftovers, given_up);
+    fn count_lost_records(&mut self) {
+        let dropped_count = self.content.replica_mut().take_lost_records();
+        self.overruns.add(Budget::Garbage, dropped_count);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::declaration::{Consistency, Epochs, OwnerDown, TableConfig};
-    use crate::{BTreeStore, Change, Limits, Sweep};
+    use crate::declaration::{ConfigHistory, Consistency, OwnerDown, TableConfig};
+    use crate::{BTreeStore, Change, SweepScope, TableLimits};
 
     /// No link breaks in this case, so nothing else would start the sync that restores the grant.
     #[test]
     fn a_running_term_of_a_freed_lease_makes_the_table_request_a_sync() {
         let [me, peer] = [1, 2].map(Incarnation);
-        let mut declaration = TableConfig::database(Consistency::Eventual);
-        declaration.owner_down = OwnerDown::Hide;
+        let mut config = TableConfig::database(Consistency::Eventual);
+        config.owner_down = OwnerDown::Hide;
         let store = BTreeStore::default();
-        let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+        let mut table =
+            Table::new(me, store, TableLimits::default(), &config, ConfigHistory::default());
         table.set_owners(Some([me, peer].into()));
         table.attach(peer);
         let id = LeaseId::new(7);
@@ -254,8 +255,8 @@ mod tests {
         };
         let requests_sync = |table: &mut Table<BTreeStore>, now| {
             let time = Millis(now);
-            while table.upkeep(time, time, Sweep::All) || table.free_leases(time, false) {}
-            table.take_kept();
+            while table.gc(time, time, SweepScope::All) || table.free_leases(time, false) {}
+            table.take_restore_syncs();
             table.may_restore()
         };
         put(&mut table, 1_000, &grant, &[0; 16]);

@@ -1,9 +1,9 @@
 //! Links to peers: acknowledgements, reports, and the progress that follows from them (rules 3, 6).
 
-use super::{Arrival, Table};
+use super::{OpArrival, Table};
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
-use crate::progress::Progress;
+use crate::progress::PeerProgress;
 use crate::roster::Roster;
 use crate::store::Store;
 use crate::time::Millis;
@@ -34,14 +34,14 @@ impl<S: Store> Table<S> {
     /// Returns false if [`Table::may_overtake`] is false for every write.
     #[inline]
     pub fn may_overtake_any(&self) -> bool {
-        self.has_far_peers() || !self.peers.gap().is_empty()
+        self.has_remote_peers() || !self.peers.gap().is_empty()
     }
 
     /// Returns true if a linked peer may apply this node's next op long before the write `dot`,
     /// which is on its way between two other sites, or waits for a sync.
     pub fn may_overtake(&self, dot: Dot) -> bool {
         let is_crossing =
-            self.has_far_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
+            self.has_remote_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
         is_crossing || self.peers.gap().covers(dot) && !self.all_have_reported(dot)
     }
 
@@ -62,30 +62,30 @@ impl<S: Store> Table<S> {
     }
 
     /// Notes where the ops of `peer` on the link start.
-    pub fn on_attach(&mut self, peer: Incarnation, seq: u64) -> Arrival {
+    pub fn on_attach(&mut self, peer: Incarnation, seq: u64) -> OpArrival {
         let dropped = self.peers.on_attach(peer, seq, self.content.replica_mut());
-        if dropped { Arrival::Gap } else { Arrival::InOrder }
+        if dropped { OpArrival::Gap } else { OpArrival::InOrder }
     }
 
     /// Forgets the state of the link to `peer`, which is gone. Events and reports that arrived
     /// stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
-        self.content.replica_mut().reclaimed_mut().disturb();
+        self.content.replica_mut().reclaimed_mut().note_possibly_shared();
         self.peers.detach(peer);
         self.forget_filled_gap();
-        self.early.forget(peer);
+        self.waiting_ops.forget(peer);
         self.responses.close(peer);
         self.syncs.forget(peer);
     }
 
     /// The peers that our ops go to, with the progress of each.
-    pub fn contacts(&self) -> impl Iterator<Item = (Incarnation, &Progress)> {
+    pub fn attached_peers(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.peers.iter()
     }
 
     /// The sequence number to acknowledge to `peer`; `None` if the peer is not attached.
     pub fn ack_for(&mut self, peer: Incarnation) -> Option<u64> {
-        self.peers.get_mut(peer).map(Progress::ack)
+        self.peers.get_mut(peer).map(PeerProgress::ack)
     }
 
     /// Notes that `peer` acknowledged our ops up to `seq`.
@@ -104,8 +104,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Sets the peers that no writer waits for: they are silent, or their links keep breaking.
-    pub fn set_doubted(&mut self, peers: BTreeSet<Incarnation>) {
-        self.peers.set_doubted(peers);
+    pub fn set_skipped(&mut self, peers: BTreeSet<Incarnation>) {
+        self.peers.set_skipped(peers);
     }
 
     /// Keeps writers from waiting for `peer` until it has all that this node has written so far.
@@ -117,8 +117,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Sets the linked peers in other sites, if the table is zonal. No writer waits for them.
-    pub fn set_far(&mut self, peers: BTreeSet<Incarnation>) {
-        self.peers.set_far(peers);
+    pub fn set_remote(&mut self, peers: BTreeSet<Incarnation>) {
+        self.peers.set_remote(peers);
     }
 
     /// Returns true if writers wait for `peer` when it is linked.
@@ -136,13 +136,13 @@ impl<S: Store> Table<S> {
     /// Returns true if the ops of `peer` are taken in as they come: none before them is missing, no
     /// sync with it is open, and the table is not paused.
     pub fn is_current(&self, peer: Incarnation) -> bool {
-        let is_unbroken = self.peers.get(peer).is_some_and(Progress::is_unbroken);
-        is_unbroken && !self.paused && self.asking(peer).is_none()
+        let is_contiguous = self.peers.get(peer).is_some_and(PeerProgress::is_contiguous);
+        is_contiguous && !self.paused && self.sync_activity(peer).is_none()
     }
 
     /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
-    pub fn has_taken_in(&self, dot: Dot) -> bool {
-        self.peers.has_taken_in(dot, self.content.replica())
+    pub fn has_applied(&self, dot: Dot) -> bool {
+        self.peers.has_applied(dot, self.content.replica())
     }
 
     /// Returns true if a linked peer is known to have the write `dot`, of whatever origin.
@@ -161,26 +161,26 @@ impl<S: Store> Table<S> {
     }
 
     /// Sets the other members of the cluster.
-    pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
+    pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
         // No member can send a strict table an older write.
-        if !self.is_strict && others != *self.members() {
-            self.content.replica_mut().reclaimed_mut().disturb();
+        if !self.is_strict && others != *self.nodes() {
+            self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
-            self.stability.set_members(others);
+            self.stability.set_nodes(others);
         }
     }
 
     /// The other members of the cluster.
-    pub fn members(&self) -> &BTreeSet<Incarnation> {
-        self.stability.members()
+    pub fn nodes(&self) -> &BTreeSet<Incarnation> {
+        self.stability.nodes()
     }
 
-    /// Returns true if a counted report of `member` covers `writes`. This node then has all that
+    /// Returns true if a counted report of `node` covers `writes`. This node then has all that
     /// the member wrote before it had them (rule 6).
-    pub fn is_confirmed_by(&self, member: Incarnation, writes: &VersionVector) -> bool {
+    pub fn is_confirmed_by(&self, node: Incarnation, writes: &VersionVector) -> bool {
         let replica = self.content.replica();
         writes.iter().all(|(origin, seq)| {
-            seq <= self.stability.stable_among(|it| it == member, origin, replica)
+            seq <= self.stability.stable_among(|it| it == node, origin, replica)
         })
     }
 
@@ -197,7 +197,7 @@ impl<S: Store> Table<S> {
     /// Returns true if a member of the cluster may be on another side of a network partition: it
     /// has no link to this node, or their merge has not ended.
     #[inline]
-    pub fn lacks_members(&self) -> bool {
+    pub fn lacks_nodes(&self) -> bool {
         self.peers.has_merging_peers() || self.absent().next().is_some()
     }
 
@@ -210,11 +210,11 @@ impl<S: Store> Table<S> {
     /// from a process without a link.
     pub fn absent_may_have(&self, Dot { origin, seq }: Dot) -> bool {
         let is_foreign = origin != self.me() && !self.is_attached(origin);
-        self.absent().any(|member| is_foreign || self.stability.reach(member, origin) >= seq)
+        self.absent().any(|node| is_foreign || self.stability.seq_of(node, origin) >= seq)
     }
 
     fn absent(&self) -> impl Iterator<Item = Incarnation> {
-        self.stability.members().iter().copied().filter(|member| !self.is_attached(*member))
+        self.stability.nodes().iter().copied().filter(|node| !self.is_attached(*node))
     }
 
     /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
@@ -234,13 +234,13 @@ impl<S: Store> Table<S> {
             return false;
         }
         // A report also counts as an acknowledgement of our ops.
-        let held = changes.reach(me).min(self.last_written());
+        let reported_seq = changes.seq_of(me).min(self.last_written());
         match self.peers.get_mut(about) {
-            Some(progress) => progress.on_held(held),
+            Some(progress) => progress.on_reported(reported_seq),
             // The member gets writes through other nodes, and no link here breaks when that ends.
-            None => self.content.replica_mut().reclaimed_mut().disturb(),
+            None => self.content.replica_mut().reclaimed_mut().note_possibly_shared(),
         }
-        let is_news = |(origin, seq)| seq > self.stability.reach(about, origin);
+        let is_news = |(origin, seq)| seq > self.stability.seq_of(about, origin);
         if self.syncs.has_refused(about) && changes.iter().any(is_news) {
             self.syncs.on_offer(about);
         }
@@ -254,15 +254,15 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the ops of `origin` arrive here, from the origin or passed on by a peer.
     fn gets_ops(&self, origin: Incarnation) -> bool {
-        let relay = self.duty.relay.as_ref();
-        let relay = relay.filter(|relay| relay.leader == origin || self.has_far_peers());
+        let relay = self.role.relay.as_ref();
+        let relay = relay.filter(|relay| relay.leader == origin || self.has_remote_peers());
         let parent = relay.and_then(|relay| self.peers.get(relay.parent));
         self.is_attached(origin) || parent.is_some_and(|parent| parent.relays(origin))
     }
 
-    /// Returns true if `member` has made the write `dot`, or has reported it.
-    pub(crate) fn has_reported(&self, member: Incarnation, dot: Dot) -> bool {
-        member == dot.origin || self.stability.reach(member, dot.origin) >= dot.seq
+    /// Returns true if `node` has made the write `dot`, or has reported it.
+    pub(crate) fn has_reported(&self, node: Incarnation, dot: Dot) -> bool {
+        node == dot.origin || self.stability.seq_of(node, dot.origin) >= dot.seq
     }
 
     /// The `seen` and the fingerprint that `peer` reported last.

@@ -14,22 +14,22 @@ mod transaction;
 mod upkeep;
 mod view;
 
-pub use arrivals::Arrival;
-pub use logged::Installed;
-pub use snapshot::Replayed;
+pub use arrivals::OpArrival;
+pub use logged::InstalledDots;
+pub use snapshot::ReplayStep;
 pub use transaction::Savepoint;
 
 use crate::budgets::Overruns;
 use crate::conflict::Conflicts;
-use crate::content::Content;
-use crate::declaration::{Consistency, Epochs, TableConfig};
-use crate::early::Early;
+use crate::content::TableContent;
+use crate::declaration::{ConfigHistory, Consistency, TableConfig};
+use crate::early::WaitingOps;
 use crate::entry::Change;
 use crate::feed::Feed;
 use crate::id::Incarnation;
-use crate::lease::Duty;
-use crate::progress::Peers;
-use crate::replica::{Replica, Written};
+use crate::lease::LeaderRole;
+use crate::progress::PeerSet;
+use crate::replica::{LocalWrite, Replica};
 use crate::roster::Roster;
 use crate::stability::Stability;
 use crate::store::{BatchKind, Store};
@@ -37,16 +37,16 @@ use crate::sync::{MAX_SMALL_KEY_ENTRIES, Responses, Syncs};
 use crate::time::Millis;
 use alloc::sync::Arc;
 use hidden_records::HiddenSweep;
-use upkeep::Upkeep;
+use upkeep::GcState;
 
 /// Limits of a table's work and memory.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct TableLimits {
     /// Assumed largest difference between two clocks, in milliseconds. An expired record is removed
     /// that much later.
     pub max_drift: u64,
     /// Number of removed-ahead dots above which the table requests a sync.
-    pub removed_ahead: usize,
+    pub pending_removals: usize,
     /// Bytes of keys and values in one chunk of a sync.
     pub chunk_bytes: usize,
     /// Memory limit of the conflict ledger, in bytes.
@@ -72,11 +72,11 @@ pub struct Limits {
     pub small_key_entries: usize,
 }
 
-impl Default for Limits {
+impl Default for TableLimits {
     fn default() -> Self {
-        Limits {
+        TableLimits {
             max_drift: 1_000,
-            removed_ahead: 10_000,
+            pending_removals: 10_000,
             chunk_bytes: 32 * 1024,
             conflict_log_bytes: 1 << 20,
             feed_bytes: 4 << 20,
@@ -92,18 +92,18 @@ impl Default for Limits {
 
 /// One replicated table (rules 2 to 11, 13 and 16).
 pub struct Table<S> {
-    content: Content<S>,
-    peers: Peers,
-    early: Early,
+    content: TableContent<S>,
+    peers: PeerSet,
+    waiting_ops: WaitingOps,
     stability: Stability,
     roster: Arc<Roster>,
-    duty: Duty,
+    role: LeaderRole,
     syncs: Syncs,
     responses: Responses,
-    upkeep: Upkeep,
+    gc: GcState,
     hidden_sweep: HiddenSweep,
     overruns: Overruns,
-    limits: Limits,
+    limits: TableLimits,
     /// The cluster time as last set. That of the replica also follows writes, which may be ahead.
     wall: Millis,
     is_strict: bool,
@@ -117,45 +117,45 @@ impl<S: Store> Table<S> {
     pub fn new(
         me: Incarnation,
         store: S,
-        limits: Limits,
-        declaration: &TableConfig,
-        epochs: Epochs,
+        limits: TableLimits,
+        config: &TableConfig,
+        history: ConfigHistory,
     ) -> Table<S> {
-        let is_strict = declaration.is_strict();
-        let mut replica = Replica::new(me, store, declaration, epochs);
+        let is_strict = config.is_strict();
+        let mut replica = Replica::new(me, store, config, history);
         replica.set_small_key_entries(limits.small_key_entries.min(MAX_SMALL_KEY_ENTRIES));
-        let conflicts = Conflicts::new(limits.conflict_log_bytes, declaration);
+        let conflicts = Conflicts::new(limits.conflict_log_bytes, config);
         Table {
-            content: Content::new(replica, conflicts, Feed::new(limits.feed_bytes)),
-            peers: Peers::default(),
-            early: Early::default(),
+            content: TableContent::new(replica, conflicts, Feed::new(limits.feed_bytes)),
+            peers: PeerSet::default(),
+            waiting_ops: WaitingOps::default(),
             stability: Stability::default(),
             roster: Arc::default(),
-            duty: Duty::default(),
+            role: LeaderRole::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),
-            upkeep: Upkeep::default(),
+            gc: GcState::default(),
             hidden_sweep: HiddenSweep::default(),
             overruns: Overruns::default(),
             // The time of a log is the same on all nodes.
-            limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },
+            limits: if is_strict { TableLimits { max_drift: 0, ..limits } } else { limits },
             wall: Millis(0),
             is_strict,
-            is_ordered: declaration.consistency != Consistency::Eventual,
+            is_ordered: config.consistency != Consistency::Eventual,
             is_open: false,
             paused: false,
         }
     }
 
     /// Applies an altered declaration: events written from now on belong to the new epoch.
-    pub fn adopt(&mut self, declaration: &TableConfig, epochs: Epochs) {
-        self.content.adopt(declaration, epochs);
-        self.is_ordered = declaration.consistency != Consistency::Eventual;
-        self.content.set_notes_foreign(self.is_ordered && self.duty.serves);
+    pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
+        self.content.adopt(config, history);
+        self.is_ordered = config.consistency != Consistency::Eventual;
+        self.content.track_remote_writes(self.is_ordered && self.role.serves);
         if !self.paused {
             // Recheck the siblings: they may date from a concurrent alteration on another island,
             // which lost.
-            self.content.judge_anew();
+            self.content.reapply_policy();
         }
         // Readers follow the new policy also while the table is paused.
         self.content.publish_siblings();
@@ -179,7 +179,7 @@ impl<S: Store> Table<S> {
     /// The op must be sent to every attached peer, in the order of the writes. A direct transaction
     /// must use [`Table::write_record`] instead.
     #[inline]
-    pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
+    pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<LocalWrite<'_>> {
         debug_assert!(!self.content.replica().is_direct(), "this function cannot fail");
         self.write_record(now, &S::locate(key), change).expect("only a direct write can fail")
     }
@@ -188,13 +188,13 @@ impl<S: Store> Table<S> {
     /// once. Calls `wrote` for each change that was a write, with its key. The dots of the writes
     /// follow each other.
     ///
-    /// The ops of a batch must be sent to every attached peer together: [`Table::take_in_batch`]
+    /// The ops of a batch must be sent to every attached peer together: [`Table::apply_batch`]
     /// receives them.
     pub fn write_batch<'c>(
         &mut self,
         now: Millis,
         changes: impl IntoIterator<Item = (&'c [u8], Change<'c>), IntoIter: Clone>,
-        mut wrote: impl FnMut(&'c [u8], Change<'c>, &Written<'_>),
+        mut wrote: impl FnMut(&'c [u8], Change<'c>, &LocalWrite<'_>),
     ) {
         let changes = changes.into_iter();
         self.begin_batch(BatchKind::of_values(changes.clone().map(|(_, change)| change.value())));
@@ -220,14 +220,14 @@ impl<S: Store> Table<S> {
         self.paused = !self.is_strict;
         // Abandon open syncs, because their final phase would remove records and advance `seen`.
         self.syncs.abandon_all();
-        self.early.drop_all();
+        self.waiting_ops.drop_all();
     }
 
     /// Ends a pause. The caller must then request a sync from each peer.
     pub fn unpause(&mut self) {
         // An alteration during the pause changed only the rules, so apply them to the records now.
         if core::mem::take(&mut self.paused) {
-            self.content.judge_anew();
+            self.content.reapply_policy();
             self.content.publish_siblings();
         }
     }

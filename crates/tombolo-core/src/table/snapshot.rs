@@ -6,19 +6,19 @@
 
 use super::Table;
 use crate::id::Incarnation;
-use crate::message::{Begin, Chunk, SyncBody, SyncEnd};
+use crate::message::{Chunk, SyncBegin, SyncBody, SyncEnd};
 use crate::store::Store;
-use crate::sync::{Aim, Finished, SyncReport};
+use crate::sync::{FinishStep, SyncGoal, SyncReport};
 use crate::time::Millis;
 use alloc::vec;
 use alloc::vec::Vec;
 
 /// The placeholder for the responder in a replay.
-const RECORD: Incarnation = Incarnation::NOBODY;
+const SNAPSHOT_PEER: Incarnation = Incarnation::NOBODY;
 
 /// Result of replaying one message of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Replayed {
+pub enum ReplayStep {
     /// More messages must follow.
     More,
     /// The replay is complete, and the table's `seen` covers the snapshot.
@@ -32,13 +32,13 @@ impl<S: Store> Table<S> {
     /// closes it. Between them belong chunks with all entries that the store holds now.
     pub fn record(&self) -> (Vec<SyncBody>, SyncBody) {
         let origins = self.origins();
-        let mut opening = vec![SyncBody::Begin(Begin {
+        let mut opening = vec![SyncBody::Begin(SyncBegin {
             seen: self.seen().iter().collect(),
-            clock: self.last_stamp(),
+            clock: self.last_timestamp(),
             fingerprint: self.fingerprint(),
             lacking: origins.iter().map(|origin| origins.live_count(origin)).sum(),
         })];
-        if !self.is_whole() {
+        if !self.is_consistent() {
             let ahead = self.content.replica().ahead();
             opening.push(SyncBody::Chunk(Chunk { ahead, ..Chunk::default() }));
         }
@@ -50,44 +50,45 @@ impl<S: Store> Table<S> {
             next = after;
         }
         // Live dots tell an asker what to remove, and a replay finds an empty table.
-        let removed_ahead = origins.removed_ahead();
+        let pending_removals = origins.pending_removals();
         let reclaimed = self.reclaimed().to_dots();
         let leases = self.content.replica().lease_notes();
-        (opening, SyncBody::Done(SyncEnd { live: Vec::new(), removed_ahead, reclaimed, leases }))
+        (opening, SyncBody::End(SyncEnd { live: Vec::new(), pending_removals, reclaimed, leases }))
     }
 
     /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.
     /// The last message costs a walk over the table.
-    pub fn replay(&mut self, now: Millis, body: SyncBody) -> Replayed {
-        let is_open = self.asking(RECORD).is_some();
+    pub fn replay(&mut self, now: Millis, body: SyncBody) -> ReplayStep {
+        let is_open = self.sync_activity(SNAPSHOT_PEER).is_some();
         // No other sync runs during a replay, so the last session is that of the recording.
         let session = self.syncs.last_session();
         match body {
             SyncBody::Begin(begin) if !is_open => {
-                let (session, _) = self.ask(RECORD, Aim::Join, Vec::new(), now);
-                self.on_begin(RECORD, session, &begin, now);
-                Replayed::More
+                let (session, _) =
+                    self.request_sync(SNAPSHOT_PEER, SyncGoal::Merge, Vec::new(), now);
+                self.on_begin(SNAPSHOT_PEER, session, &begin, now);
+                ReplayStep::More
             }
             SyncBody::Chunk(chunk) if is_open => {
-                self.on_chunk(RECORD, session, &chunk, now);
-                Replayed::More
+                self.on_chunk(SNAPSHOT_PEER, session, &chunk, now);
+                ReplayStep::More
             }
-            SyncBody::Done(end) if is_open => {
+            SyncBody::End(end) if is_open => {
                 // No client uses the table yet, so all steps of the final phase run at once.
-                self.on_done(RECORD, session, end, now);
+                self.on_done(SNAPSHOT_PEER, session, end, now);
                 loop {
-                    match self.finish_step(RECORD) {
-                        Finished::Walked => {}
-                        Finished::Complete(report) => return Replayed::Complete(report),
+                    match self.finish_step(SNAPSHOT_PEER) {
+                        FinishStep::Walked => {}
+                        FinishStep::Complete(report) => return ReplayStep::Complete(report),
                         _ => break,
                     }
                 }
                 self.drop_replay();
-                Replayed::Refused
+                ReplayStep::Refused
             }
             _ => {
                 self.drop_replay();
-                Replayed::Refused
+                ReplayStep::Refused
             }
         }
     }
@@ -95,6 +96,6 @@ impl<S: Store> Table<S> {
     /// Ends a replay, complete or not. Entries that were replayed stay, and `seen` does not advance
     /// further.
     pub fn drop_replay(&mut self) {
-        self.abandon(RECORD);
+        self.abandon(SNAPSHOT_PEER);
     }
 }

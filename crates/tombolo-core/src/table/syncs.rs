@@ -3,11 +3,13 @@
 
 use super::Table;
 use crate::clock::Dot;
-use crate::content::Kept;
+use crate::content::RestoreSyncs;
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, SyncBody, SyncEnd};
+use crate::message::{Chunk, SyncBegin, SyncBody, SyncEnd, SyncRequest};
 use crate::store::Store;
-use crate::sync::{Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, SyncProgress};
+use crate::sync::{
+    ExclusiveWrite, FinishStep, MemoryUse, ResponseStep, SyncGoal, SyncProgress, SyncStage,
+};
 use crate::time::Millis;
 use alloc::vec::Vec;
 
@@ -16,36 +18,36 @@ impl<S: Store> Table<S> {
     /// request.
     ///
     /// If there are many origins, those that are gone for good are sent only as a digest, except
-    /// for the digest parts listed in `whole`.
-    pub fn ask(
+    /// for the digest parts listed in `named_parts`.
+    pub fn request_sync(
         &mut self,
         peer: Incarnation,
-        aim: Aim,
-        whole: Vec<u8>,
+        goal: SyncGoal,
+        named_parts: Vec<u8>,
         now: Millis,
     ) -> (u64, SyncBody) {
-        self.content.replica_mut().reclaimed_mut().disturb();
-        self.syncs.request(&self.content, &self.stability, peer, aim, whole, now)
+        self.content.replica_mut().reclaimed_mut().note_possibly_shared();
+        self.syncs.request(&self.content, &self.stability, peer, goal, named_parts, now)
     }
 
     /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
-    pub fn asking(&self, peer: Incarnation) -> Option<Millis> {
-        self.syncs.heard(peer)
+    pub fn sync_activity(&self, peer: Incarnation) -> Option<Millis> {
+        self.syncs.last_activity(peer)
     }
 
     /// Notes that a message of `peer` is arriving, which may belong to the open sync.
-    pub fn hear(&mut self, peer: Incarnation, now: Millis) {
-        self.syncs.hear(peer, now);
+    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
+        self.syncs.note_activity(peer, now);
     }
 
     /// The aim of the open sync with `peer`, if it has that session number.
-    pub fn aim(&self, peer: Incarnation, session: u64) -> Option<Aim> {
-        self.syncs.aim(peer, session)
+    pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
+        self.syncs.goal(peer, session)
     }
 
     /// The last step that the sync with `peer` reached.
-    pub fn checkpoint(&self, peer: Incarnation) -> Checkpoint {
-        self.syncs.checkpoint(peer)
+    pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
+        self.syncs.sync_stage(peer)
     }
 
     /// The open syncs that change the table, with their progress.
@@ -73,14 +75,14 @@ impl<S: Store> Table<S> {
     /// Abandons a join with `peer` if this table has meanwhile got all of its writes from
     /// elsewhere.
     pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {
-        if self.syncs.joined_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
+        if self.syncs.merging_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
             self.abandon(peer);
         }
     }
 
     /// Returns true if the response to a join with `peer` has begun, and has not ended.
     pub(crate) fn is_receiving_from(&self, peer: Incarnation) -> bool {
-        self.syncs.joined_writes(peer).is_some()
+        self.syncs.merging_writes(peer).is_some()
     }
 
     /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
@@ -97,7 +99,7 @@ impl<S: Store> Table<S> {
     /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it goes on.
     pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
-        let is_silent = self.asking(peer).is_some_and(|heard| now.since(heard) >= timeout);
+        let is_silent = self.sync_activity(peer).is_some_and(|heard| now.since(heard) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
             self.abandon(peer);
         }
@@ -106,7 +108,7 @@ impl<S: Store> Table<S> {
 
     /// Takes in the first message of a response: the peer's `seen` as a difference from ours at the
     /// request, the peer's clock, and the number of entries to come.
-    pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &Begin, now: Millis) {
+    pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &SyncBegin, now: Millis) {
         // `seen` of the peer may cover a delete whose tombstone is gone. Only its clock still has
         // the stamp, and later writes here must be newer.
         self.content.replica_mut().observe(begin.clock);
@@ -121,28 +123,28 @@ impl<S: Store> Table<S> {
     /// `memory`: all the rest, or only the chunk if the join `is_admitted` (rule 19).
     ///
     /// Returns the bytes that the join is expected to add after `chunk`.
-    pub fn check_room(
+    pub fn check_memory(
         &mut self,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
         is_admitted: bool,
     ) -> u64 {
-        self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted)
+        self.syncs.check_memory(&self.content, (peer, session), chunk, memory, is_admitted)
     }
 
     /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
     /// anything to prune. The join should then evict at once, so the table must be able to.
-    pub(crate) fn skip_survey(
+    pub(crate) fn skip_estimate(
         &mut self,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
     ) -> bool {
-        self.syncs.skip_survey(&mut self.content, (peer, session), chunk, memory)
+        self.syncs.skip_estimate(&mut self.content, (peer, session), chunk, memory)
     }
 
-    /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,
+    /// Makes the steps after [`FinishStep::Estimated`] remove the records that are dead at `peer`,
     /// unless it has new entries for their keys.
     pub fn prune(&mut self, peer: Incarnation) {
         self.syncs.prune(&mut self.content, peer);
@@ -156,8 +158,8 @@ impl<S: Store> Table<S> {
         chunk: &Chunk,
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
-        let room = self.room();
-        self.syncs.on_chunk(&mut self.content, (peer, session), chunk, room, now)
+        let buffer_bytes = self.buffer_limit();
+        self.syncs.on_chunk(&mut self.content, (peer, session), chunk, buffer_bytes, now)
     }
 
     /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
@@ -171,22 +173,22 @@ impl<S: Store> Table<S> {
     }
 
     /// Does a bounded step of the final phase of the sync with `peer`.
-    pub fn finish_step(&mut self, peer: Incarnation) -> Finished {
-        let room = self.room();
-        match self.syncs.finish_step(&mut self.content, &mut self.peers, peer, room) {
-            Finished::Waits => self.finish_at_once(peer),
+    pub fn finish_step(&mut self, peer: Incarnation) -> FinishStep {
+        let buffer_bytes = self.buffer_limit();
+        match self.syncs.finish_step(&mut self.content, &mut self.peers, peer, buffer_bytes) {
+            FinishStep::Waits => self.finish_at_once(peer),
             finished => finished,
         }
     }
 
     /// Returns true if the peers must be offered a sync, because this table has kept or restored a
     /// reclaimed record since the last call (rule 18).
-    pub(crate) fn take_kept(&mut self) -> bool {
-        let kept = self.content.take_kept();
-        if kept == Kept::OffersAndAsks {
+    pub(crate) fn take_restore_syncs(&mut self) -> bool {
+        let kept = self.content.take_restore_syncs();
+        if kept == RestoreSyncs::OfferAndRequest {
             self.peers.iter().for_each(|(peer, _)| self.syncs.on_offer(peer));
         }
-        kept != Kept::Nothing
+        kept != RestoreSyncs::Nothing
     }
 
     /// Notes that `peer` offers a sync. Even a table without reclaimed dots takes it: it may be
@@ -217,8 +219,13 @@ impl<S: Store> Table<S> {
     ///
     /// If the digest of the omitted origins differs here, the reply asks the asker to name more
     /// origins.
-    pub fn answer(&mut self, peer: Incarnation, session: u64, ask: Ask) -> SyncBody {
-        self.responses.begin(&mut self.content, peer, session, ask)
+    pub fn begin_response(
+        &mut self,
+        peer: Incarnation,
+        session: u64,
+        request: SyncRequest,
+    ) -> SyncBody {
+        self.responses.begin(&mut self.content, peer, session, request)
     }
 
     /// Ends the response to `peer`, if it belongs to `session`.
@@ -227,17 +234,21 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if a response to `peer` is under way.
-    pub fn is_answering(&self, peer: Incarnation) -> bool {
+    pub fn is_responding(&self, peer: Incarnation) -> bool {
         self.responses.is_open(peer)
     }
 
     /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
-    pub fn answer_step(&mut self, peer: Incarnation) -> Answered {
-        self.answer_step_within(peer, usize::MAX)
+    pub fn response_step(&mut self, peer: Incarnation) -> ResponseStep {
+        self.response_step_within(peer, usize::MAX)
     }
 
     /// Does the same, but adds no further key to a chunk that has `max_bytes`.
-    pub(crate) fn answer_step_within(&mut self, peer: Incarnation, max_bytes: usize) -> Answered {
+    pub(crate) fn response_step_within(
+        &mut self,
+        peer: Incarnation,
+        max_bytes: usize,
+    ) -> ResponseStep {
         self.responses.step(&mut self.content, peer, self.limits.chunk_bytes.min(max_bytes))
     }
 }

@@ -18,7 +18,7 @@ use crate::entry::Change;
 use crate::id::Incarnation;
 use crate::key_cursor::RecordKey;
 use crate::message::OpRef;
-use crate::replica::{NeedsStaging, PrebuiltPages, Written};
+use crate::replica::{LocalWrite, NeedsStaging, PrebuiltPages};
 use crate::store::{BatchKind, Store};
 use crate::time::Millis;
 
@@ -75,7 +75,7 @@ impl<S: Store> Table<S> {
         now: Millis,
         record: &RecordKey<'_>,
         change: Change<'_>,
-    ) -> Result<Option<Written<'_>>, NeedsStaging> {
+    ) -> Result<Option<LocalWrite<'_>>, NeedsStaging> {
         self.content.write(now, record, change)
     }
 
@@ -97,10 +97,10 @@ impl<S: Store> Table<S> {
         self.content.write_pages(now, (built, owner), records, wrote)
     }
 
-    /// Returns the configuration version that local writes get in their [`Mark`](crate::Mark).
+    /// Returns the configuration version that local writes get in their [`WriteMeta`](crate::WriteMeta).
     #[inline]
-    pub fn write_epoch(&self) -> u8 {
-        self.content.replica().epoch()
+    pub fn write_config_version(&self) -> u8 {
+        self.content.replica().config_version()
     }
 
     /// Returns the present state of the direct transaction.

@@ -6,9 +6,9 @@ use crate::clock::{Origins, VersionVector};
 use crate::entry::Entry;
 use crate::feed::{BacklogReader, KeyChange, ShrinkChange, TooOld};
 use crate::id::Incarnation;
-use crate::replica::Reclaimed;
+use crate::replica::ReclaimedDots;
 use crate::store::Store;
-use crate::time::{Millis, Stamp};
+use crate::time::{Millis, Timestamp};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -20,7 +20,7 @@ impl<S: Store> Table<S> {
     }
 
     /// The limits of the table's work and memory.
-    pub fn limits(&self) -> super::Limits {
+    pub fn limits(&self) -> super::TableLimits {
         self.limits
     }
 
@@ -63,8 +63,8 @@ impl<S: Store> Table<S> {
     }
 
     /// The highest stamp given out or observed.
-    pub fn last_stamp(&self) -> Stamp {
-        self.content.replica().last_stamp()
+    pub fn last_timestamp(&self) -> Timestamp {
+        self.content.replica().last_timestamp()
     }
 
     /// Number of times that a sync has advanced `seen`. A sync does not bring the writes that were
@@ -89,7 +89,7 @@ impl<S: Store> Table<S> {
     }
 
     /// The dots of expired records that were freed, and that may return (rule 18).
-    pub fn reclaimed(&self) -> &Reclaimed {
+    pub fn reclaimed(&self) -> &ReclaimedDots {
         self.content.replica().reclaimed()
     }
 
@@ -114,8 +114,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if records, their owners or `seen` changed since the last call.
-    pub fn take_stirred(&mut self) -> bool {
-        self.content.replica_mut().take_stirred()
+    pub fn take_dirty(&mut self) -> bool {
+        self.content.replica_mut().take_dirty()
     }
 
     /// Returns the components of `seen` that moved since the last call, to be reported.
@@ -156,22 +156,22 @@ impl<S: Store> Table<S> {
         self.content.replica().owner_of_copy(entry)
     }
 
-    /// Starts recording changes for watchers, as many as [`Limits::feed_bytes`] allows. Returns the
+    /// Starts recording changes for watchers, as many as [`TableLimits::feed_bytes`] allows. Returns the
     /// number of the latest change.
     ///
-    /// [`Limits::feed_bytes`]: super::Limits::feed_bytes
+    /// [`TableLimits::feed_bytes`]: super::TableLimits::feed_bytes
     pub fn watch(&mut self) -> u64 {
         self.content.watch()
     }
 
-    /// Returns at most `most` changes after `number`, the oldest first.
+    /// Returns at most `limit` changes after `number`, the oldest first.
     ///
     /// # Errors
     ///
     /// If those changes are no longer kept. The watcher must then call [`Table::watch`] again, and
     /// start from the table's current content.
-    pub fn changes_since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        self.content.feed().since(number, most)
+    pub fn changes_since(&self, number: u64, limit: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        self.content.feed().since(number, limit)
     }
 
     /// Keeps the changes after the number `read` for a watcher that needs no values, until it has
@@ -190,15 +190,15 @@ impl<S: Store> Table<S> {
     ///
     /// # Errors
     ///
-    /// If the reader is behind by more than 16 times [`feed_bytes`](super::Limits::feed_bytes) of
+    /// If the reader is behind by more than 16 times [`feed_bytes`](super::TableLimits::feed_bytes) of
     /// shrunk changes, not counting the largest step between two calls of [`Table::take_changed`].
     pub fn changes_with_backlog(
         &mut self,
         reader: BacklogReader,
         number: u64,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        self.content.feed_mut().since_with_backlog(reader, number, most)
+        self.content.feed_mut().since_with_backlog(reader, number, limit)
     }
 
     /// Frees the memory of old changes, once every watcher has received the changes up to the
@@ -215,8 +215,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if changes of records whose owners went up or down are still to be published.
-    pub fn is_turning(&self) -> bool {
-        self.content.feed().is_turning() || self.content.replica().has_unsettled_keys()
+    pub fn has_visibility_changes(&self) -> bool {
+        self.content.feed().has_visibility_changes() || self.content.replica().has_unsettled_keys()
     }
     /// Hides the records of all owners that are not in `up`, in a table with `owner_down=hide`.
     /// `None` hides none. Hidden records stay in the table, and show again as soon as their owner

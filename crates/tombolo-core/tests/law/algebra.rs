@@ -36,7 +36,7 @@ proptest! {
     fn joining_the_difference_equals_joining_the_whole_vector(a in vector(), base in vector()) {
         let beyond = a.beyond(&base);
         prop_assert_eq!(joined(&base, &beyond), joined(&base, &a));
-        prop_assert!(beyond.iter().all(|(o, seq)| seq > base.reach(o) && seq == a.reach(o)));
+        prop_assert!(beyond.iter().all(|(o, seq)| seq > base.seq_of(o) && seq == a.seq_of(o)));
         prop_assert_eq!(beyond.is_empty(), base.includes(&a));
     }
 
@@ -49,7 +49,7 @@ proptest! {
         let both = joined(&a, &b);
         for dot in dots() {
             prop_assert_eq!(both.covers(dot), a.covers(dot) || b.covers(dot));
-            prop_assert_eq!(a.covers(dot), dot.seq <= a.reach(dot.origin));
+            prop_assert_eq!(a.covers(dot), dot.seq <= a.seq_of(dot.origin));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
-use tombolo_core::{Change, ChangeKind, Limits, Millis, Sweep, TooOld};
+use tombolo_core::{Change, ChangeKind, Millis, SweepScope, TableLimits, TooOld};
 
 const NOW: Millis = Millis(1_000);
 
@@ -31,7 +31,7 @@ fn each_change_is_reported_with_the_right_kind() {
     here.write(NOW, b"new", put(b"2"));
     here.write(NOW, b"new", Change::Delete);
     assert!(here.write(NOW, b"new", Change::Delete).is_none());
-    here.take_in(&before);
+    here.apply_op(&before);
     here.write(NOW, b"k", put(b"both"));
     let expected: [(ChangeKind, &[u8]); 5] = [
         (ChangeKind::Insert, b"1"),
@@ -51,23 +51,23 @@ fn equal_values_are_no_conflict() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let head = here.table.watch();
     here.write(NOW, b"k", put(b"same"));
-    here.take_in(&there.write(NOW, b"k", put(b"same")).unwrap());
+    here.apply_op(&there.write(NOW, b"k", put(b"same")).unwrap());
     let same = |kind| (kind, b"same".to_vec());
     assert_eq!(told(&here, head), [same(ChangeKind::Insert), same(ChangeKind::Update)]);
 }
 
 #[test]
-fn records_are_told_when_their_owner_comes_and_goes() {
+fn records_are_published_when_their_owner_comes_and_goes() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::hiding()));
-    here.take_in(&there.write(NOW, b"k", put(b"theirs")).unwrap());
+    here.apply_op(&there.write(NOW, b"k", put(b"theirs")).unwrap());
     here.write(NOW, b"mine", put(b"v"));
     here.table.set_owners(Some(ORIGINS.into()));
     let head = here.table.watch();
     for up in [&ORIGINS[..1], &ORIGINS] {
         here.table.set_owners(Some(up.iter().copied().collect()));
-        assert!(here.table.is_turning());
-        while here.table.tell_turned() {}
-        assert!(!here.table.is_turning());
+        assert!(here.table.has_visibility_changes());
+        while here.table.publish_visibility_changes() {}
+        assert!(!here.table.has_visibility_changes());
     }
     let theirs = |kind| (kind, b"theirs".to_vec());
     assert_eq!(told(&here, head), [theirs(ChangeKind::Hidden), theirs(ChangeKind::Shown)]);
@@ -77,31 +77,31 @@ fn records_are_told_when_their_owner_comes_and_goes() {
 fn a_value_that_another_owner_has_too_is_not_shown_anew() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::hiding()));
     here.write(NOW, b"k", put(b"same"));
-    here.take_in(&there.write(NOW, b"k", put(b"same")).unwrap());
+    here.apply_op(&there.write(NOW, b"k", put(b"same")).unwrap());
     here.table.set_owners(Some(ORIGINS.into()));
     let head = here.table.watch();
     here.table.set_owners(Some([ORIGINS[0]].into()));
-    while here.table.tell_turned() {}
+    while here.table.publish_visibility_changes() {}
     assert_eq!(told(&here, head), [(ChangeKind::Update, b"same".to_vec())]);
 }
 
 #[test]
-fn the_removal_of_a_record_that_was_told_as_hidden_is_no_change() {
+fn the_removal_of_a_record_that_was_published_as_hidden_is_no_change() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::hiding()));
     here.table.set_owners(Some([ORIGINS[0]].into()));
     for key in [b"alone", b"other"] {
-        here.take_in(&there.write(NOW, key, put(b"theirs")).unwrap());
+        here.apply_op(&there.write(NOW, key, put(b"theirs")).unwrap());
     }
     here.write(NOW, b"other", put(b"mine"));
     let head = here.table.watch();
     for key in [b"alone", b"other"] {
-        here.take_in(&there.write(NOW, key, Change::Delete).unwrap());
+        here.apply_op(&there.write(NOW, key, Change::Delete).unwrap());
     }
     assert_eq!(told(&here, head), []);
 }
 
 #[test]
-fn the_end_of_an_expired_value_is_told_as_its_delete() {
+fn the_end_of_an_expired_value_is_published_as_its_delete() {
     for setup in [Setup::last_writer_wins(), Setup::siblings()] {
         let mut here = Replica::new(ORIGINS[0], &setup);
         let head = here.table.watch();
@@ -114,29 +114,29 @@ fn the_end_of_an_expired_value_is_told_as_its_delete() {
 }
 
 #[test]
-fn an_expiry_that_was_told_is_not_told_again_beside_the_next_value() {
+fn an_expiry_that_was_published_is_not_published_again_beside_the_next_value() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let head = here.table.watch();
-    here.table.tell_expiries(NOW, BRACKET);
+    here.table.publish_expiries(NOW, BRACKET);
     here.write(NOW, b"k", Change::Put { value: b"old", expires: Some(NOW.plus(1)), owner: None });
-    here.table.tell_expiries(NOW.plus(2), BRACKET);
+    here.table.publish_expiries(NOW.plus(2), BRACKET);
     // A writer that has swept the old value does not name it as replaced.
-    here.take_in(&there.write(NOW.plus(2), b"k", put(b"new")).unwrap());
+    here.apply_op(&there.write(NOW.plus(2), b"k", put(b"new")).unwrap());
     here.age();
     let kinds: Vec<_> = told(&here, head).into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [ChangeKind::Insert, ChangeKind::Delete, ChangeKind::Insert]);
 }
 
 #[test]
-fn a_value_that_arrives_expired_is_told_between_its_transaction_and_the_next() {
+fn a_value_that_arrives_expired_is_published_between_its_transaction_and_the_next() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let head = here.table.watch();
-    here.table.tell_expiries(NOW.plus(2), BRACKET);
+    here.table.publish_expiries(NOW.plus(2), BRACKET);
     let late = Change::Put { value: b"late", expires: Some(NOW.plus(1)), owner: None };
     let writes =
         [(BRACKET, put(b"1")), (b"k", late), (BRACKET, Change::Delete), (BRACKET, put(b"2"))];
     for (key, change) in writes {
-        here.take_in(&there.write(NOW, key, change).unwrap());
+        here.apply_op(&there.write(NOW, key, change).unwrap());
     }
     let values: Vec<_> = told(&here, head).into_iter().map(|(_, value)| value).collect();
     assert_eq!(values, ["1", "1", "late", "2"].map(str::as_bytes));
@@ -149,13 +149,13 @@ fn an_expiry_precedes_the_next_write_of_its_key_however_many_others_wait() {
     for (writes, expected) in [(&[write][..], "old new"), (&enclosed, "1 1 old new 1")] {
         let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
         here.table.watch();
-        here.table.tell_expiries(NOW, BRACKET);
+        here.table.publish_expiries(NOW, BRACKET);
         let short = |value| Change::Put { value, expires: Some(NOW.plus(1)), owner: None };
         (0..300_u32).for_each(|key| _ = here.write(NOW, &key.to_be_bytes(), short(b"other")));
         here.write(NOW, b"k", short(b"old"));
         let head = here.table.watch();
         writes.iter().for_each(|(key, change)| _ = here.write(NOW.plus(2), key, *change));
-        while here.table.tell_expiries(NOW.plus(2), BRACKET) {}
+        while here.table.publish_expiries(NOW.plus(2), BRACKET) {}
         let values = told(&here, head).into_iter().map(|(_, value)| value);
         let values: Vec<_> = values.filter(|value| value != b"other").collect();
         assert_eq!(values.join(&b' '), expected.as_bytes());
@@ -166,12 +166,12 @@ fn an_expiry_precedes_the_next_write_of_its_key_however_many_others_wait() {
 fn siblings_with_one_deadline_expire_once() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     here.table.watch();
-    here.table.tell_expiries(NOW, BRACKET);
+    here.table.publish_expiries(NOW, BRACKET);
     let short = Change::Put { value: b"old", expires: Some(NOW.plus(1)), owner: None };
     here.write(NOW, b"k", short);
-    here.take_in(&there.write(NOW, b"k", short).unwrap());
+    here.apply_op(&there.write(NOW, b"k", short).unwrap());
     let head = here.table.watch();
-    here.table.tell_expiries(NOW.plus(2), BRACKET);
+    here.table.publish_expiries(NOW.plus(2), BRACKET);
     here.write(NOW.plus(2), b"k", Change::Delete);
     assert_eq!(told(&here, head), [(ChangeKind::Delete, b"old".to_vec())]);
 }
@@ -180,7 +180,7 @@ fn siblings_with_one_deadline_expire_once() {
 fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
     let head = here.table.watch();
-    let large = vec![0; Limits::default().feed_bytes / 4];
+    let large = vec![0; TableLimits::default().feed_bytes / 4];
     for _ in 0..8 {
         here.write(NOW, b"k", put(&large));
     }
@@ -189,7 +189,7 @@ fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     assert_eq!(here.table.changes_since(head + 8, 1), Ok(Vec::new()));
     assert_eq!(told(&here, head + 6).len(), 2);
     // One that is larger than all that may be kept is kept by itself.
-    here.write(NOW, b"k", put(&vec![0; 2 * Limits::default().feed_bytes]));
+    here.write(NOW, b"k", put(&vec![0; 2 * TableLimits::default().feed_bytes]));
     assert_eq!(told(&here, head + 8).len(), 1);
     assert!(here.table.take_changed() && !here.table.take_changed());
 }
@@ -214,14 +214,14 @@ fn expiring(value: &[u8], millis: u64) -> Change<'_> {
 /// Lets a replica wake from a pause at the time `now`, before it has read its links.
 fn wake(replica: &mut Replica, now: Millis) {
     replica.table.defer_expiries(true);
-    replica.table.tell_expiries(now, BRACKET);
-    while replica.table.sweep(now, Sweep::All) {}
+    replica.table.publish_expiries(now, BRACKET);
+    while replica.table.sweep(now, SweepScope::All) {}
 }
 
 fn end_deferral(replica: &mut Replica, now: Millis) {
     replica.table.defer_expiries(false);
-    while replica.table.tell_expiries(now, BRACKET) {}
-    while replica.table.sweep(now, Sweep::All) {}
+    while replica.table.publish_expiries(now, BRACKET) {}
+    while replica.table.sweep(now, SweepScope::All) {}
 }
 
 #[test]
@@ -230,16 +230,16 @@ fn after_a_pause_only_the_values_that_were_not_renewed_in_time_expire() {
     for setup in [Setup::last_writer_wins(), Setup::siblings()] {
         let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &setup));
         here.table.watch();
-        here.table.tell_expiries(NOW, BRACKET);
+        here.table.publish_expiries(NOW, BRACKET);
         for key in ["renewed", "rewritten", "abandoned"].map(str::as_bytes) {
-            here.take_in(&there.write(NOW, key, expiring(key, 100)).unwrap());
+            here.apply_op(&there.write(NOW, key, expiring(key, 100)).unwrap());
         }
         let head = here.table.watch();
         let woken = NOW.plus(9_000);
         wake(&mut here, woken);
-        here.take_in(&there.write(NOW.plus(90), b"renewed", expiring(b"1", 200)).unwrap());
-        here.take_in(&there.write(NOW.plus(150), b"rewritten", put(b"new")).unwrap());
-        here.take_in(&there.write(NOW.plus(190), b"renewed", expiring(b"2", 99_000)).unwrap());
+        here.apply_op(&there.write(NOW.plus(90), b"renewed", expiring(b"1", 200)).unwrap());
+        here.apply_op(&there.write(NOW.plus(150), b"rewritten", put(b"new")).unwrap());
+        here.apply_op(&there.write(NOW.plus(190), b"renewed", expiring(b"2", 99_000)).unwrap());
         end_deferral(&mut here, woken);
         let expected = [
             (Update, "1"),
@@ -256,12 +256,12 @@ fn after_a_pause_only_the_values_that_were_not_renewed_in_time_expire() {
 fn after_a_pause_a_write_that_overtakes_a_renewal_proves_no_expiry() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::last_writer_wins()));
     here.table.watch();
-    here.table.tell_expiries(NOW, BRACKET);
-    here.take_in(&there.write(NOW, b"k", expiring(b"old", 100)).unwrap());
+    here.table.publish_expiries(NOW, BRACKET);
+    here.apply_op(&there.write(NOW, b"k", expiring(b"old", 100)).unwrap());
     let head = here.table.watch();
     wake(&mut here, NOW.plus(300));
     there.write(NOW.plus(90), b"k", expiring(b"missed", 200));
-    here.take_in(&there.write(NOW.plus(190), b"k", expiring(b"new", 9_000)).unwrap());
+    here.apply_op(&there.write(NOW.plus(190), b"k", expiring(b"new", 9_000)).unwrap());
     end_deferral(&mut here, NOW.plus(300));
     assert_eq!(told(&here, head), [(ChangeKind::Update, b"new".to_vec())]);
 }
@@ -269,7 +269,7 @@ fn after_a_pause_a_write_that_overtakes_a_renewal_proves_no_expiry() {
 #[test]
 fn a_backlog_keeps_large_values_and_one_large_step_but_has_a_limit() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
-    let limit = Limits::default().feed_bytes;
+    let limit = TableLimits::default().feed_bytes;
     let head = here.table.watch();
     let reader = here.table.add_backlog_reader(head, |change| change.value = Default::default());
     let unread = |here: &mut Replica, read| {

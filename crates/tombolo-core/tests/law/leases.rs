@@ -2,7 +2,7 @@
 //! schedules in which a reclaimed lease comes back.
 
 use super::config;
-use crate::replica::answers::{Answers, exchange};
+use crate::replica::responses::{RecordedResponses, exchange};
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
@@ -10,8 +10,9 @@ use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Aim, BTreeStore, Budget, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs,
-    ForgottenMember, KeyCursor, LeaseId, LeasePhase, Limits, Millis, Store, Sweep, SyncBody, Table,
+    BTreeStore, Budget, Change, ChangeKind, ClientLease, ConfigHistory, EntryRef, ForgottenNode,
+    KeyCursor, LeaseId, LeasePhase, Millis, Store, SweepScope, SyncBody, SyncGoal, Table,
+    TableLimits, WalkCursor,
 };
 
 const START: Millis = Millis(1_000);
@@ -38,7 +39,7 @@ fn key(number: usize) -> Vec<u8> {
 }
 
 fn grant<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId, until: Millis) {
-    let grant = ClientLease { span: 1, user: 0, until }.grant();
+    let grant = ClientLease { duration: 1, user: 0, until }.grant();
     let change =
         Change::Put { value: grant.as_flattened(), expires: None, owner: Some(id.keeper()) };
     table.write(now, &id.records()[0], change);
@@ -46,7 +47,7 @@ fn grant<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId, until: Millis
 }
 
 fn renew<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId, until: Millis) {
-    let term = ClientLease { span: 1, user: 0, until }.term();
+    let term = ClientLease { duration: 1, user: 0, until }.term();
     let change = Change::Put { value: &term, expires: None, owner: Some(id.keeper()) };
     table.write(now, &id.records()[1], change);
 }
@@ -69,7 +70,7 @@ fn fill<S: Store>(table: &mut Table<S>, expires: Option<Millis>) -> LeaseId {
 
 /// Does all background work that is due at `time`.
 fn clean<S: Store>(table: &mut Table<S>, time: Millis) {
-    while table.upkeep(time, time, Sweep::All) || table.free_leases(time, false) {}
+    while table.gc(time, time, SweepScope::All) || table.free_leases(time, false) {}
 }
 
 fn shown(replica: &Replica) -> usize {
@@ -98,7 +99,7 @@ fn for_all_keys(kinds: &[ChangeKind]) -> BTreeMap<Vec<u8>, Vec<ChangeKind>> {
 fn renewed_and_freed() -> (Replica, Replica, LeaseId) {
     let [mut live, mut freed] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     renew(&mut live.table, START, id, NEVER);
     [&mut live, &mut freed].into_iter().for_each(|it| clean(&mut it.table, LATER));
     assert_eq!((freed.table.len(), freed.table.last_written()), (0, 0));
@@ -128,7 +129,7 @@ fn a_value_with_an_expiry_ends_once_whether_it_or_its_lease_ends_first() {
         fill(&mut table, Some(Millis(expires)));
         let head = table.watch();
         for time in (START.0..10_000).step_by(100).map(Millis) {
-            while table.tell_expiries(time, b"bracket") {}
+            while table.publish_expiries(time, b"bracket") {}
             clean(&mut table, time);
         }
         assert_eq!(events(&table, head), for_all_keys(&[kind]));
@@ -144,7 +145,7 @@ fn a_lease_that_returns_before_its_keys_are_settled_reports_both_changes() {
     // The first term is over when it is written, so the lease is shown and hidden at once.
     renew(&mut table, END, id, END);
     renew(&mut table, END, id, NEVER);
-    assert!(table.is_turning());
+    assert!(table.has_visibility_changes());
     clean(&mut table, END);
     assert_eq!(events(&table, head), for_all_keys(&[ChangeKind::Hidden, ChangeKind::Shown]));
 }
@@ -155,7 +156,7 @@ fn a_clock_that_is_set_back_shows_a_lease_again_unless_its_grant_is_reclaimed() 
         let mut here = replica(0);
         fill(&mut here.table, None);
         // A member that confirms nothing keeps the records waiting.
-        here.table.set_members([ORIGINS[1]].into());
+        here.table.set_nodes([ORIGINS[1]].into());
         clean(&mut here.table, time);
         assert_eq!((shown(&here), here.table.hidden()), (0, KEYS as u64));
         clean(&mut here.table, START);
@@ -168,13 +169,13 @@ fn a_second_node_that_goes_down_repeats_no_event() {
     let [mut here, mut second, mut third] = [0, 1, 2].map(replica);
     for number in 0..KEYS {
         let writer = if number % 2 == 0 { &mut second } else { &mut third };
-        here.take_in(&writer.write(START, &key(number), put(None, None)).unwrap());
+        here.apply_op(&writer.write(START, &key(number), put(None, None)).unwrap());
     }
     let head = here.table.watch();
     here.table.set_owners(Some([ORIGINS[0], ORIGINS[1]].into()));
-    (0..8).for_each(|_| assert!(here.table.tell_turned()));
+    (0..8).for_each(|_| assert!(here.table.publish_visibility_changes()));
     here.table.set_owners(Some([ORIGINS[0]].into()));
-    while here.table.tell_turned() {}
+    while here.table.publish_visibility_changes() {}
     assert_eq!(events(&here.table, head), for_all_keys(&[ChangeKind::Hidden]));
 }
 
@@ -182,20 +183,20 @@ fn a_second_node_that_goes_down_repeats_no_event() {
 fn a_reclaimed_lease_comes_back_in_one_step_however_often_the_sync_breaks() {
     for steps in 0.. {
         let (mut live, mut freed, _) = renewed_and_freed();
-        let mut answers = Answers::default();
-        answers.ask(&mut freed, &mut live);
-        while answers.answer(&freed, &mut live) {}
+        let mut responses = RecordedResponses::default();
+        responses.request_sync(&mut freed, &mut live);
+        while responses.begin_response(&freed, &mut live) {}
         for _ in 0..steps {
-            _ = answers.arrive(&mut freed, &live) || answers.finish(&mut freed, &live);
+            _ = responses.arrive(&mut freed, &live) || responses.finish(&mut freed, &live);
         }
-        if freed.table.asking(live.id).is_none() {
+        if freed.table.sync_activity(live.id).is_none() {
             assert_eq!(shown(&freed), KEYS);
             break;
         }
         freed.table.abandon(live.id);
         assert_eq!(shown(&freed), 0);
-        exchange(&mut live, &mut freed, Aim::Join);
-        exchange(&mut freed, &mut live, Aim::Join);
+        exchange(&mut live, &mut freed, SyncGoal::Merge);
+        exchange(&mut freed, &mut live, SyncGoal::Merge);
         assert_eq!((shown(&live), shown(&freed)), (KEYS, KEYS));
     }
 }
@@ -211,16 +212,16 @@ fn many_reclaimed_leases_come_back_in_short_steps_and_each_with_all_its_records(
             live.table.write(START, &key(record), put(Some(*id), None));
         }
     }
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     ids.iter().for_each(|id| renew(&mut live.table, START, *id, NEVER));
     clean(&mut freed.table, LATER);
     assert!(freed.table.is_empty());
 
-    let mut answers = Answers::default();
-    answers.ask(&mut freed, &mut live);
-    while answers.answer(&freed, &mut live) {}
+    let mut responses = RecordedResponses::default();
+    responses.request_sync(&mut freed, &mut live);
+    while responses.begin_response(&freed, &mut live) {}
     let mut restored = 0;
-    while answers.arrive(&mut freed, &live) || answers.finish(&mut freed, &live) {
+    while responses.arrive(&mut freed, &live) || responses.finish(&mut freed, &live) {
         let mut leases = freed.table.leases(None, LEASES);
         leases.retain(|lease| lease.phase == LeasePhase::Live);
         assert!(leases.iter().all(|lease| lease.records == 2));
@@ -236,12 +237,12 @@ fn many_reclaimed_leases_come_back_in_short_steps_and_each_with_all_its_records(
 fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
     for steps in 0..2 * KEYS {
         let (mut live, mut freed, _) = renewed_and_freed();
-        let mut answers = Answers::default();
-        answers.ask(&mut freed, &mut live);
-        let is_answering = (0..=steps).all(|_| answers.answer(&freed, &mut live));
-        let is_complete = !is_answering || !live.table.is_answering(freed.id);
+        let mut responses = RecordedResponses::default();
+        responses.request_sync(&mut freed, &mut live);
+        let is_responding = (0..=steps).all(|_| responses.begin_response(&freed, &mut live));
+        let is_complete = !is_responding || !live.table.is_responding(freed.id);
         clean(&mut live.table, NEVER.plus(2_000));
-        answers.run(&mut freed, &mut live);
+        responses.run(&mut freed, &mut live);
         assert_eq!(shown(&freed), if is_complete { KEYS } else { 0 }, "{steps}");
     }
 }
@@ -252,28 +253,33 @@ fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
 fn a_grant_beyond_a_gap_is_restored_unless_the_responder_frees_the_lease_meanwhile() {
     let free = |replica: &mut Replica, time| {
         let table = &mut replica.table;
-        while table.upkeep(time, time, Sweep::All) || table.free_leases(time, true) {}
+        while table.gc(time, time, SweepScope::All) || table.free_leases(time, true) {}
         assert!(table.is_empty());
     };
     for steps in 0.. {
         let [mut live, mut freed, mut crashed] = [0, 1, 2].map(replica);
         let id = fill(&mut crashed.table, None);
-        for asker in [&mut live, &mut freed] {
-            let mut answers = Answers::default();
-            answers.ask(asker, &mut crashed);
-            while answers.answer(asker, &mut crashed) || answers.arrive(asker, &crashed) {}
-            asker.table.abandon(crashed.id);
-            assert_eq!((asker.table.seen_of(crashed.id), phase(asker, id).is_some()), (0, true));
+        for requester in [&mut live, &mut freed] {
+            let mut responses = RecordedResponses::default();
+            responses.request_sync(requester, &mut crashed);
+            while responses.begin_response(requester, &mut crashed)
+                || responses.arrive(requester, &crashed)
+            {}
+            requester.table.abandon(crashed.id);
+            assert_eq!(
+                (requester.table.seen_of(crashed.id), phase(requester, id).is_some()),
+                (0, true)
+            );
         }
         renew(&mut live.table, START, id, NEVER);
         free(&mut freed, LATER);
 
-        let mut answers = Answers::default();
-        answers.ask(&mut freed, &mut live);
-        (0..steps).for_each(|_| _ = answers.answer(&freed, &mut live));
-        let is_complete = !live.table.is_answering(freed.id);
+        let mut responses = RecordedResponses::default();
+        responses.request_sync(&mut freed, &mut live);
+        (0..steps).for_each(|_| _ = responses.begin_response(&freed, &mut live));
+        let is_complete = !live.table.is_responding(freed.id);
         free(&mut live, NEVER.plus(2_000));
-        answers.run(&mut freed, &mut live);
+        responses.run(&mut freed, &mut live);
         assert_eq!(shown(&freed), if is_complete { KEYS } else { 0 }, "{steps}");
         if is_complete {
             break;
@@ -282,22 +288,22 @@ fn a_grant_beyond_a_gap_is_restored_unless_the_responder_frees_the_lease_meanwhi
 }
 
 #[test]
-fn records_that_wait_for_an_absent_member_go_when_a_revocation_arrives() {
+fn records_that_wait_for_an_absent_node_go_when_a_revocation_arrives() {
     for is_by_sync in [false, true] {
         let [mut revoking, mut waiting] = [0, 1].map(replica);
         let id = fill(&mut revoking.table, None);
-        exchange(&mut waiting, &mut revoking, Aim::Join);
+        exchange(&mut waiting, &mut revoking, SyncGoal::Merge);
         waiting.link(revoking.id, revoking.table.last_written());
-        waiting.table.set_members([ORIGINS[2]].into());
-        waiting.table.set_absent_members(Some(END), Vec::new());
+        waiting.table.set_nodes([ORIGINS[2]].into());
+        waiting.table.set_absent_nodes(Some(END), Vec::new());
         clean(&mut waiting.table, LATER);
         assert_eq!(phase(&waiting, id), Some(LeasePhase::Waiting));
 
         let revocation = revoking.write(START, &id.records()[0], Change::Delete).unwrap();
         if is_by_sync {
-            exchange(&mut waiting, &mut revoking, Aim::Join);
+            exchange(&mut waiting, &mut revoking, SyncGoal::Merge);
         } else {
-            waiting.take_in(&revocation);
+            waiting.apply_op(&revocation);
         }
         clean(&mut waiting.table, LATER);
         assert!(!waiting.table.has_leases(), "by a sync: {is_by_sync}");
@@ -308,26 +314,26 @@ fn records_that_wait_for_an_absent_member_go_when_a_revocation_arrives() {
 fn a_grant_is_not_restored_if_the_requester_frees_records_meanwhile() {
     let [mut live, mut freed] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     renew(&mut live.table, START, id, NEVER);
-    freed.table.set_members([ORIGINS[2]].into());
+    freed.table.set_nodes([ORIGINS[2]].into());
     clean(&mut freed.table, LATER);
     assert_eq!(phase(&freed, id), Some(LeasePhase::Freeing));
-    let mut answers = Answers::default();
-    answers.ask(&mut freed, &mut live);
+    let mut responses = RecordedResponses::default();
+    responses.request_sync(&mut freed, &mut live);
     while freed.table.free_leases(LATER, true) {}
-    answers.run(&mut freed, &mut live);
+    responses.run(&mut freed, &mut live);
     assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete));
     assert!(freed.table.may_restore(), "the node asks again");
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     assert_eq!(shown(&freed), KEYS);
 }
 
 #[test]
-fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time() {
+fn the_records_that_wait_for_a_forgotten_node_are_limited_in_number_and_time() {
     let mut table = replica(0).table;
     let id = fill(&mut table, None);
-    let member = ForgottenMember {
+    let node = ForgottenNode {
         process: ORIGINS[1],
         since: END,
         confirmed: table.seen(),
@@ -336,11 +342,11 @@ fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time()
     for number in KEYS..40_000 {
         table.write(START, &key(number), put(Some(id), None));
     }
-    table.set_absent_members(None, vec![member.clone()]);
+    table.set_absent_nodes(None, vec![node.clone()]);
     clean(&mut table, LATER);
     assert_eq!(table.len(), 32_768);
     assert_eq!(table.check_leases(), Ok(()));
-    table.set_absent_members(None, vec![ForgottenMember { is_awaited: false, ..member }]);
+    table.set_absent_nodes(None, vec![ForgottenNode { is_awaited: false, ..node }]);
     clean(&mut table, LATER);
     assert!(table.is_empty());
 }
@@ -349,30 +355,30 @@ fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time()
 fn a_renewal_that_is_late_on_an_unbroken_link_brings_the_lease_back() {
     let [mut live, mut freed] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     let term = NEVER.0.to_be_bytes();
     let change = Change::Put { value: &term, expires: None, owner: Some(id.keeper()) };
     let renewal = live.write(START, &id.records()[1], change).unwrap();
     clean(&mut freed.table, LATER);
-    freed.take_in(&renewal);
+    freed.apply_op(&renewal);
     assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete));
     assert!(!freed.table.may_restore());
     freed.link(live.id, live.table.last_written());
     clean(&mut freed.table, LATER.plus(1_500));
     assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete), "the term awaits the sync");
-    exchange(&mut freed, &mut live, Aim::Join);
+    exchange(&mut freed, &mut live, SyncGoal::Merge);
     assert_eq!(shown(&freed), KEYS);
 }
 
 /// Grants a lease that never ends, and delivers the ops of its grant and its term to `receivers`.
 fn send_grant(granter: &mut Replica, now: Millis, id: LeaseId, receivers: &mut [&mut Replica]) {
-    let lease = ClientLease { span: 1, user: 0, until: NEVER };
+    let lease = ClientLease { duration: 1, user: 0, until: NEVER };
     let grant = lease.grant();
     let term = lease.term();
     for (record, value) in id.records().iter().zip([grant.as_flattened(), &term[..]]) {
         let change = Change::Put { value, expires: None, owner: Some(id.keeper()) };
         let op = granter.write(now, record, change).unwrap();
-        receivers.iter_mut().for_each(|receiver| _ = receiver.take_in(&op));
+        receivers.iter_mut().for_each(|receiver| _ = receiver.apply_op(&op));
     }
 }
 
@@ -385,12 +391,12 @@ fn a_grant_that_arrives_after_some_of_its_records_were_freed_shows_all_records_o
         let write = |number| writer.write(START, &key(number), put(Some(id), None)).unwrap();
         let records: Vec<_> = (0..KEYS).map(write).collect();
         let (freed, kept) = records.split_at(KEYS / 2);
-        freed.iter().for_each(|op| _ = late.take_in(op));
+        freed.iter().for_each(|op| _ = late.apply_op(op));
         [LATER, time].into_iter().for_each(|time| clean(&mut late.table, time));
         assert_eq!(phase(&late, id), phase_before);
 
         let head = late.table.watch();
-        kept.iter().chain(&granter.told).for_each(|op| _ = late.take_in(op));
+        kept.iter().chain(&granter.told).for_each(|op| _ = late.apply_op(op));
         assert_eq!(shown(&late), 0);
         assert_eq!(events(&late.table, head), BTreeMap::new());
 
@@ -398,8 +404,8 @@ fn a_grant_that_arrives_after_some_of_its_records_were_freed_shows_all_records_o
         send_grant(&mut granter, time, punctual, &mut [&mut writer, &mut late]);
         assert_eq!(phase(&late, punctual), Some(LeasePhase::Live));
 
-        exchange(&mut writer, &mut late, Aim::Join);
-        exchange(&mut late, &mut writer, Aim::Join);
+        exchange(&mut writer, &mut late, SyncGoal::Merge);
+        exchange(&mut late, &mut writer, SyncGoal::Merge);
         assert_eq!((shown(&writer), shown(&late)), (KEYS, KEYS));
     }
 }
@@ -409,20 +415,20 @@ fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
     for is_lost in [true, false] {
         let [mut live, mut full, mut restarted] = [0, 1, 2].map(replica);
         let id = fill(&mut live.table, None);
-        exchange(&mut full, &mut live, Aim::Join);
+        exchange(&mut full, &mut live, SyncGoal::Merge);
         full.table.write(START, &key(KEYS), put(Some(id), None));
         if !is_lost {
-            exchange(&mut live, &mut full, Aim::Join);
+            exchange(&mut live, &mut full, SyncGoal::Merge);
         }
         renew(&mut live.table, START, id, NEVER);
-        full.table.set_members([live.id].into());
-        full.table.set_absent_members(Some(END), Vec::new());
-        while full.table.upkeep(LATER, LATER, Sweep::All) || full.table.free_leases(LATER, true) {}
+        full.table.set_nodes([live.id].into());
+        full.table.set_absent_nodes(Some(END), Vec::new());
+        while full.table.gc(LATER, LATER, SweepScope::All) || full.table.free_leases(LATER, true) {}
         assert!(full.table.is_empty());
         let (opening, closing) = full.table.record();
         opening.into_iter().chain([closing]).for_each(|it| _ = restarted.table.replay(LATER, it));
-        exchange(&mut live, &mut restarted, Aim::Join);
-        exchange(&mut restarted, &mut live, Aim::Join);
+        exchange(&mut live, &mut restarted, SyncGoal::Merge);
+        exchange(&mut restarted, &mut live, SyncGoal::Merge);
         for table in [&mut live.table, &mut restarted.table] {
             clean(table, LATER.plus(10_000));
             assert_eq!(table.take_lease_with_lost_record(), is_lost.then_some(id));
@@ -432,32 +438,32 @@ fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
 
 /// Frees all leases that have ended by [`LATER`], as a node does under memory pressure.
 fn free_under_pressure<S: Store>(table: &mut Table<S>) {
-    while table.upkeep(LATER, LATER, Sweep::All) || table.free_leases(LATER, true) {}
+    while table.gc(LATER, LATER, SweepScope::All) || table.free_leases(LATER, true) {}
     assert!(table.is_empty());
 }
 
 /// Returns the number of loss notes in a snapshot of the table.
 fn count_notes<S: Store>(table: &Table<S>) -> usize {
-    let (_, SyncBody::Done(end)) = table.record() else { panic!("a snapshot ends with Done") };
+    let (_, SyncBody::End(end)) = table.record() else { panic!("a snapshot ends with Done") };
     end.leases.losses.len()
 }
 
 #[test]
-fn loss_notes_outlast_the_grace_period_only_if_an_absent_member_may_know_the_lease() {
+fn loss_notes_outlast_the_grace_period_only_if_an_absent_node_may_know_the_lease() {
     let before_grant = Millis(1);
     // In the second case, another partition is noticed only after the records were freed.
     for (absent_since, notes) in [(before_grant, 0), (END, KEYS)] {
         let mut table = replica(0).table;
         fill(&mut table, None);
-        table.set_members([ORIGINS[1], ORIGINS[2]].into());
-        table.set_absent_members(Some(before_grant), Vec::new());
+        table.set_nodes([ORIGINS[1], ORIGINS[2]].into());
+        table.set_absent_nodes(Some(before_grant), Vec::new());
         free_under_pressure(&mut table);
         assert_eq!(count_notes(&table), KEYS);
-        table.set_absent_members(Some(absent_since), Vec::new());
+        table.set_absent_nodes(Some(absent_since), Vec::new());
         clean(&mut table, LATER.plus(10_000));
         assert_eq!(count_notes(&table), notes);
-        table.set_absent_members(None, Vec::new());
-        assert_eq!(table.needs_lease_upkeep(), notes > 0);
+        table.set_absent_nodes(None, Vec::new());
+        assert_eq!(table.needs_lease_gc(), notes > 0);
     }
 }
 
@@ -465,10 +471,10 @@ fn loss_notes_outlast_the_grace_period_only_if_an_absent_member_may_know_the_lea
 fn records_that_become_stable_just_before_they_are_freed_raise_no_alarm() {
     let mut table = replica(0).table;
     fill(&mut table, None);
-    table.set_members([ORIGINS[1]].into());
-    table.set_absent_members(Some(END), Vec::new());
+    table.set_nodes([ORIGINS[1]].into());
+    table.set_absent_nodes(Some(END), Vec::new());
     // As after a heal, all writes are stable before the table learns that nobody is absent.
-    table.set_members([].into());
+    table.set_nodes([].into());
     clean(&mut table, LATER);
     assert_eq!(table.len(), 0);
     assert_eq!(table.overruns(), Default::default());
@@ -479,21 +485,21 @@ fn records_that_become_stable_just_before_they_are_freed_raise_no_alarm() {
 fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     let [mut live, mut full] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
-    exchange(&mut full, &mut live, Aim::Join);
+    exchange(&mut full, &mut live, SyncGoal::Merge);
     // This lease ends first, and its records use up the notes that name a record.
     let large = LeaseId::new(8);
     grant(&mut full.table, START, large, START.plus(100));
     (100..40_000).for_each(|it| _ = full.table.write(START, &key(it), put(Some(large), None)));
     full.table.write(START, &key(KEYS), put(Some(id), None));
     renew(&mut live.table, START, id, NEVER);
-    full.table.set_members([live.id].into());
-    full.table.set_absent_members(Some(END), Vec::new());
+    full.table.set_nodes([live.id].into());
+    full.table.set_absent_nodes(Some(END), Vec::new());
     let early = Millis(3_000);
-    while full.table.upkeep(early, early, Sweep::All) || full.table.free_leases(early, true) {}
+    while full.table.gc(early, early, SweepScope::All) || full.table.free_leases(early, true) {}
     assert_eq!(count_notes(&full.table), 32_768 + 1);
     free_under_pressure(&mut full.table);
     assert_eq!(count_notes(&full.table), 32_768 + 2);
-    exchange(&mut live, &mut full, Aim::Join);
+    exchange(&mut live, &mut full, SyncGoal::Merge);
     clean(&mut live.table, LATER.plus(10_000));
     assert_eq!(live.table.take_lease_with_lost_record(), Some(id));
 }
@@ -507,8 +513,8 @@ fn free_many_leases(leases: usize, absent_since: Millis) -> Table<BTreeStore> {
         grant(&mut table, START, id, END);
         table.write(START, &key(number), put(Some(id), None));
     }
-    table.set_members([ORIGINS[1]].into());
-    table.set_absent_members(Some(absent_since), Vec::new());
+    table.set_nodes([ORIGINS[1]].into());
+    table.set_absent_nodes(Some(absent_since), Vec::new());
     free_under_pressure(&mut table);
     table
 }
@@ -524,23 +530,23 @@ fn each_record_beyond_the_limit_of_loss_notes_raises_the_alarm() {
     let before_grants = Millis(1);
     let table = free_many_leases(163_840 + 3, before_grants);
     assert_eq!(count_notes(&table), 163_840);
-    assert_eq!(table.overruns().of(Budget::Leftovers), 3);
+    assert_eq!(table.overruns().of(Budget::Garbage), 3);
 }
 
 #[test]
 fn a_revocation_wins_over_a_restore() {
     let (mut live, mut freed, id) = renewed_and_freed();
     let mut third = replica(2);
-    exchange(&mut third, &mut live, Aim::Join);
+    exchange(&mut third, &mut live, SyncGoal::Merge);
     revoke(&mut third.table, LATER, id);
-    let mut answers = Answers::default();
-    answers.ask(&mut freed, &mut live);
-    while answers.answer(&freed, &mut live) {}
-    while answers.arrive(&mut freed, &live) {}
-    exchange(&mut freed, &mut third, Aim::Join);
-    answers.run(&mut freed, &mut live);
+    let mut responses = RecordedResponses::default();
+    responses.request_sync(&mut freed, &mut live);
+    while responses.begin_response(&freed, &mut live) {}
+    while responses.arrive(&mut freed, &live) {}
+    exchange(&mut freed, &mut third, SyncGoal::Merge);
+    responses.run(&mut freed, &mut live);
     assert_eq!(shown(&freed), 0);
-    exchange(&mut live, &mut freed, Aim::Join);
+    exchange(&mut live, &mut freed, SyncGoal::Merge);
     assert_eq!(shown(&live), 0);
 }
 
@@ -552,9 +558,9 @@ struct CountingStore {
 }
 
 impl Store for CountingStore {
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
         self.visits.set(self.visits.get() + 1);
-        self.inner.entries(key, see);
+        self.inner.entries(key, visit);
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
@@ -562,17 +568,17 @@ impl Store for CountingStore {
         self.inner.open_key(key)
     }
 
-    fn walk(&self, _: &Cursor, _: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+    fn walk(&self, _: &WalkCursor, _: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
         panic!("no work for a lease walks the table");
     }
 }
 
 /// A watched table with `leases` leases of `keys` keys each, whose terms end at `until`.
 fn counting_table(leases: usize, keys: usize, until: Millis) -> Table<CountingStore> {
-    let declaration = Setup::hiding().declaration(0);
+    let config = Setup::hiding().config(0);
     let store = CountingStore::default();
     let mut table =
-        Table::new(ORIGINS[0], store, Limits::default(), &declaration, Epochs::default());
+        Table::new(ORIGINS[0], store, TableLimits::default(), &config, ConfigHistory::default());
     table.set_owners(Some(ORIGINS.into()));
     for lease in 0..leases {
         let id = LeaseId::new(100 + lease as u64);
@@ -608,14 +614,14 @@ fn each_step_is_bounded_when_all_leases_time_out() {
     for (leases, keys) in [(10_000, 1), (2, 5_000)] {
         let mut table = counting_table(leases, keys, END);
         let head = table.watch();
-        while table.upkeep(LATER, LATER, Sweep::All) || table.free_leases(LATER, false) {
-            assert!(table.store().visits.take() <= 16 * Limits::default().step);
+        while table.gc(LATER, LATER, SweepScope::All) || table.free_leases(LATER, false) {
+            assert!(table.store().visits.take() <= 16 * TableLimits::default().step);
         }
         let events = events(&table, head);
         assert_eq!(events.len(), leases * keys);
         assert!(events.values().all(|kinds| *kinds == [ChangeKind::Hidden]));
         clean(&mut table, LATER.plus(5_000));
-        assert!(table.is_empty() && !table.needs_lease_upkeep());
+        assert!(table.is_empty() && !table.needs_lease_gc());
     }
 }
 
@@ -642,9 +648,9 @@ fn play(pair: &mut [Replica; 2], now: Millis, granted: &mut u64, step: Step) {
         }
         6 => _ = table.write(now, &key(first_key), put(None, None)),
         7 => _ = table.write(now, &key(first_key), Change::Delete),
-        8 | 9 => _ = table.upkeep(now, now, Sweep::All),
+        8 | 9 => _ = table.gc(now, now, SweepScope::All),
         10 => _ = table.free_leases(now, lease == 0),
-        11 => _ = exchange(here, there, Aim::Join),
+        11 => _ = exchange(here, there, SyncGoal::Merge),
         _ => {}
     }
 }

@@ -2,43 +2,43 @@
 
 use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
 use crate::replica::Replica;
-use crate::replica::answers::exchange;
 use crate::replica::history::{History, history};
+use crate::replica::responses::exchange;
 use crate::replica::setup::{altered, plain};
 use proptest::prelude::*;
-use tombolo_core::{Aim, Incarnation};
+use tombolo_core::{Incarnation, SyncGoal};
 
 const THIRD: Incarnation = Incarnation(13);
 
-/// Joins to `asker` all that `answerer` has.
-fn join(mut asker: Replica, mut answerer: Replica) -> Replica {
-    exchange(&mut asker, &mut answerer, Aim::Join);
-    asker
+/// Joins to `requester` all that `responder` has.
+fn join(mut requester: Replica, mut responder: Replica) -> Replica {
+    exchange(&mut requester, &mut responder, SyncGoal::Merge);
+    requester
 }
 
 /// Checks that two joins agree: in the values that they show, and, if no op was dropped that one of
 /// them may know of beyond a gap, in their whole state. Remembered deletes may differ by those that
 /// became stable.
-fn agree(mut one: Replica, mut other: Replica, whole: bool) {
+fn agree(mut one: Replica, mut other: Replica, entire: bool) {
     one.age();
     other.age();
     assert_eq!(one.values(), other.values());
-    if whole {
+    if entire {
         assert_eq!(one.snapshot().seen, other.snapshot().seen);
         assert_eq!(one.snapshot().fingerprint, other.snapshot().fingerprint);
     }
 }
 
-fn check_laws(history: &History, turns: &[Vec<Turn>; 3], whole: bool) {
+fn check_laws(history: &History, turns: &[Vec<Turn>; 3], entire: bool) {
     let a = |id| told(history, id, &turns[0]);
     let b = |id| told(history, id, &turns[1]);
     let c = |id| told(history, id, &turns[2]);
-    agree(join(a(LEFT), b(RIGHT)), join(b(RIGHT), a(LEFT)), whole);
+    agree(join(a(LEFT), b(RIGHT)), join(b(RIGHT), a(LEFT)), entire);
     let left = join(join(a(LEFT), b(RIGHT)), c(THIRD));
     let right = join(a(LEFT), join(b(RIGHT), c(THIRD)));
-    agree(left, right, whole);
-    agree(join(a(LEFT), a(RIGHT)), a(LEFT), whole);
-    agree(join(join(a(LEFT), b(RIGHT)), b(THIRD)), join(a(LEFT), b(RIGHT)), whole);
+    agree(left, right, entire);
+    agree(join(a(LEFT), a(RIGHT)), a(LEFT), entire);
+    agree(join(join(a(LEFT), b(RIGHT)), b(THIRD)), join(a(LEFT), b(RIGHT)), entire);
 }
 
 proptest! {

@@ -1,15 +1,15 @@
 //! The laws, by what they speak of.
 
 mod algebra;
+mod conflict_log;
 mod feed;
-mod islands;
 mod leases;
-mod ledger;
 mod merges;
 mod ops;
 mod parts;
 mod requests;
 mod siblings;
+mod sides;
 mod snapshots;
 mod syncs;
 

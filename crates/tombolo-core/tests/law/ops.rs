@@ -1,14 +1,14 @@
 //! Ops alone: in any order, with gaps that syncs fill, more than once.
 
 use super::{LEFT, RIGHT, Turn, config, gaps, told, turns};
-use crate::replica::answers::exchange;
 use crate::replica::history::{History, history};
 use crate::replica::oracle::expected;
+use crate::replica::responses::exchange;
 use crate::replica::setup::{Setup, altered, plain};
 use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Aim, Incarnation};
+use tombolo_core::{Incarnation, SyncGoal};
 
 /// A replica that gets the ops in the order of `turns`, and in the end those that were left out.
 fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
@@ -24,7 +24,7 @@ fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
     let mut left = taken_in(history, LEFT, turns);
     let mut right = taken_in(history, RIGHT, others);
     assert_eq!(left.snapshot(), right.snapshot());
-    assert_eq!(left.snapshot().removed_ahead, []);
+    assert_eq!(left.snapshot().pending_removals, []);
     left.age();
     right.age();
     assert_eq!(left.snapshot(), right.snapshot());
@@ -36,17 +36,17 @@ fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
 fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
     let mut gapped = told(&history, LEFT, turns);
     for origin in order {
-        exchange(&mut gapped, &mut history.origins[*origin], Aim::Join);
+        exchange(&mut gapped, &mut history.origins[*origin], SyncGoal::Merge);
     }
-    let mut whole = taken_in(&history, RIGHT, &[]);
+    let mut entire = taken_in(&history, RIGHT, &[]);
     gapped.age();
-    whole.age();
-    assert_eq!(gapped.values(), whole.values());
+    entire.age();
+    assert_eq!(gapped.values(), entire.values());
     // A sync leaves tombstones to stability: where siblings took their place, they are still there.
     let gapped = gapped.snapshot();
-    let whole = whole.snapshot();
-    assert_eq!(gapped.seen, whole.seen);
-    assert_eq!((gapped.fingerprint, gapped.removed_ahead), (whole.fingerprint, vec![]));
+    let entire = entire.snapshot();
+    assert_eq!(gapped.seen, entire.seen);
+    assert_eq!((gapped.fingerprint, gapped.pending_removals), (entire.fingerprint, vec![]));
 }
 
 proptest! {
@@ -106,7 +106,7 @@ proptest! {
             let op = again.get(&replica.told).clone();
             let from = op.entry.dot.origin;
             let before = (replica.snapshot(), replica.table.ack_for(from));
-            replica.take_in(&op);
+            replica.apply_op(&op);
             prop_assert_eq!((replica.snapshot(), replica.table.ack_for(from)), before);
             replica.check_counts();
         }

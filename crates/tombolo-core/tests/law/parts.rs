@@ -1,13 +1,13 @@
 //! First fillings in parts, and questions that leave origins out.
 
 use super::{LEFT, RIGHT, config, gaps, told};
-use crate::replica::answers::{Answers, exchange};
 use crate::replica::history::history;
+use crate::replica::responses::{RecordedResponses, exchange};
 use crate::replica::setup::{Setup, any_setup};
 use crate::replica::{Op, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Aim, Dot, Entry, Incarnation, Mark, Stamp, part_of};
+use tombolo_core::{Dot, Entry, Incarnation, SyncGoal, Timestamp, WriteMeta, part_of};
 
 const THIRD: Incarnation = Incarnation(13);
 
@@ -26,8 +26,8 @@ fn crowd_ops(setup: &Setup) -> Vec<Op> {
         let dot = Dot { origin: Incarnation(1_000 + origin), seq: round };
         let entry = Entry {
             dot,
-            stamp: Stamp((1_000 << 16) + round * CROWD + origin),
-            mark: Mark::default(),
+            timestamp: Timestamp((1_000 << 16) + round * CROWD + origin),
+            meta: WriteMeta::default(),
             expires: None,
             value: (origin % 5 > 0).then(|| [origin as u8].as_slice().into()),
         };
@@ -42,7 +42,7 @@ fn in_crowd(setup: &Setup, id: Incarnation, ops: &[Op], missed: &[u64]) -> Repli
     let mut replica = Replica::new(id, setup);
     (0..CROWD).for_each(|origin| replica.link(Incarnation(1_000 + origin), 0));
     for op in ops.iter().filter(|op| !missed.contains(&(op.entry.dot.origin.0 - 1_000))) {
-        replica.take_in(op);
+        replica.apply_op(op);
     }
     replica
 }
@@ -60,10 +60,10 @@ proptest! {
         let mut filled = Replica::new(LEFT, &history.setup);
         for (index, peer) in [(0, &mut right), (1, &mut third)] {
             let before = filled.snapshot();
-            exchange(&mut filled, peer, Aim::Fill { index, of: 2 });
+            exchange(&mut filled, peer, SyncGoal::InitialSync { index, of: 2 });
             let after = filled.snapshot();
             prop_assert_eq!(&after.seen, &before.seen);
-            prop_assert_eq!(filled.table.ledger().noted(), 0);
+            prop_assert_eq!(filled.table.conflict_log().noted(), 0);
             let new = after.entries.iter().filter(|(key, _)| !before.entries.contains_key(*key));
             for (key, held) in new {
                 prop_assert_eq!(part_of(key, 2), index);
@@ -75,8 +75,8 @@ proptest! {
         }
         let mut joined = Replica::new(LEFT, &history.setup);
         for peer in [&mut right, &mut third] {
-            exchange(&mut filled, peer, Aim::Join);
-            exchange(&mut joined, peer, Aim::Join);
+            exchange(&mut filled, peer, SyncGoal::Merge);
+            exchange(&mut joined, peer, SyncGoal::Merge);
         }
         filled.age();
         joined.age();
@@ -92,28 +92,28 @@ proptest! {
     #[test]
     fn a_question_that_leaves_origins_out_leads_to_what_the_whole_one_does(
         siblings in any::<bool>(),
-        asker in (0usize..400, vec(0..CROWD, 0..3)),
-        answerer in (0usize..400, vec(0..CROWD, 0..3)),
+        requester in (0usize..400, vec(0..CROWD, 0..3)),
+        responder in (0usize..400, vec(0..CROWD, 0..3)),
         same in any::<bool>(),
-        members in vec(0..CROWD, 0..4),
+        nodes in vec(0..CROWD, 0..4),
     ) {
         let setup = if siblings { Setup::siblings() } else { Setup::last_writer_wins() };
         let ops = crowd_ops(&setup);
-        let all = |(most, missed): &(usize, Vec<u64>), id| {
-            in_crowd(&setup, id, &ops[..ops.len().min(CROWD as usize + most)], missed)
+        let all = |(limit, missed): &(usize, Vec<u64>), id| {
+            in_crowd(&setup, id, &ops[..ops.len().min(CROWD as usize + limit)], missed)
         };
-        let answerer = if same { &asker } else { &answerer };
-        let mut right = all(answerer, RIGHT);
-        let mut lefts = [all(&asker, LEFT), all(&asker, LEFT)];
+        let responder = if same { &requester } else { &responder };
+        let mut right = all(responder, RIGHT);
+        let mut lefts = [all(&requester, LEFT), all(&requester, LEFT)];
         for (left, named) in lefts.iter_mut().zip([vec![], (0..=255).collect()]) {
-            let members = members.iter().map(|member| Incarnation(1_000 + member));
-            left.table.set_members(members.collect());
-            let mut answers = Answers::default();
-            answers.ask_with(left, &mut right, Aim::Join, named);
-            answers.run(left, &mut right);
-            prop_assert!(!same || answers.asked_more == 0, "equal tables need no second question");
+            let nodes = nodes.iter().map(|node| Incarnation(1_000 + node));
+            left.table.set_nodes(nodes.collect());
+            let mut responses = RecordedResponses::default();
+            responses.ask_with(left, &mut right, SyncGoal::Merge, named);
+            responses.run(left, &mut right);
+            prop_assert!(!same || responses.asked_more == 0, "equal tables need no second question");
         }
-        let [short, whole] = lefts;
-        prop_assert_eq!(short.snapshot(), whole.snapshot());
+        let [short, entire] = lefts;
+        prop_assert_eq!(short.snapshot(), entire.snapshot());
     }
 }

@@ -8,7 +8,7 @@ use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-use tombolo_core::{Change, Dot, Entry, Incarnation, Millis, Resolvable};
+use tombolo_core::{Change, Dot, Entry, Incarnation, Millis, ResolvableKey};
 
 /// Nothing that a history writes has expired.
 const NOW: Millis = Millis(1_000);
@@ -40,26 +40,26 @@ fn without(replica: &Replica, key: &[u8], gone: &BTreeSet<Dot>) -> BTreeSet<Dot>
 /// Returns true if every member is known to have an event: its report covers the event, and this
 /// replica has seen all of that report.
 fn reported(replica: &Replica, history: &History, at: &[usize; 3], dot: Dot) -> bool {
-    (0..ORIGINS.len()).all(|member| {
-        let seen = &history.seen[member][at[member].min(history.seen[member].len() - 1)];
+    (0..ORIGINS.len()).all(|node| {
+        let seen = &history.seen[node][at[node].min(history.seen[node].len() - 1)];
         replica.table.seen().includes(seen) && seen.covers(dot)
     })
 }
 
 /// Rule 10: a value that is written again keeps its owner, unless that is down.
 #[test]
-fn an_outcome_belongs_to_the_owner_of_the_value_that_it_keeps() {
+fn a_resolution_belongs_to_the_owner_of_the_value_that_it_keeps() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let put = |value: &'static [u8]| Change::Put { value, expires: None, owner: None };
     let first = [0, 1].map(|at| nodes[at].write(NOW, b"k", put([b"x", b"y"][at])).unwrap());
     let newest = first.iter().max_by_key(|op| op.entry.as_ref().recency()).unwrap();
-    nodes[2].take_in(&first[0]);
-    nodes[2].take_in(&first[1]);
-    let outcome = nodes[2].resolve(NOW, b"k", true).unwrap();
-    assert_eq!(outcome.entry.as_ref().owner(), newest.entry.dot.origin);
+    nodes[2].apply_op(&first[0]);
+    nodes[2].apply_op(&first[1]);
+    let is_resolution = nodes[2].resolve(NOW, b"k", true).unwrap();
+    assert_eq!(is_resolution.entry.as_ref().owner(), newest.entry.dot.origin);
     nodes[2].table.set_owners(Some(BTreeSet::from([ORIGINS[2]])));
     assert_eq!(nodes[2].table.hidden(), 1);
-    assert_eq!(nodes[2].table.owner_of_copy(&outcome.entry), None);
+    assert_eq!(nodes[2].table.owner_of_copy(&is_resolution.entry), None);
 }
 
 /// Rule 8: two leaders resolve the same siblings while neither hears the other. Their outcomes are
@@ -70,15 +70,15 @@ fn outcomes_are_not_resolved_again() {
     let values: [&[u8]; 3] = [b"x", b"y", b"z"];
     let put = |at: usize| Change::Put { value: values[at], expires: None, owner: None };
     let first = [0, 1].map(|at| nodes[at].write(NOW, b"k", put(at)).unwrap());
-    nodes[0].take_in(&first[1]);
-    nodes[1].take_in(&first[0]);
+    nodes[0].apply_op(&first[1]);
+    nodes[1].apply_op(&first[0]);
     assert_eq!(nodes[0].table.resolvable(NOW, 10).len(), 1);
     let outcomes = [0, 1].map(|at| nodes[at].resolve(NOW, b"k", true).unwrap());
-    nodes[0].take_in(&outcomes[1]);
+    nodes[0].apply_op(&outcomes[1]);
     assert_eq!(nodes[0].table.visible(b"k", NOW).len(), 2);
     assert_eq!(nodes[0].table.resolvable(NOW, 10), []);
     let late = nodes[2].write(NOW, b"k", put(2)).unwrap();
-    nodes[0].take_in(&late);
+    nodes[0].apply_op(&late);
     assert_eq!(nodes[0].table.resolvable(NOW, 10)[0].siblings.len(), 3);
 }
 
@@ -89,7 +89,7 @@ fn large_siblings_are_copied_a_mebibyte_at_a_time() {
     for key in 0..5 {
         let put = || Change::Put { value: &value, expires: None, owner: None };
         let ops = [0, 1].map(|at| nodes[at].write(NOW, &[key], put()).unwrap());
-        nodes[0].take_in(&ops[1]);
+        nodes[0].apply_op(&ops[1]);
     }
     for expected in [&[0, 1][..], &[2, 3], &[4], &[0, 1]] {
         let found = nodes[0].table.resolvable(NOW, 256);
@@ -101,7 +101,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn an_outcome_replaces_exactly_the_siblings_it_saw(
+    fn a_resolution_replaces_exactly_the_siblings_it_saw(
         history in history(prop_oneof![siblings(), altered()]),
         turns in gaps(),
         up in any::<[bool; 3]>(),
@@ -115,9 +115,9 @@ proptest! {
                 prop_assert!(visible.len() < 2);
                 continue;
             };
-            prop_assert!(op.entry.mark.outcome);
+            prop_assert!(op.entry.meta.is_resolution);
             prop_assert_eq!(op.replaces.iter().copied().collect::<BTreeSet<_>>(), visible.clone());
-            let wins = history.setup.last_writer_wins[usize::from(left.epoch)];
+            let wins = history.setup.last_writer_wins[usize::from(left.config_version)];
             let after = without(&left, &key, &BTreeSet::new());
             if wins {
                 // Under last writer wins, the outcome stays alone.
@@ -139,10 +139,10 @@ proptest! {
         let mut left = told(&history, LEFT, &turns);
         for key in left.snapshot().entries.into_keys() {
             let siblings = left.table.visible(&key, NOW);
-            let resolvable = Resolvable { key: key.clone().into(), siblings };
+            let resolvable = ResolvableKey { key: key.clone().into(), siblings };
             left.write(NOW, &key, Change::Put { value: &[value], expires: None, owner: None });
             let before = left.snapshot();
-            let resolved = tombolo_core::Resolved::Delete;
+            let resolved = tombolo_core::Resolution::Delete;
             prop_assert!(left.table.resolve(NOW, &resolvable, resolved).is_none());
             prop_assert!(!left.table.alarm(&resolvable, NOW, "differ"));
             prop_assert_eq!(left.snapshot(), before);
@@ -152,29 +152,29 @@ proptest! {
     /// An event that is not stable may turn out to be overwritten, and an outcome was decided
     /// already.
     #[test]
-    fn resolvable_are_all_siblings_that_every_member_has_and_nobody_resolved(
+    fn resolvable_are_all_siblings_that_every_node_has_and_nobody_resolved(
         history in history(prop_oneof![siblings(), altered()]),
         turns in vec((0usize..3, Just(false)), 0..100),
         at in [0usize..60, 0usize..60, 0usize..60],
-        most in 1usize..4,
+        limit in 1usize..4,
     ) {
         let mut left = told(&history, LEFT, &turns);
-        left.table.set_members(ORIGINS.into_iter().collect());
-        for (member, at) in at.iter().enumerate() {
-            let seen = &history.seen[member][(*at).min(history.seen[member].len() - 1)];
-            left.table.on_report(ORIGINS[member], seen, 0, NOW);
+        left.table.set_nodes(ORIGINS.into_iter().collect());
+        for (node, at) in at.iter().enumerate() {
+            let seen = &history.seen[node][(*at).min(history.seen[node].len() - 1)];
+            left.table.on_report(ORIGINS[node], seen, 0, NOW);
         }
         let mut expected = BTreeSet::new();
         for key in left.snapshot().entries.into_keys() {
             let visible = left.table.visible(&key, NOW);
             let stable = visible.iter().all(|entry| reported(&left, &history, &at, entry.dot));
-            let settled = visible.iter().all(|entry| entry.mark.outcome);
+            let settled = visible.iter().all(|entry| entry.meta.is_resolution);
             if visible.len() > 1 && stable && !settled {
                 expected.insert(key);
             }
         }
-        let rounds = left.table.sibling_keys() / most + 1;
-        let found = (0..rounds).flat_map(|_| left.table.resolvable(NOW, most)).collect::<Vec<_>>();
+        let rounds = left.table.sibling_keys() / limit + 1;
+        let found = (0..rounds).flat_map(|_| left.table.resolvable(NOW, limit)).collect::<Vec<_>>();
         let keys: BTreeSet<Vec<u8>> = found.iter().map(|one| one.key.to_vec()).collect();
         prop_assert_eq!(keys.len(), found.len());
         prop_assert_eq!(keys, expected);
@@ -188,7 +188,7 @@ proptest! {
         prop_assert_eq!(left.table.alarms(), found.len());
         prop_assert_eq!(left.table.unresolved(b"", 1_000).len(), found.len());
         for _ in 0..2 * rounds {
-            prop_assert_eq!(left.table.resolvable(NOW, most), []);
+            prop_assert_eq!(left.table.resolvable(NOW, limit), []);
         }
         for resolvable in &found {
             left.write(NOW, &resolvable.key, Change::Delete);

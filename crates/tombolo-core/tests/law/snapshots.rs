@@ -6,7 +6,7 @@ use crate::replica::history::history;
 use crate::replica::setup::any_setup;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tombolo_core::{Chunk, ChunkKey, Entry, Millis, Replayed, Store, SyncBody, VersionVector};
+use tombolo_core::{Chunk, ChunkKey, Entry, Millis, ReplayStep, Store, SyncBody, VersionVector};
 
 /// The pieces of a whole record.
 fn record(replica: &Replica) -> Vec<SyncBody> {
@@ -36,8 +36,8 @@ proptest! {
         let pieces = record(&recorded);
         let replay = |pieces: &[SyncBody]| {
             let mut replica = Replica::new(RIGHT, &history.setup);
-            replica.adopt(recorded.epoch);
-            let mut replayed = Replayed::More;
+            replica.adopt(recorded.config_version);
+            let mut replayed = ReplayStep::More;
             for piece in pieces {
                 replayed = replica.table.replay(Millis(0), piece.clone());
             }
@@ -45,9 +45,9 @@ proptest! {
             replica.check_counts();
             (replica.snapshot(), replayed)
         };
-        let (whole, replayed) = replay(&pieces);
-        prop_assert!(matches!(replayed, Replayed::Complete(_)));
-        prop_assert_eq!(whole, recorded.snapshot());
+        let (entire, replayed) = replay(&pieces);
+        prop_assert!(matches!(replayed, ReplayStep::Complete(_)));
+        prop_assert_eq!(entire, recorded.snapshot());
         let (part, _) = replay(&pieces[..cut.index(pieces.len())]);
         prop_assert_eq!(part.seen, VersionVector::new());
     }

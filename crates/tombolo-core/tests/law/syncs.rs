@@ -1,14 +1,14 @@
 //! Syncs in single steps, with everything else in between.
 
 use super::{LEFT, RIGHT, config};
-use crate::replica::answers::{Answers, exchange};
 use crate::replica::history::{History, history};
 use crate::replica::oracle::expected;
+use crate::replica::responses::{RecordedResponses, exchange};
 use crate::replica::setup::{Setup, altered, any_setup, plain};
 use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Aim, Change, Millis, Sweep};
+use tombolo_core::{Change, Millis, SweepScope, SyncGoal};
 
 /// Something that happens to two replicas that sync with each other. `left` tells to which, or
 /// which one asks.
@@ -38,10 +38,10 @@ enum Act {
     Alter {
         left: bool,
     },
-    Ask {
+    SyncRequest {
         left: bool,
     },
-    Answer {
+    ResponseProgress {
         left: bool,
     },
     Arrive {
@@ -61,7 +61,7 @@ enum Act {
     },
     Break,
     /// Ends the equality of the two for a while, so only law e is checked with it.
-    Sweep {
+    SweepScope {
         left: bool,
     },
 }
@@ -79,14 +79,14 @@ fn act() -> impl Strategy<Value = Act> {
             Act::Resolve { left, key, value, keep }
         }),
         1 => left().prop_map(|left| Act::Alter { left }),
-        1 => left().prop_map(|left| Act::Ask { left }),
-        4 => left().prop_map(|left| Act::Answer { left }),
+        1 => left().prop_map(|left| Act::SyncRequest { left }),
+        4 => left().prop_map(|left| Act::ResponseProgress { left }),
         4 => left().prop_map(|left| Act::Arrive { left }),
         4 => left().prop_map(|left| Act::Finish { left }),
         4 => (left(), 0usize..4, any::<prop::sample::Index>())
             .prop_map(|(left, about, at)| Act::Report { left, about, at }),
         2 => left().prop_map(|left| Act::DropStable { left }),
-        1 => prop_oneof![9 => Just(Act::Ask { left: true }), 1 => Just(Act::Break)],
+        1 => prop_oneof![9 => Just(Act::SyncRequest { left: true }), 1 => Just(Act::Break)],
     ]
 }
 
@@ -98,7 +98,7 @@ fn act_with_expiry() -> impl Strategy<Value = Act> {
     prop_oneof![
         8 => act(),
         2 => expiring,
-        1 => left().prop_map(|left| Act::Sweep { left }),
+        1 => left().prop_map(|left| Act::SweepScope { left }),
     ]
 }
 
@@ -107,8 +107,8 @@ struct Pair {
     setup: Setup,
     left: Replica,
     right: Replica,
-    to_left: Answers,
-    to_right: Answers,
+    to_left: RecordedResponses,
+    to_right: RecordedResponses,
     now: Millis,
 }
 
@@ -116,20 +116,20 @@ impl Pair {
     fn new(setup: &Setup) -> Pair {
         let mut left = Replica::new(LEFT, setup);
         let mut right = Replica::new(RIGHT, setup);
-        left.table.set_members(ORIGINS.into_iter().chain([RIGHT]).collect());
-        right.table.set_members(ORIGINS.into_iter().chain([LEFT]).collect());
+        left.table.set_nodes(ORIGINS.into_iter().chain([RIGHT]).collect());
+        right.table.set_nodes(ORIGINS.into_iter().chain([LEFT]).collect());
         Pair {
             setup: setup.clone(),
             left,
             right,
-            to_left: Answers::default(),
-            to_right: Answers::default(),
+            to_left: RecordedResponses::default(),
+            to_right: RecordedResponses::default(),
             now: Millis(1_000),
         }
     }
 
     /// The one meant, the other, and what is on its way to the one meant.
-    fn sides(&mut self, left: bool) -> (&mut Replica, &mut Replica, &mut Answers) {
+    fn sides(&mut self, left: bool) -> (&mut Replica, &mut Replica, &mut RecordedResponses) {
         let Pair { left: a, right: b, to_left, to_right, .. } = self;
         if left { (a, b, to_left) } else { (b, a, to_right) }
     }
@@ -157,9 +157,9 @@ impl Pair {
                 self.sides(*left).0.resolve(now, &key, *keep);
             }
             Act::Alter { left } => {
-                let last = self.setup.last_epoch();
+                let last = self.setup.last_config_version();
                 let replica = self.sides(*left).0;
-                replica.adopt(last.min(replica.epoch + 1));
+                replica.adopt(last.min(replica.config_version + 1));
             }
             Act::Report { left, about, at } => {
                 let (replica, other, _) = self.sides(*left);
@@ -171,23 +171,25 @@ impl Pair {
             }
             Act::Break => self.part(),
             // Clocks differ by 1,000 ms at most: this is when the swept values have expired.
-            Act::Sweep { left } => {
+            Act::SweepScope { left } => {
                 let table = &mut self.sides(*left).0.table;
-                while table.sweep(now.plus(1_000), Sweep::All) {}
+                while table.sweep(now.plus(1_000), SweepScope::All) {}
             }
             Act::DropStable { left } => {
                 self.sides(*left).0.table.drop_stable(now);
             }
-            Act::Ask { left }
-            | Act::Answer { left }
+            Act::SyncRequest { left }
+            | Act::ResponseProgress { left }
             | Act::Arrive { left }
             | Act::Finish { left } => {
-                let (asker, answerer, answers) = self.sides(*left);
+                let (requester, responder, responses) = self.sides(*left);
                 match act {
-                    Act::Ask { .. } => answers.ask(asker, answerer),
-                    Act::Answer { .. } => drop(answers.answer(asker, answerer)),
-                    Act::Arrive { .. } => drop(answers.arrive(asker, answerer)),
-                    _ => drop(answers.finish(asker, answerer)),
+                    Act::SyncRequest { .. } => responses.request_sync(requester, responder),
+                    Act::ResponseProgress { .. } => {
+                        drop(responses.begin_response(requester, responder))
+                    }
+                    Act::Arrive { .. } => drop(responses.arrive(requester, responder)),
+                    _ => drop(responses.finish(requester, responder)),
                 }
             }
         }
@@ -210,12 +212,12 @@ impl Pair {
     fn settle(&mut self) {
         for _ in 0..2 + 2 * ORIGINS.len() * 60 {
             for left in [true, false] {
-                let (asker, answerer, answers) = self.sides(left);
-                answers.ask(asker, answerer);
+                let (requester, responder, responses) = self.sides(left);
+                responses.request_sync(requester, responder);
             }
             for left in [true, false] {
-                let (asker, answerer, answers) = self.sides(left);
-                answers.run(asker, answerer);
+                let (requester, responder, responses) = self.sides(left);
+                responses.run(requester, responder);
             }
             if self.left.table.seen() == self.right.table.seen() {
                 return;
@@ -255,25 +257,25 @@ fn a_write_after_a_sync_is_newer_than_a_delete_of_which_nothing_is_left() {
     let delete = there.write(Millis(1_500), b"k", Change::Delete).unwrap();
     there.table.drop_stable(Millis(1_500));
     assert_eq!(there.table.tombstones(), 0);
-    exchange(&mut here, &mut there, Aim::Join);
+    exchange(&mut here, &mut there, SyncGoal::Merge);
     // The clock of this node is behind.
     let written = here.write(Millis(1_000), b"k", put).unwrap();
-    assert!(written.entry.stamp > delete.entry.stamp);
+    assert!(written.entry.timestamp > delete.entry.timestamp);
 }
 
 #[test]
 fn a_paused_table_does_not_change_although_a_sync_was_under_way() {
     let [mut here, mut there] = [LEFT, RIGHT].map(|id| Replica::new(id, &Setup::siblings()));
     there.write(Millis(1_000), b"k", Change::Put { value: b"v", expires: None, owner: None });
-    let mut answers = Answers::default();
-    answers.ask(&mut here, &mut there);
+    let mut responses = RecordedResponses::default();
+    responses.request_sync(&mut here, &mut there);
     // The record is here, and the end of the sync is not.
     while here.table.is_empty() {
-        assert!(answers.answer(&here, &mut there) || answers.arrive(&mut here, &there));
+        assert!(responses.begin_response(&here, &mut there) || responses.arrive(&mut here, &there));
     }
     here.table.pause();
     let before = here.snapshot();
-    answers.run(&mut here, &mut there);
+    responses.run(&mut here, &mut there);
     assert_eq!(here.snapshot(), before);
 }
 

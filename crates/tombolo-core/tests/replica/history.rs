@@ -17,18 +17,18 @@ pub struct History {
 
 /// A history of a table that one of `setups` declares.
 pub fn history(setups: impl Strategy<Value = Setup>) -> impl Strategy<Value = History> {
-    (setups, vec(deed(), 1..60)).prop_map(|(setup, deeds)| History::of(setup, &deeds))
+    (setups, vec(action(), 1..60)).prop_map(|(setup, actions)| History::of(setup, &actions))
 }
 
 impl History {
-    fn of(setup: Setup, deeds: &[Deed]) -> History {
+    fn of(setup: Setup, actions: &[Action]) -> History {
         let origins = ORIGINS.into_iter().map(|id| Replica::new(id, &setup)).collect();
         let ops = vec![Vec::new(); ORIGINS.len()];
         let seen = vec![vec![VersionVector::new()]; ORIGINS.len()];
         let mut history = History { setup, ops, origins, seen };
         let mut now = Millis(1_000);
-        for deed in deeds {
-            history.take_place(deed, &mut now);
+        for action in actions {
+            history.take_place(action, &mut now);
             for (seen, origin) in history.seen.iter_mut().zip(&history.origins) {
                 seen.push(origin.table.seen());
             }
@@ -36,10 +36,10 @@ impl History {
         history
     }
 
-    fn take_place(&mut self, deed: &Deed, now: &mut Millis) {
+    fn take_place(&mut self, action: &Action, now: &mut Millis) {
         let History { setup, ops, origins, .. } = self;
-        match deed {
-            Deed::Write { at, key, value, delete, expires, later } => {
+        match action {
+            Action::Write { at, key, value, delete, expires, later } => {
                 *now = now.plus(*later);
                 let value = value % 4;
                 let expires = expires.map(|after| now.plus(after));
@@ -49,26 +49,26 @@ impl History {
                 };
                 ops[*at].extend(origins[*at].write(*now, &setup.key(*key, value), change));
             }
-            Deed::Hear { at, from } if at != from => {
+            Action::Hear { at, from } if at != from => {
                 origins[*at].deliver(ops, *from);
             }
-            Deed::Hear { .. } => {}
-            Deed::Alter { at } => {
-                let next = origins[*at].epoch + 1;
-                if next <= setup.last_epoch() {
+            Action::Hear { .. } => {}
+            Action::Alter { at } => {
+                let next = origins[*at].config_version + 1;
+                if next <= setup.last_config_version() {
                     origins[*at].adopt(next);
                 }
             }
-            Deed::Resolve { at, key, value } => {
+            Action::Resolve { at, key, value } => {
                 let key = setup.key(*key, value % 4);
                 ops[*at].extend(origins[*at].resolve(*now, &key, value % 3 > 0));
             }
-            Deed::Hide { at, up } if setup.hides => {
+            Action::Hide { at, up } if setup.hides => {
                 let up = ORIGINS.into_iter().zip(up).filter(|(id, up)| **up || *id == ORIGINS[*at]);
                 let up = up.map(|(id, _)| id).collect();
                 origins[*at].table.set_owners(Some(up));
             }
-            Deed::Hide { .. } => {}
+            Action::Hide { .. } => {}
         }
     }
 }
@@ -82,7 +82,7 @@ impl std::fmt::Debug for History {
 
 /// Something that an origin does while a history is made.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Write { at: usize, key: u8, value: u8, delete: bool, expires: Option<u64>, later: u64 },
     Hear { at: usize, from: usize },
     Alter { at: usize },
@@ -90,7 +90,7 @@ enum Deed {
     Hide { at: usize, up: [bool; 3] },
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn action() -> impl Strategy<Value = Action> {
     let delete = proptest::bool::weighted(0.3);
     let expires = proptest::option::weighted(0.1, 0u64..60);
     // Time stands still as often as not, so that stamps of different origins are equal.
@@ -98,17 +98,17 @@ fn deed() -> impl Strategy<Value = Deed> {
     let write = (0usize..3, 0u8..4, any::<u8>(), delete, expires, later).prop_map(
         |(at, key, value, delete, expires, later)| {
             let expires = expires.filter(|_| !delete);
-            Deed::Write { at, key, value, delete, expires, later }
+            Action::Write { at, key, value, delete, expires, later }
         },
     );
-    let hear = (0usize..3, 0usize..3).prop_map(|(at, from)| Deed::Hear { at, from });
+    let hear = (0usize..3, 0usize..3).prop_map(|(at, from)| Action::Hear { at, from });
     let resolve = (0usize..3, 0u8..4, any::<u8>());
     let hide = (0usize..3, any::<[bool; 3]>());
     prop_oneof![
         9 => write,
         6 => hear,
-        1 => (0usize..3).prop_map(|at| Deed::Alter { at }),
-        1 => resolve.prop_map(|(at, key, value)| Deed::Resolve { at, key, value }),
-        1 => hide.prop_map(|(at, up)| Deed::Hide { at, up }),
+        1 => (0usize..3).prop_map(|at| Action::Alter { at }),
+        1 => resolve.prop_map(|(at, key, value)| Action::Resolve { at, key, value }),
+        1 => hide.prop_map(|(at, up)| Action::Hide { at, up }),
     ]
 }

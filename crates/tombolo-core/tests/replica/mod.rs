@@ -1,15 +1,15 @@
 //! Replicas for the laws: tables that write, take in ops, and sync in single steps.
 
-pub mod answers;
 pub mod history;
 pub mod oracle;
+pub mod responses;
 pub mod setup;
 
 use setup::Setup;
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Arrival, BTreeStore, Change, Dot, Entry, Incarnation, Limits, Millis, OpRef, Resolvable,
-    Resolved, Store, Sweep, Table, VersionVector, Written, fingerprint_of,
+    BTreeStore, Change, Dot, Entry, Incarnation, LocalWrite, Millis, OpArrival, OpRef, Resolution,
+    ResolvableKey, Store, SweepScope, Table, TableLimits, VersionVector, fingerprint_of,
 };
 
 /// The origins whose ops are passed around.
@@ -27,11 +27,11 @@ pub struct Op {
 }
 
 impl Op {
-    pub fn of(key: &[u8], written: &Written<'_>, value: Option<&[u8]>) -> Op {
+    pub fn of(key: &[u8], written: &LocalWrite<'_>, value: Option<&[u8]>) -> Op {
         let entry = Entry {
             dot: written.dot,
-            stamp: written.stamp,
-            mark: written.mark,
+            timestamp: written.timestamp,
+            meta: written.meta,
             expires: written.expires,
             value: value.map(Into::into),
         };
@@ -48,14 +48,14 @@ pub struct Snapshot {
     pub entries: Contents,
     pub seen: VersionVector,
     pub fingerprint: u64,
-    pub removed_ahead: Vec<Dot>,
+    pub pending_removals: Vec<Dot>,
 }
 
 /// A table and who it is.
 pub struct Replica {
     pub id: Incarnation,
     pub table: Table<BTreeStore>,
-    pub epoch: u8,
+    pub config_version: u8,
     /// Every event that it wrote or was told of by an op, dropped ones not among them.
     pub told: Vec<Op>,
     setup: Setup,
@@ -66,20 +66,21 @@ pub struct Replica {
 impl Replica {
     /// A table that all origins send their ops to, from the first one on.
     pub fn new(id: Incarnation, setup: &Setup) -> Replica {
-        Replica::with_ledger(id, setup, Limits::default().conflict_log_bytes)
+        Replica::with_conflict_log(id, setup, TableLimits::default().conflict_log_bytes)
     }
 
     /// The same, with so much room for conflicts.
-    pub fn with_ledger(id: Incarnation, setup: &Setup, conflict_log_bytes: usize) -> Replica {
+    pub fn with_conflict_log(id: Incarnation, setup: &Setup, conflict_log_bytes: usize) -> Replica {
         // One record a chunk, for as many steps as there can be.
-        let limits = Limits { chunk_bytes: 1, conflict_log_bytes, ..Limits::default() };
+        let limits = TableLimits { chunk_bytes: 1, conflict_log_bytes, ..TableLimits::default() };
         let store = BTreeStore::default();
-        let declaration = setup.declaration(0);
-        let mut table = Table::new(id, store, limits, &declaration, setup.epochs(0));
+        let config = setup.config(0);
+        let mut table = Table::new(id, store, limits, &config, setup.history(0));
         table.set_wall(Millis(1_000));
         let passed = [0; ORIGINS.len()];
         let told = Vec::new();
-        let mut replica = Replica { id, table, epoch: 0, told, setup: setup.clone(), passed };
+        let mut replica =
+            Replica { id, table, config_version: 0, told, setup: setup.clone(), passed };
         ORIGINS.into_iter().for_each(|origin| replica.link(origin, 0));
         replica
     }
@@ -88,15 +89,16 @@ impl Replica {
     pub fn link(&mut self, peer: Incarnation, seq: u64) {
         if peer != self.id {
             self.table.attach(peer);
-            assert_eq!(self.table.on_attach(peer, seq), Arrival::InOrder);
+            assert_eq!(self.table.on_attach(peer, seq), OpArrival::InOrder);
         }
     }
 
     /// Hears that the table was altered, before anything that was written thereafter.
-    pub fn adopt(&mut self, epoch: u8) {
-        if epoch > self.epoch {
-            self.epoch = epoch;
-            self.table.adopt(&self.setup.declaration(epoch), self.setup.epochs(epoch));
+    pub fn adopt(&mut self, config_version: u8) {
+        if config_version > self.config_version {
+            self.config_version = config_version;
+            self.table
+                .adopt(&self.setup.config(config_version), self.setup.history(config_version));
         }
     }
 
@@ -110,12 +112,12 @@ impl Replica {
 
     /// The newest sibling of a key takes the place of all, or nothing does.
     pub fn resolve(&mut self, now: Millis, key: &[u8], keep: bool) -> Option<Op> {
-        let resolvable = Resolvable { key: key.into(), siblings: self.table.visible(key, now) };
+        let resolvable = ResolvableKey { key: key.into(), siblings: self.table.visible(key, now) };
         let newest = resolvable.siblings.last().filter(|_| resolvable.siblings.len() > 1)?;
         let value = newest.value.as_deref().filter(|_| keep);
         let resolved = match value {
-            Some(value) => Resolved::Value { value, expires: newest.expires },
-            None => Resolved::Delete,
+            Some(value) => Resolution::Value { value, expires: newest.expires },
+            None => Resolution::Delete,
         };
         let written = self.table.resolve(now, &resolvable, resolved)?;
         let op = Op::of(key, &written, value);
@@ -131,20 +133,20 @@ impl Replica {
         Some(op)
     }
 
-    pub fn take_in(&mut self, op: &Op) -> Arrival {
-        self.adopt(op.entry.mark.epoch);
+    pub fn apply_op(&mut self, op: &Op) -> OpArrival {
+        self.adopt(op.entry.meta.config_version);
         let key = &op.key;
         let entry = op.entry.as_ref();
         let replaces = &op.replaces;
         let op = OpRef { key, entry, replaces, after: &[], request: None };
-        self.table.take_in(op.entry.dot.origin, &op)
+        self.table.apply_op(op.entry.dot.origin, &op)
     }
 
     /// The next op of an origin arrives. False if there is none.
     pub fn deliver(&mut self, ops: &[Vec<Op>], origin: usize) -> bool {
         let Some(op) = ops[origin].get(self.passed[origin]) else { return false };
         self.passed[origin] += 1;
-        self.take_in(op);
+        self.apply_op(op);
         self.told.push(op.clone());
         true
     }
@@ -175,7 +177,7 @@ impl Replica {
 
     /// All that expires has expired, by everybody's clock, and superseded owners are swept.
     pub fn age(&mut self) {
-        while self.table.sweep(LATE, Sweep::All) {}
+        while self.table.sweep(LATE, SweepScope::All) {}
         self.check_counts();
     }
 
@@ -191,7 +193,7 @@ impl Replica {
             entries,
             seen: self.table.seen(),
             fingerprint: self.table.fingerprint(),
-            removed_ahead: Dot::each(&self.table.origins().removed_ahead()).collect(),
+            pending_removals: Dot::each(&self.table.origins().pending_removals()).collect(),
         }
     }
 
@@ -225,14 +227,15 @@ impl Replica {
 
     /// Checks that the counters of the table agree with a walk over its store.
     pub fn check_counts(&self) {
-        let Snapshot { entries, fingerprint, seen, removed_ahead } = self.snapshot();
+        let Snapshot { entries, fingerprint, seen, pending_removals } = self.snapshot();
         let all: Vec<&Entry> = entries.values().flatten().collect();
         let one_each = all.len() == entries.len() || !self.setup.is_last_writer_wins();
         assert!(one_each, "a key of an LWW table holds one event: {entries:?}");
         let deletes: Vec<&Entry> =
             all.iter().copied().filter(|entry| entry.value.is_none()).collect();
-        let until = |epoch: u8| &self.setup.last_writer_wins[..=usize::from(epoch)];
-        let remembered = |delete: &&Entry| until(delete.mark.epoch).contains(&true);
+        let until =
+            |config_version: u8| &self.setup.last_writer_wins[..=usize::from(config_version)];
+        let remembered = |delete: &&Entry| until(delete.meta.config_version).contains(&true);
         assert!(deletes.iter().all(remembered), "only LWW remembers deletes: {deletes:?}");
         let held = |held: &Vec<Entry>| held.iter().filter(|entry| entry.value.is_some()).count();
         let held: Vec<usize> = entries.values().map(held).filter(|count| *count > 0).collect();
@@ -253,7 +256,7 @@ impl Replica {
             walked.sort_unstable();
             assert_eq!(counted, walked, "the live dots of {origin:?}");
         }
-        assert_eq!(removed_ahead.len(), origins.removed_ahead_len());
-        assert!(removed_ahead.iter().all(|dot| !seen.covers(*dot)), "covered dots need no note");
+        assert_eq!(pending_removals.len(), origins.pending_removals_len());
+        assert!(pending_removals.iter().all(|dot| !seen.covers(*dot)), "covered dots need no note");
     }
 }

@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::time::Duration;
-use tombolo_core::{Epochs, Kind, OwnerDown, Policy, TableConfig};
+use tombolo_core::{ConfigHistory, Kind, OwnerDown, Policy, TableConfig};
 
 /// One table's declarations.
 #[derive(Clone, PartialEq, Debug)]
@@ -38,8 +38,8 @@ impl Setup {
     }
 
     /// The declaration of an epoch.
-    pub fn declaration(&self, epoch: u8) -> TableConfig {
-        let policy = match self.last_writer_wins[usize::from(epoch)] {
+    pub fn config(&self, config_version: u8) -> TableConfig {
+        let policy = match self.last_writer_wins[usize::from(config_version)] {
             true => Policy::LastWriterWins,
             false => Policy::Newest,
         };
@@ -47,18 +47,20 @@ impl Setup {
             kind: if self.bag { Kind::Bag } else { Kind::Set },
             policy,
             owner_down: if self.hides { OwnerDown::Hide } else { OwnerDown::Keep },
-            ttl: Some(Duration::from_millis(1_000 + u64::from(epoch))),
+            ttl: Some(Duration::from_millis(1_000 + u64::from(config_version))),
             ..TableConfig::last_writer_wins()
         }
     }
 
     /// The earlier declarations of a table in this epoch.
-    pub fn epochs(&self, epoch: u8) -> Epochs {
-        let past = (0..epoch).map(|past| self.declaration(past));
-        past.fold(Epochs::default(), |epochs, past| epochs.after(&past).expect("there are few"))
+    pub fn history(&self, config_version: u8) -> ConfigHistory {
+        let past = (0..config_version).map(|past| self.config(past));
+        past.fold(ConfigHistory::default(), |history, past| {
+            history.after(&past).expect("there are few")
+        })
     }
 
-    pub fn last_epoch(&self) -> u8 {
+    pub fn last_config_version(&self) -> u8 {
         self.last_writer_wins.len() as u8 - 1
     }
 
@@ -92,9 +94,9 @@ pub fn plain() -> impl Strategy<Value = Setup> {
 
 /// Tables that were altered, from one rule to the other and perhaps back.
 pub fn altered() -> impl Strategy<Value = Setup> {
-    (vec(any::<bool>(), 2..4), any::<bool>()).prop_map(|(epochs, bag)| {
-        let bag = bag && epochs.iter().all(|wins| !wins);
-        Setup { bag, ..Setup::of(&epochs) }
+    (vec(any::<bool>(), 2..4), any::<bool>()).prop_map(|(history, bag)| {
+        let bag = bag && history.iter().all(|wins| !wins);
+        Setup { bag, ..Setup::of(&history) }
     })
 }
 

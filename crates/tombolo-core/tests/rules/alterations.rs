@@ -1,8 +1,8 @@
 //! Alterations of a table: the order of events across them, and the changes that watchers get.
 
 use tombolo_core::{
-    BTreeStore, Change, Entry, EntryRef, Epochs, Incarnation, Limits, Millis, OpRef, Policy, Table,
-    TableConfig,
+    BTreeStore, Change, ConfigHistory, Entry, EntryRef, Incarnation, Millis, OpRef, Policy, Table,
+    TableConfig, TableLimits,
 };
 
 const ME: Incarnation = Incarnation(1);
@@ -10,10 +10,10 @@ const PEER: Incarnation = Incarnation(2);
 const NOW: Millis = Millis(1_000_000);
 
 fn table(me: Incarnation) -> Table<BTreeStore> {
-    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
+    let config = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let store = BTreeStore::default();
-    let limits = Limits::default();
-    let mut table = Table::new(me, store, limits, &declaration, Epochs::default());
+    let limits = TableLimits::default();
+    let mut table = Table::new(me, store, limits, &config, ConfigHistory::default());
     table.set_wall(NOW);
     table
 }
@@ -22,9 +22,9 @@ fn put(table: &mut Table<BTreeStore>, value: &[u8]) -> Entry {
     let written = table.write(NOW, b"key", Change::Put { value, expires: None, owner: None });
     let written = written.expect("a value is always written");
     let dot = written.dot;
-    let stamp = written.stamp;
-    let mark = written.mark;
-    EntryRef { dot, stamp, mark, expires: None, value: Some(value) }.to_entry()
+    let timestamp = written.timestamp;
+    let meta = written.meta;
+    EntryRef { dot, timestamp, meta, expires: None, value: Some(value) }.to_entry()
 }
 
 /// A watched table with two concurrent values of one key.
@@ -35,15 +35,15 @@ fn contested() -> (Table<BTreeStore>, u64) {
     put(&mut table, b"ours");
     let theirs = put(&mut self::table(PEER), b"theirs");
     let entry = theirs.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
+    table.apply_op(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     assert_eq!(table.sibling_keys(), 1);
     let head = table.watch();
     (table, head)
 }
 
 fn alter(table: &mut Table<BTreeStore>) {
-    let declaration = TableConfig { policy: Policy::Ignore, ..TableConfig::default() };
-    table.adopt(&declaration, Epochs::default());
+    let config = TableConfig { policy: Policy::Ignore, ..TableConfig::default() };
+    table.adopt(&config, ConfigHistory::default());
 }
 
 fn told(table: &Table<BTreeStore>, since: u64) -> usize {
@@ -53,14 +53,14 @@ fn told(table: &Table<BTreeStore>, since: u64) -> usize {
 }
 
 #[test]
-fn an_alteration_tells_of_every_contested_key() {
+fn an_alteration_publishes_every_contested_key() {
     let (mut table, head) = contested();
     alter(&mut table);
     assert_eq!(told(&table, head), 1);
 }
 
 #[test]
-fn an_alteration_during_a_pause_tells_too_and_so_does_its_end() {
+fn an_alteration_during_a_pause_publishes_too_and_so_does_its_end() {
     let (mut table, head) = contested();
     table.pause();
     alter(&mut table);
@@ -73,16 +73,16 @@ fn an_alteration_during_a_pause_tells_too_and_so_does_its_end() {
 fn another_policy_is_asked_about_what_the_last_one_left_unresolved() {
     let (mut table, _) = contested();
     let declared = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
-    table.adopt(&declared, Epochs::default());
+    table.adopt(&declared, ConfigHistory::default());
     let conflict = table.resolvable(NOW, 9).pop().expect("both values are stable");
     assert!(table.alarm(&conflict, NOW, "somebody has to decide"));
     assert!(table.resolvable(NOW, 9).is_empty());
-    table.adopt(&TableConfig { max_memory: Some(1 << 20), ..declared }, Epochs::default());
+    table.adopt(&TableConfig { max_memory: Some(1 << 20), ..declared }, ConfigHistory::default());
     assert_eq!(table.alarms(), 1, "the policy is the same");
     alter(&mut table);
     assert_eq!(table.alarms(), 0);
     assert_eq!(table.resolvable(NOW, 9), [conflict]);
-    assert!(table.ledger().iter().all(|conflict| conflict.settled.is_some()));
+    assert!(table.conflict_log().iter().all(|conflict| conflict.settled.is_some()));
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     table.adopt(
         &TableConfig::last_writer_wins(),
-        Epochs::default().after(&newest).expect("the first"),
+        ConfigHistory::default().after(&newest).expect("the first"),
     );
     table.write(Millis(1), b"key", Change::Put { value: b"after", expires: None, owner: None });
     table.attach(PEER);
     table.on_attach(PEER, 0);
     let entry = before.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
+    table.apply_op(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     let values: Vec<_> = table.visible(b"key", NOW).into_iter().map(|it| it.value).collect();
     assert_eq!(values, [Some(b"after".as_slice().into())]);
 }
@@ -107,19 +107,19 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
 #[test]
 fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_that_time() {
     let mut table = table(ME);
-    table.adopt(&TableConfig::last_writer_wins(), Epochs::default());
+    table.adopt(&TableConfig::last_writer_wins(), ConfigHistory::default());
     let older = put(&mut self::table(PEER), b"older");
     table.write(NOW.plus(1), b"key", Change::Put { value: b"newer", expires: None, owner: None });
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     table.adopt(
         &newest,
-        Epochs::default().after(&TableConfig::last_writer_wins()).expect("the first"),
+        ConfigHistory::default().after(&TableConfig::last_writer_wins()).expect("the first"),
     );
     table.write(NOW.plus(2), b"key", Change::Delete);
     table.attach(PEER);
     table.on_attach(PEER, 0);
     let entry = older.as_ref();
-    table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
+    table.apply_op(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     assert_eq!(table.visible(b"key", NOW), []);
 }
 

@@ -1,9 +1,9 @@
 //! Batches between two tables: taken in whole, or by a table that is catching up.
 
 use tombolo_core::{
-    Aim, Answered, Arrival, BTreeStore, Change, Chunk, Dot, Duty, Entry, EntryRef, Epochs,
-    Finished, Incarnation, Limits, Mark, Millis, OpRef, Policy, Stamp, SyncBody, Table,
-    TableConfig,
+    BTreeStore, Change, Chunk, ConfigHistory, Dot, Entry, EntryRef, FinishStep, Incarnation,
+    LeaderRole, Millis, OpArrival, OpRef, Policy, ResponseStep, SyncBody, SyncGoal, Table,
+    TableConfig, TableLimits, Timestamp, WriteMeta,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -14,12 +14,13 @@ const NOW: Millis = Millis(1_000_000);
 type Op = (Vec<u8>, Entry, Vec<Dot>);
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
-    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
+    let config = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     // One key a chunk, if nothing makes it more.
-    let limits = Limits { chunk_bytes: 1, ..Limits::default() };
-    let mut table = Table::new(me, BTreeStore::default(), limits, &declaration, Epochs::default());
+    let limits = TableLimits { chunk_bytes: 1, ..TableLimits::default() };
+    let mut table =
+        Table::new(me, BTreeStore::default(), limits, &config, ConfigHistory::default());
     table.set_wall(NOW);
-    table.set_members([peer].into());
+    table.set_nodes([peer].into());
     table.attach(peer);
     table.on_attach(peer, 0);
     table
@@ -34,72 +35,74 @@ fn batch(table: &mut Table<BTreeStore>, changes: &[(&[u8], Change<'_>)]) -> Vec<
     table.write_batch(NOW, changes.iter().copied(), |key, change, written| {
         let value = change.value();
         let dot = written.dot;
-        let stamp = written.stamp;
-        let mark = written.mark;
-        let entry = EntryRef { dot, stamp, mark, expires: written.expires, value };
+        let timestamp = written.timestamp;
+        let meta = written.meta;
+        let entry = EntryRef { dot, timestamp, meta, expires: written.expires, value };
         ops.push((key.to_vec(), entry.to_entry(), written.replaces.to_vec()));
     });
     ops
 }
 
-fn take_in(table: &mut Table<BTreeStore>, ops: &[Op]) -> Arrival {
+fn apply_op(table: &mut Table<BTreeStore>, ops: &[Op]) -> OpArrival {
     let ops = ops.iter().map(|(key, entry, replaces)| {
         let entry = entry.as_ref();
         OpRef { key, entry, replaces, after: &[], request: None }
     });
-    table.take_in_batch(WRITER, &ops.collect::<Vec<_>>())
+    table.apply_batch(WRITER, &ops.collect::<Vec<_>>())
 }
 
-/// Answers a question of `asker` whole, and returns the chunks.
-fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> Vec<Chunk> {
-    sync_beside(asker, answerer, |_| {})
+/// Answers a question of `requester` whole, and returns the chunks.
+fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) -> Vec<Chunk> {
+    sync_beside(requester, responder, |_| {})
 }
 
 /// As [`sync`], and calls `write` between the capture and the walk.
 fn sync_beside(
-    asker: &mut Table<BTreeStore>,
-    answerer: &mut Table<BTreeStore>,
+    requester: &mut Table<BTreeStore>,
+    responder: &mut Table<BTreeStore>,
     write: impl FnOnce(&mut Table<BTreeStore>),
 ) -> Vec<Chunk> {
-    let (session, body) = asker.ask(WRITER, Aim::Join, Vec::new(), NOW);
-    let SyncBody::Ask(ask) = body else { panic!("a question is an Ask") };
-    let SyncBody::Begin(begin) = answerer.answer(OTHER, session, ask) else { panic!("Begin") };
-    asker.on_begin(WRITER, session, &begin, NOW);
-    write(answerer);
+    let (session, body) = requester.request_sync(WRITER, SyncGoal::Merge, Vec::new(), NOW);
+    let SyncBody::Request(ask) = body else { panic!("a question is an Ask") };
+    let SyncBody::Begin(begin) = responder.begin_response(OTHER, session, ask) else {
+        panic!("Begin")
+    };
+    requester.on_begin(WRITER, session, &begin, NOW);
+    write(responder);
     let mut chunks = Vec::new();
     loop {
-        match answerer.answer_step(OTHER) {
-            Answered::Nothing => return chunks,
-            Answered::Walked => {}
-            Answered::Send(_, SyncBody::Chunk(chunk)) => {
-                asker.on_chunk(WRITER, session, &chunk, NOW);
+        match responder.response_step(OTHER) {
+            ResponseStep::Nothing => return chunks,
+            ResponseStep::Walked => {}
+            ResponseStep::Send(_, SyncBody::Chunk(chunk)) => {
+                requester.on_chunk(WRITER, session, &chunk, NOW);
                 chunks.push(chunk);
             }
-            Answered::Send(_, SyncBody::Done(end)) => {
-                asker.on_done(WRITER, session, end, NOW);
-                while !matches!(asker.finish_step(WRITER), Finished::Complete(_)) {}
+            ResponseStep::Send(_, SyncBody::End(end)) => {
+                requester.on_done(WRITER, session, end, NOW);
+                while !matches!(requester.finish_step(WRITER), FinishStep::Complete(_)) {}
             }
-            Answered::Send(_, body) => panic!("{body:?}"),
+            ResponseStep::Send(_, body) => panic!("{body:?}"),
         }
     }
 }
 
 #[test]
-fn the_dots_of_a_batch_follow_each_other_and_it_is_taken_in_once() {
+fn the_dots_of_a_batch_follow_each_other_and_it_is_applied_once() {
     let mut writer = table(WRITER, OTHER);
     let mut other = table(OTHER, WRITER);
     let changes = [(&b"a"[..], put(b"1")), (b"x", Change::Delete), (b"b", put(b"1"))];
     let ops = batch(&mut writer, &changes);
     assert_eq!(ops.iter().map(|(_, entry, _)| entry.dot.seq).collect::<Vec<_>>(), [1, 2]);
     for _ in 0..2 {
-        assert_eq!(take_in(&mut other, &ops), Arrival::InOrder);
+        assert_eq!(apply_op(&mut other, &ops), OpArrival::InOrder);
         assert_eq!(other.fingerprint(), writer.fingerprint());
         assert_eq!(other.seen(), writer.seen());
     }
 }
 
 #[test]
-fn a_value_that_is_deleted_ahead_of_the_walk_leaves_the_asker_catching_up() {
+fn a_value_that_is_deleted_ahead_of_the_walk_leaves_the_requester_catching_up() {
     let mut writer = table(WRITER, OTHER);
     let mut other = table(OTHER, WRITER);
     batch(&mut writer, &[(b"waiting", put(b"job"))]);
@@ -107,16 +110,16 @@ fn a_value_that_is_deleted_ahead_of_the_walk_leaves_the_asker_catching_up() {
     sync_beside(&mut other, &mut writer, |writer| {
         late = batch(writer, &[(b"waiting", Change::Delete)]);
     });
-    assert!(other.is_empty() && !other.is_whole() && other.is_catching_up());
-    assert_eq!(take_in(&mut other, &late), Arrival::InOrder);
-    assert!(other.is_whole());
+    assert!(other.is_empty() && !other.is_consistent() && other.is_catching_up());
+    assert_eq!(apply_op(&mut other, &late), OpArrival::InOrder);
+    assert!(other.is_consistent());
 }
 
 #[test]
 fn the_next_op_of_a_leader_names_what_a_sync_has_brought() {
     let mut writer = table(WRITER, OTHER);
     let mut leader = table(OTHER, WRITER);
-    leader.set_duty(Duty { serves: true, ..Duty::default() });
+    leader.set_role(LeaderRole { serves: true, ..LeaderRole::default() });
     let after = |leader: &mut Table<_>| leader.write(NOW, b"k", put(b"")).unwrap().after.to_vec();
     assert_eq!(after(&mut leader), []);
     batch(&mut writer, &[(b"a", put(b"1")), (b"b", put(b"1"))]);
@@ -141,9 +144,10 @@ fn siblings_that_are_large_together_are_sent_one_by_one() {
     writer.write(NOW, b"key", put(&large)).unwrap();
     for seq in 1..=2 {
         let dot = Dot { origin: third, seq };
-        let mark = Mark::default();
-        let entry = EntryRef { dot, stamp: Stamp(seq), mark, expires: None, value: Some(&large) };
-        writer.take_in(
+        let meta = WriteMeta::default();
+        let entry =
+            EntryRef { dot, timestamp: Timestamp(seq), meta, expires: None, value: Some(&large) };
+        writer.apply_op(
             third,
             &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None },
         );

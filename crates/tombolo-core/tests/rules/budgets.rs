@@ -1,8 +1,8 @@
 //! The alarm for deletes that exceed their budget.
 
 use tombolo_core::{
-    BTreeStore, Budget, Change, Epochs, Incarnation, Limits, Millis, Policy, Sweep, Table,
-    TableConfig,
+    BTreeStore, Budget, Change, ConfigHistory, Incarnation, Millis, Policy, SweepScope, Table,
+    TableConfig, TableLimits,
 };
 
 const PEER: Incarnation = Incarnation(2);
@@ -16,17 +16,22 @@ fn delete(table: &mut Table<BTreeStore>, count: usize) {
 }
 
 fn overrun_at(table: &mut Table<BTreeStore>, now: Millis) -> u64 {
-    while table.upkeep(now, NOW, Sweep::All) {}
+    while table.gc(now, NOW, SweepScope::All) {}
     table.overruns().of(Budget::Deletes)
 }
 
 #[test]
-fn a_burst_of_deletes_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
-    let declaration = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
+fn a_burst_of_deletes_raises_an_alarm_only_if_a_node_does_not_confirm_it() {
+    let config = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let store = BTreeStore::default();
-    let mut table =
-        Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
-    table.set_members([PEER].into());
+    let mut table = Table::new(
+        Incarnation(1),
+        store,
+        TableLimits::default(),
+        &config,
+        ConfigHistory::default(),
+    );
+    table.set_nodes([PEER].into());
     table.attach(PEER);
     table.on_attach(PEER, 0);
 

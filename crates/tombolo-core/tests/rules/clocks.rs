@@ -2,8 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Change, Dot, Effect, EntryRef, Epochs, Event, Mark, Member, Message, Millis, Node, Notice,
-    OpRef, Settings, Stamp, TableConfig, Tables,
+    Change, ConfigHistory, Dot, Effect, EntryRef, Event, Message, Millis, Node, NodeInfo, Notice,
+    OpRef, Settings, TableConfig, TableHost, Timestamp, WriteMeta,
 };
 
 #[test]
@@ -12,7 +12,7 @@ fn the_most_wrong_clock_of_all_is_named_once() {
     let mut now = NOW;
     let mut named = 0;
     for _ in 0..5 {
-        let message = Message::Clock { asked: now, wall: Millis(u64::MAX) };
+        let message = Message::ClockReply { sent_at: now, wall: Millis(u64::MAX) };
         node.handle(now, Event::Received { from: peer().incarnation(), message });
         now = now.plus(1_000);
         let effects = node.handle(now, Event::Tick { wall: now });
@@ -24,7 +24,7 @@ fn the_most_wrong_clock_of_all_is_named_once() {
 
 #[test]
 fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_another() {
-    let said_goodbye = Member {
+    let said_goodbye = NodeInfo {
         id: peer(),
         address: String::new(),
         left: true,
@@ -35,21 +35,21 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
     let settings = Settings::new(me(), "me:1".into());
     let forget_after = settings.forget_after;
     let mut node = Node::new(settings, Memory::default(), NOW);
-    let declaration = TableConfig::last_writer_wins();
-    let epochs = Epochs::default();
-    let (table, _) = node.restore(NOW, "t", declaration, epochs, &[said_goodbye]).unwrap();
+    let config = TableConfig::last_writer_wins();
+    let history = ConfigHistory::default();
+    let (table, _) = node.restore(NOW, "t", config, history, &[said_goodbye]).unwrap();
     let expires = Some(NOW.plus(1));
     node.tables().with(table, |table| {
         let other = peer().incarnation();
         let entry = EntryRef {
             dot: Dot { origin: other, seq: 1 },
-            stamp: Stamp::default(),
-            mark: Mark::default(),
+            timestamp: Timestamp::default(),
+            meta: WriteMeta::default(),
             expires,
             value: Some(b"v"),
         };
         table.attach(other);
-        table.take_in(
+        table.apply_op(
             other,
             &OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None },
         );
@@ -67,15 +67,15 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
 }
 
 /// Returns a member as a snapshot lists it.
-fn saved_member(id: tombolo_core::NodeId) -> Member {
+fn saved_node(id: tombolo_core::NodeId) -> NodeInfo {
     let address = "peer:1".into();
-    Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 1 }
+    NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 1 }
 }
 
 /// Rule 10 needs no clock, so it applies even while the node may remove no expired value.
 #[test]
 fn records_go_with_their_owner_although_no_clock_is_known() {
-    use tombolo_core::{NodeId, OwnerDown, Policy, Sweep};
+    use tombolo_core::{NodeId, OwnerDown, Policy, SweepScope};
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     let hiding = TableConfig {
         policy: Policy::Newest,
@@ -86,10 +86,10 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
     let change = Change::Put { value: b"v", expires: None, owner: Some(peer().incarnation()) };
     node.tables().with(table, |table| table.write(NOW, b"k", change).is_some());
     for (started, records) in [(peer().started, 1), (peer().started + 1, 0)] {
-        node.restore_members(NOW, &[saved_member(NodeId { started, ..peer() })]);
-        assert!(matches!(node.may_sweep(NOW), Sweep::Nothing));
+        node.restore_nodes(NOW, &[saved_node(NodeId { started, ..peer() })]);
+        assert!(matches!(node.may_sweep(NOW), SweepScope::Nothing));
         node.tables().with(table, |table| {
-            while table.upkeep(NOW, NOW, Sweep::Nothing) {}
+            while table.gc(NOW, NOW, SweepScope::Nothing) {}
             assert_eq!(table.len(), records);
         });
     }
@@ -97,7 +97,7 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
 
 /// Rule 9: the node may have begun from a snapshot, on a machine whose clock is wrong.
 #[test]
-fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value() {
+fn a_node_that_knows_nodes_and_none_of_their_clocks_removes_no_expired_value() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let change = Change::Put { value: b"v", expires: Some(NOW), owner: None };
@@ -106,29 +106,32 @@ fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value()
         let late = NOW.plus(10_000);
         let may_sweep = node.may_sweep(late);
         node.tables().with(table, |table| {
-            while table.upkeep(late, late, may_sweep) {}
+            while table.gc(late, late, may_sweep) {}
             table.len()
         })
     };
-    node.restore_members(NOW, &[saved_member(peer())]);
+    node.restore_nodes(NOW, &[saved_node(peer())]);
     assert_eq!(values_left(&node), 1);
-    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     assert_eq!(values_left(&node), 0);
 }
 
 #[test]
-fn stamps_return_to_the_present_after_a_wrong_clock_unless_they_decide_about_deletes() {
-    use tombolo_core::{BTreeStore, Change, Epochs, Limits, Policy, Table, TableConfig};
+fn timestamps_return_to_the_present_after_a_wrong_clock_unless_they_decide_about_deletes() {
+    use tombolo_core::{
+        BTreeStore, Change, ConfigHistory, Policy, Table, TableConfig, TableLimits,
+    };
     let right = Millis(1_000_000);
     let wrong = right.plus(86_400_000);
     for (policy, expected) in [(Policy::Newest, right), (Policy::LastWriterWins, wrong)] {
-        let declaration = TableConfig { policy, ..TableConfig::default() };
+        let config = TableConfig { policy, ..TableConfig::default() };
         let me = tombolo_core::Incarnation(1);
         let store = BTreeStore::default();
-        let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+        let mut table =
+            Table::new(me, store, TableLimits::default(), &config, ConfigHistory::default());
         let put = |value| Change::Put { value, expires: None, owner: None };
         table.write(wrong, b"k", put(b"early"));
-        assert_eq!(table.write(right, b"k", put(b"late")).unwrap().stamp.millis(), expected);
+        assert_eq!(table.write(right, b"k", put(b"late")).unwrap().timestamp.millis(), expected);
         assert_eq!(table.visible(b"k", right).len(), 1);
     }
 }

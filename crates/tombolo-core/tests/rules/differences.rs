@@ -2,8 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Change, Effect, Epochs, Event, Message, Millis, Node, Notice, Sweep, TableConfig, TableId,
-    Tables,
+    Change, ConfigHistory, Effect, Event, Message, Millis, Node, Notice, SweepScope, TableConfig,
+    TableHost, TableId,
 };
 
 /// Lets so many seconds pass. Returns the number of notices that the table differs.
@@ -12,7 +12,7 @@ fn notices(node: &mut Node<Memory>, now: &mut Millis, seconds: u64) -> usize {
     let mut count = 0;
     for _ in 0..10 * seconds {
         *now = now.plus(100);
-        node.tables().with(table, |table| while table.sweep(*now, Sweep::All) {});
+        node.tables().with(table, |table| while table.sweep(*now, SweepScope::All) {});
         let effects = node.handle(*now, Event::Tick { wall: *now });
         let differs = |it: &&Effect| matches!(it, Effect::Notice(Notice::Differs { .. }));
         count += effects.iter().filter(differs).count();
@@ -24,9 +24,9 @@ fn notices(node: &mut Node<Memory>, now: &mut Millis, seconds: u64) -> usize {
 fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
     let mut node = linked();
     let from = peer().incarnation();
-    let declaration = TableConfig::last_writer_wins();
-    let epochs = Epochs::default();
-    let message = Message::Declare { name: "t".into(), declaration, epochs };
+    let config = TableConfig::last_writer_wins();
+    let history = ConfigHistory::default();
+    let message = Message::Declare { name: "t".into(), config, history };
     node.handle(NOW, Event::Received { from, message });
     let table = TableId::of("t");
     let seen = node.tables().with(table, |table| {
@@ -37,7 +37,7 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
         }
         table.seen()
     });
-    assert_eq!(seen.reach(me().incarnation()), 20);
+    assert_eq!(seen.seq_of(me().incarnation()), 20);
     // The peer has another sum throughout, as if it always ended them a little later.
     let message = Message::Report { table, about: from, seen, fingerprint: 7 };
     node.handle(NOW, Event::Received { from, message });
@@ -47,11 +47,11 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
 }
 
 #[test]
-fn a_peer_that_is_still_freeing_cleared_members_is_no_lasting_difference() {
+fn a_peer_that_is_still_freeing_cleared_elements_is_no_lasting_difference() {
     let mut node = linked();
     let from = peer().incarnation();
-    let declaration = TableConfig::last_writer_wins();
-    let message = Message::Declare { name: "t".into(), declaration, epochs: Epochs::default() };
+    let config = TableConfig::last_writer_wins();
+    let message = Message::Declare { name: "t".into(), config, history: ConfigHistory::default() };
     node.handle(NOW, Event::Received { from, message });
     let table = TableId::of("t");
     let seen = node.tables().with(table, |table| {

@@ -1,8 +1,9 @@
 //! Tables that hold different records under equal dots: they are told apart, and mended.
 
 use tombolo_core::{
-    Aim, Answered, BTreeStore, Change, Dot, Entry, EntryRef, Epochs, Finished, Incarnation, Limits,
-    Mark, Millis, OpRef, Stamp, Store, SyncBody, Table, TableConfig,
+    BTreeStore, Change, ConfigHistory, Dot, Entry, EntryRef, FinishStep, Incarnation, Millis,
+    OpRef, ResponseStep, Store, SyncBody, SyncGoal, Table, TableConfig, TableLimits, Timestamp,
+    WriteMeta,
 };
 
 const WRITER: Incarnation = Incarnation(1);
@@ -11,11 +12,12 @@ const NOW: Millis = Millis(1_000_000);
 const KEY: &[u8] = b"account";
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
-    let declaration = TableConfig::last_writer_wins();
+    let config = TableConfig::last_writer_wins();
     let store = BTreeStore::default();
-    let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+    let mut table =
+        Table::new(me, store, TableLimits::default(), &config, ConfigHistory::default());
     table.set_wall(NOW);
-    table.set_members([peer].into());
+    table.set_nodes([peer].into());
     table.attach(peer);
     table.on_attach(peer, 0);
     table
@@ -38,42 +40,42 @@ fn write(
     let expires = Some(Millis(2_000_000));
     let written = writer.write(NOW, key, Change::Put { value, expires, owner: None }).unwrap();
     let dot = written.dot;
-    let stamp = written.stamp;
-    let mark = written.mark;
-    let mut entry = EntryRef { dot, stamp, mark, expires, value: Some(value) }.to_entry();
+    let timestamp = written.timestamp;
+    let meta = written.meta;
+    let mut entry = EntryRef { dot, timestamp, meta, expires, value: Some(value) }.to_entry();
     let mut key = key.to_vec();
     change(&mut key, &mut entry);
     let op = OpRef { key: &key, entry: entry.as_ref(), replaces: &[], after: &[], request: None };
-    other.take_in(WRITER, &op);
+    other.apply_op(WRITER, &op);
 }
 
-/// Lets `asker` sync with `answerer`.
-fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) {
-    let me = asker.me();
-    let peer = answerer.me();
-    let mut whole = Vec::new();
+/// Lets `requester` sync with `responder`.
+fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
+    let me = requester.me();
+    let peer = responder.me();
+    let mut entire = Vec::new();
     loop {
-        let (session, body) = asker.ask(peer, Aim::Join, whole, NOW);
-        let SyncBody::Ask(ask) = body else { panic!("a question is an Ask") };
-        match answerer.answer(me, session, ask) {
-            SyncBody::Begin(begin) => break asker.on_begin(peer, session, &begin, NOW),
-            SyncBody::AskMore { parts } => whole = parts,
+        let (session, body) = requester.request_sync(peer, SyncGoal::Merge, entire, NOW);
+        let SyncBody::Request(ask) = body else { panic!("a question is an Ask") };
+        match responder.begin_response(me, session, ask) {
+            SyncBody::Begin(begin) => break requester.on_begin(peer, session, &begin, NOW),
+            SyncBody::NeedOrigins { parts } => entire = parts,
             body => panic!("{body:?}"),
         }
     }
     loop {
-        match answerer.answer_step(me) {
-            Answered::Nothing => break,
-            Answered::Send(session, SyncBody::Chunk(chunk)) => {
-                asker.on_chunk(peer, session, &chunk, NOW);
+        match responder.response_step(me) {
+            ResponseStep::Nothing => break,
+            ResponseStep::Send(session, SyncBody::Chunk(chunk)) => {
+                requester.on_chunk(peer, session, &chunk, NOW);
             }
-            Answered::Send(session, SyncBody::Done(end)) => {
-                asker.on_done(peer, session, end, NOW);
+            ResponseStep::Send(session, SyncBody::End(end)) => {
+                requester.on_done(peer, session, end, NOW);
             }
             _ => {}
         }
     }
-    while !matches!(asker.finish_step(peer), Finished::Complete(_)) {}
+    while !matches!(requester.finish_step(peer), FinishStep::Complete(_)) {}
 }
 
 fn content(table: &Table<BTreeStore>) -> Vec<Entry> {
@@ -89,7 +91,7 @@ fn equal_tables_have_equal_fingerprints() {
 }
 
 #[test]
-fn another_key_value_or_expiry_under_the_same_dot_is_told() {
+fn another_key_value_or_expiry_under_the_same_dot_is_detected() {
     let changes: [fn(&mut Vec<u8>, &mut Entry); 4] = [
         |key, _| key[0] ^= 1,
         |_, entry| entry.value = Some(b"balance=500"[..].into()),
@@ -133,7 +135,7 @@ fn two_contents_of_one_write_become_the_same_on_both_nodes() {
 }
 
 #[test]
-fn damage_is_mended_as_often_as_it_happens() {
+fn damage_is_repaired_as_often_as_it_happens() {
     let damage = |_: &mut Vec<u8>, entry: &mut Entry| entry.value = Some(b"damaged"[..].into());
     let mut pair = pair(damage);
     for key in [b"second", b"thirds"] {
@@ -149,7 +151,7 @@ fn damage_is_mended_as_often_as_it_happens() {
 }
 
 #[test]
-fn two_contents_are_also_mended_among_more_origins_than_a_request_names() {
+fn two_contents_are_also_repaired_among_more_origins_than_a_request_names() {
     let [writer, other] = &mut pair(|_, _| ());
     for number in 0..300u64 {
         let origin = Incarnation(1_000 + number);
@@ -157,11 +159,12 @@ fn two_contents_are_also_mended_among_more_origins_than_a_request_names() {
         for (value, table) in [(b"left", &mut *writer), (b"last", &mut *other)] {
             let dot = Dot { origin, seq: 1 };
             let value = if number == 7 { value } else { b"same" };
-            let mark = Mark::default();
-            let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(value) };
+            let meta = WriteMeta::default();
+            let entry =
+                EntryRef { dot, timestamp: Timestamp(1), meta, expires: None, value: Some(value) };
             table.attach(origin);
             table.on_attach(origin, 0);
-            table.take_in(
+            table.apply_op(
                 origin,
                 &OpRef { key: &key, entry, replaces: &[], after: &[], request: None },
             );

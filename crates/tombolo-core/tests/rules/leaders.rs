@@ -1,11 +1,11 @@
 //! Leases and requests of one node, message by message (rule 12).
 
 use crate::memory::{Memory, NOW, me, peer};
-use crate::peers::{begun, declaration, links, receives, session, tick, told};
+use crate::peers::{begun, config, links, receives, session, tick, told};
 use tombolo_core::{
-    Asking, AtomicMessage, Begin, Done, Dot, Effect, Event, Following, JoinState, LinkSample,
-    Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing, SyncBody,
-    TableConfig, TableId, Tables,
+    AtomicMessage, DialResult, Dot, Effect, Event, ExecutedReply, Following, JoinState,
+    LeaderPriority, LinkSample, Message, Millis, NewRequest, Node, NodeId, NodeInfo, Refused,
+    Reply, Request, Route, SyncBegin, SyncBody, TableConfig, TableHost, TableId,
 };
 
 fn named(name: &str) -> NodeId {
@@ -24,7 +24,7 @@ fn atomic(body: AtomicMessage) -> Message {
 fn follows(path: &[&NodeId], lease: bool) -> Message {
     let route = Route {
         leader: path[0].clone(),
-        standing: Standing::Ordinary,
+        priority: LeaderPriority::Ordinary,
         term: 1,
         path: path.iter().map(|node| node.incarnation()).collect(),
         cost: path.len() as u32 - 1,
@@ -48,7 +48,7 @@ fn merges(node: &mut Node<Memory>, peer: &NodeId, mut effects: Vec<Effect>) -> V
     effects.extend(receives(node, peer, atomic(AtomicMessage::Ready)));
     effects.extend(receives(node, peer, Message::Join(JoinState::Joined)));
     effects.extend(tick(node, NOW.0));
-    syncs(node, peer, effects, Begin::default());
+    syncs(node, peer, effects, SyncBegin::default());
     let effects = receives(node, peer, atomic(AtomicMessage::CaughtUp { wants_reply: false }));
     assert!(!node.is_merging_with(table(), peer.incarnation()));
     effects
@@ -57,10 +57,10 @@ fn merges(node: &mut Node<Memory>, peer: &NodeId, mut effects: Vec<Effect>) -> V
 /// Links a peer with an open copy, which says that it leads. The peer answers a probe.
 fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let address = format!("{}:1", leader.name);
-    let member = Member { id: leader.clone(), address, ..node.members().me().member.clone() };
-    let members = vec![Member { linked_to: Vec::new(), ..member }];
-    node.handle(NOW, Event::Linked { peer: leader.clone(), site: String::new(), members });
-    let effects = receives(node, leader, declaration());
+    let info = NodeInfo { id: leader.clone(), address, ..node.nodes().me().node.clone() };
+    let nodes = vec![NodeInfo { linked_to: Vec::new(), ..info }];
+    node.handle(NOW, Event::Linked { peer: leader.clone(), site: String::new(), nodes });
+    let effects = receives(node, leader, config());
     receives(node, leader, follows(&[leader], true));
     let effects = merges(node, leader, effects);
     echoes(node, leader, effects)
@@ -69,7 +69,7 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
 /// Has `leader` answer the probe among `effects`, if there is one.
 fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
     let probe = bodies(effects.clone(), leader).into_iter().find_map(|body| match body {
-        AtomicMessage::Probe { serial } => Some(AtomicMessage::Echo { serial, serves: true }),
+        AtomicMessage::Probe { serial } => Some(AtomicMessage::ProbeReply { serial, serves: true }),
         _ => None,
     });
     probe.map_or(effects, |echo| receives(node, leader, atomic(echo)))
@@ -77,21 +77,21 @@ fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec
 
 fn asks(node: &mut Node<Memory>) -> Vec<Effect> {
     let call = b"call"[..].into();
-    let asking = Asking { call, copies: None, timeout: 5_000, after: 0 };
+    let asking = NewRequest { call, copies: None, timeout: 5_000, after: 0 };
     node.request(NOW, table(), asking).1
 }
 
 /// The request that `leader` is sent.
-fn asked(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
+fn sent_at(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
     bodies(effects, leader).into_iter().find_map(|body| match body {
         AtomicMessage::Request(request) => Some(request),
         _ => None,
     })
 }
 
-fn answer(effects: Vec<Effect>) -> Option<Reply> {
+fn begin_response(effects: Vec<Effect>) -> Option<Reply> {
     effects.into_iter().find_map(|effect| match effect {
-        Effect::Answered { reply, .. } => Some(reply),
+        Effect::Replied { reply, .. } => Some(reply),
         _ => None,
     })
 }
@@ -101,50 +101,50 @@ fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     let mut node = begun();
     links_leader(&mut node, leader);
     let effects = asks(&mut node);
-    let request = asked(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
-    assert!(!request.is_recall);
+    let request = sent_at(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
+    assert!(!request.is_lookup_only);
     (node, request)
 }
 
 /// Links `leader`. Returns true if it is asked at once for what it remembers, and `None` if it is
 /// not asked.
 fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
-    asked(links_leader(node, leader), leader).map(|request| request.is_recall)
+    sent_at(links_leader(node, leader), leader).map(|request| request.is_lookup_only)
 }
 
 /// A firewall may close the link to a leader that runs, and refuse connections to it.
 #[test]
-fn a_request_whose_leader_seems_to_have_ended_is_recalled_at_once() {
+fn a_request_whose_leader_seems_to_have_ended_is_looked_up_at_once() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
     links_leader(&mut node, &second);
     let probe = node.handle(NOW, Event::Unlinked { peer: first, closed: true });
-    node.handle(NOW, Event::Dialled { address: "a:1".into(), met: Met::Closed });
-    let request = asked(echoes(&mut node, &second, probe), &second);
-    assert_eq!(request.map(|it| it.is_recall), Some(true));
+    node.handle(NOW, Event::Dialled { address: "a:1".into(), met: DialResult::Closed });
+    let request = sent_at(echoes(&mut node, &second, probe), &second);
+    assert_eq!(request.map(|it| it.is_lookup_only), Some(true));
 }
 
 #[test]
-fn a_request_whose_leader_fell_silent_is_recalled_after_a_wait() {
+fn a_request_whose_leader_fell_silent_is_looked_up_after_a_wait() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
     node.handle(NOW, Event::Unlinked { peer: first, closed: false });
     assert_eq!(recalls(&mut node, &second), None, "the leader may come back");
     let effects = tick(&mut node, NOW.0 + 1_000);
-    assert_eq!(asked(effects, &second).map(|it| it.is_recall), Some(true));
+    assert_eq!(sent_at(effects, &second).map(|it| it.is_lookup_only), Some(true));
 }
 
 /// The earlier attempt did nothing, and the last one may still be executed.
 #[test]
-fn a_late_answer_to_an_earlier_attempt_does_not_end_a_request() {
+fn a_late_reply_to_an_earlier_attempt_does_not_end_a_request() {
     let leader = named("a");
     let (mut node, first) = waiting_for(&leader);
     node.handle(NOW, Event::Unlinked { peer: leader.clone(), closed: false });
-    let last = asked(links_leader(&mut node, &leader), &leader).unwrap();
+    let last = sent_at(links_leader(&mut node, &leader), &leader).unwrap();
     let mut is_answered_by = |attempt| {
         let reply = Reply::Refused(Refused::Memory);
         let reply = AtomicMessage::Reply { id: last.id, attempt, reply };
-        answer(receives(&mut node, &leader, atomic(reply))).is_some()
+        begin_response(receives(&mut node, &leader, atomic(reply))).is_some()
     };
     assert!(!is_answered_by(first.attempt));
     assert!(is_answered_by(last.attempt));
@@ -155,10 +155,10 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_answers(
     let leader = named("a");
     let (mut node, _) = waiting_for(&leader);
     let probe = tick(&mut node, NOW.0 + 1_000);
-    assert_eq!(asked(asks(&mut node), &leader), None);
-    assert_eq!(answer(tick(&mut node, NOW.0 + 60_000)), None);
-    assert!(asked(echoes(&mut node, &leader, probe), &leader).is_some());
-    assert_eq!(answer(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
+    assert_eq!(sent_at(asks(&mut node), &leader), None);
+    assert_eq!(begin_response(tick(&mut node, NOW.0 + 60_000)), None);
+    assert!(sent_at(echoes(&mut node, &leader, probe), &leader).is_some());
+    assert_eq!(begin_response(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
 }
 
 #[test]
@@ -166,8 +166,8 @@ fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
     let mut node = begun();
     links(&mut node, &peer());
     asks(&mut node);
-    assert_eq!(answer(tick(&mut node, NOW.0 + 4_999)), None);
-    assert_eq!(answer(tick(&mut node, NOW.0 + 5_000)), Some(Reply::Again));
+    assert_eq!(begin_response(tick(&mut node, NOW.0 + 4_999)), None);
+    assert_eq!(begin_response(tick(&mut node, NOW.0 + 5_000)), Some(Reply::Retry));
 }
 
 #[test]
@@ -175,24 +175,25 @@ fn a_reply_waits_for_the_write_that_it_names() {
     let leader = named("a");
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
     let dot = Some(Dot { origin: leader.incarnation(), seq: 1 });
-    let reply = Reply::Done(Done { dot, ..Done::default() });
+    let reply = Reply::Executed(ExecutedReply { dot, ..ExecutedReply::default() });
     let message = atomic(AtomicMessage::Reply { id, attempt, reply: reply.clone() });
-    assert_eq!(answer(receives(&mut node, &leader, message)), None);
-    assert_eq!(answer(tick(&mut node, NOW.0 + 10_000)), None);
+    assert_eq!(begin_response(receives(&mut node, &leader, message)), None);
+    assert_eq!(begin_response(tick(&mut node, NOW.0 + 10_000)), None);
     let seen = [(leader.incarnation(), 1)].into_iter().collect();
     let effects = receives(&mut node, &leader, Message::Attach { table: table(), seq: 1 });
-    let effects = syncs(&mut node, &leader, effects, Begin { seen, ..Begin::default() });
-    assert_eq!(answer(effects), Some(reply));
+    let effects = syncs(&mut node, &leader, effects, SyncBegin { seen, ..SyncBegin::default() });
+    assert_eq!(begin_response(effects), Some(reply));
 }
 
 #[test]
 fn thousands_of_requests_wait_behind_a_window() {
     let leader = named("a");
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
-    let sent = (0..5_000).filter_map(|_| asked(asks(&mut node), &leader)).count();
+    let sent = (0..5_000).filter_map(|_| sent_at(asks(&mut node), &leader)).count();
     assert_eq!(sent, 1_023);
-    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::default()) };
-    let next = asked(receives(&mut node, &leader, atomic(reply)), &leader).unwrap();
+    let reply =
+        AtomicMessage::Reply { id, attempt, reply: Reply::Executed(ExecutedReply::default()) };
+    let next = sent_at(receives(&mut node, &leader, atomic(reply)), &leader).unwrap();
     assert_eq!((next.floor, next.id.number), (id.number + 1, id.number + 1_024));
 }
 
@@ -215,14 +216,14 @@ fn syncs(
     node: &mut Node<Memory>,
     peer: &NodeId,
     effects: Vec<Effect>,
-    begin: Begin,
+    begin: SyncBegin,
 ) -> Vec<Effect> {
     let session = session(effects, peer).expect("the node asks for a sync");
-    let done = SyncBody::Done(Default::default());
+    let done = SyncBody::End(Default::default());
     for body in [SyncBody::Begin(begin), done] {
         receives(node, peer, Message::Sync { table: table(), session, body });
     }
-    std::iter::from_fn(|| node.finish_some(NOW)).flatten().collect()
+    std::iter::from_fn(|| node.finish_sync_step(NOW)).flatten().collect()
 }
 
 /// The peer may have writes of an earlier leader, which an earlier sync has not brought.
@@ -237,7 +238,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     assert!(!leads(&node), "the peer may follow another leader");
     let effects = receives(&mut node, &peer(), follows(&[&me(), &peer()], true));
     assert!(!leads(&node));
-    syncs(&mut node, &peer(), effects, Begin::default());
+    syncs(&mut node, &peer(), effects, SyncBegin::default());
     assert!(leads(&node));
 }
 
@@ -248,10 +249,10 @@ fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
         let mut node = begun();
         node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let address = format!("{}:1", other.name);
-        let own = node.members().me().member.clone();
-        let members = vec![Member { id: other.clone(), address, linked_to: Vec::new(), ..own }];
-        node.handle(NOW, Event::Linked { peer: other.clone(), site: String::new(), members });
-        let effects = receives(&mut node, &other, declaration());
+        let own = node.nodes().me().node.clone();
+        let nodes = vec![NodeInfo { id: other.clone(), address, linked_to: Vec::new(), ..own }];
+        node.handle(NOW, Event::Linked { peer: other.clone(), site: String::new(), nodes });
+        let effects = receives(&mut node, &other, config());
         merges(&mut node, &other, effects);
         node.collect_leases(NOW, table());
         assert!(node.awaits_peers(NOW), "the driver must probe the peer");
@@ -273,7 +274,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     node.set_stalled(true);
     links_leader(&mut node, &leader);
     let effects = asks(&mut node);
-    assert!(asked(echoes(&mut node, &leader, effects), &leader).is_some());
+    assert!(sent_at(echoes(&mut node, &leader, effects), &leader).is_some());
     node.set_stalled(false);
     let takes_over = |body| match body {
         AtomicMessage::Following(it) => it.route.is_some_and(|route| route.leader == me()),
@@ -284,7 +285,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
 
 /// The later attempt may have told the asker that nothing was done.
 #[test]
-fn a_relayed_request_is_dropped_once_its_asker_has_a_newer_route() {
+fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     let (_, request) = waiting_for(&named("a"));
     let mut node = begun();
     links(&mut node, &peer());
@@ -308,9 +309,9 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
         now += 1_000;
         let mut handle = |later, event| node.handle(Millis(now + later), event);
         let from = peer().incarnation();
-        handle(0, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+        handle(0, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
         let ready = atomic(AtomicMessage::Ready);
-        for message in [declaration(), Message::Join(JoinState::Joined), ready] {
+        for message in [config(), Message::Join(JoinState::Joined), ready] {
             handle(0, Event::Received { from, message });
         }
         handle(1_000, Event::Tick { wall: Millis(now) });
@@ -323,7 +324,7 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
 }
 
 #[test]
-fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
+fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
     let mut node = begun();
     let leader = named("a");
     let effects = links(&mut node, &peer());
@@ -336,32 +337,33 @@ fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
 
 /// The first leader may still execute it.
 #[test]
-fn a_leader_does_not_execute_a_recalled_request_that_it_does_not_know() {
+fn a_leader_does_not_execute_a_lookup_only_request_that_it_does_not_know() {
     let (_, request) = waiting_for(&named("a"));
     let mut node = begun();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table());
-    let early = |is_recall| {
-        let request = Request { is_recall, ..request.clone() };
+    let early = |is_lookup_only| {
+        let request = Request { is_lookup_only, ..request.clone() };
         node.tables().with(table(), |table| table.early_result(&request))
     };
     assert!(early(false).is_none());
-    assert!(matches!(early(true), Some(tombolo_core::Served::Reply(Reply::Uncertain))));
+    assert!(matches!(early(true), Some(tombolo_core::ServeResult::Reply(Reply::Uncertain))));
 }
 
 #[test]
-fn a_leader_that_has_said_goodbye_is_needed_until_it_has_answered() {
+fn a_leader_that_has_said_goodbye_is_needed_until_it_has_replied() {
     let [leader, next] = ["a", "b"].map(named);
     let (mut node, Request { id, attempt, .. }) = waiting_for(&leader);
     links_leader(&mut node, &next);
-    let known = node.members().find(leader.incarnation()).unwrap();
-    let goodbye = Message::Members(vec![Member { left: true, ..known.member.clone() }]);
+    let known = node.nodes().find(leader.incarnation()).unwrap();
+    let goodbye = Message::Membership(vec![NodeInfo { left: true, ..known.node.clone() }]);
     let is_released = |effects| told(effects, &leader).contains(&Message::Released);
     let mut effects = receives(&mut node, &leader, goodbye);
     effects.extend(receives(&mut node, &leader, follows(&[&next, &leader], false)));
     effects.extend(tick(&mut node, NOW.0 + 100));
     assert!(!is_released(effects));
-    let reply = AtomicMessage::Reply { id, attempt, reply: Reply::Done(Done::default()) };
+    let reply =
+        AtomicMessage::Reply { id, attempt, reply: Reply::Executed(ExecutedReply::default()) };
     let mut effects = receives(&mut node, &leader, atomic(reply));
     effects.extend(tick(&mut node, NOW.0 + 200));
     assert!(is_released(effects));

@@ -5,7 +5,7 @@ mod alterations;
 mod batches;
 mod budgets;
 mod clocks;
-mod declarations;
+mod configs;
 mod dialogue;
 mod differences;
 mod fingerprints;

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use tombolo_core::{
-    BTreeStore, Event, Limits, Millis, NewTable, Node, NodeId, Settings, Table, TableId, Tables,
+    BTreeStore, Event, Millis, NewTable, Node, NodeId, Settings, Table, TableHost, TableId,
+    TableLimits,
 };
 
 pub const NOW: Millis = Millis(1_000);
@@ -15,14 +16,13 @@ pub struct Memory {
     pub tables: RefCell<BTreeMap<TableId, Table<BTreeStore>>>,
 }
 
-impl Tables for Memory {
+impl TableHost for Memory {
     type Store = BTreeStore;
 
     fn create(&mut self, new: NewTable<'_>) {
         let store = BTreeStore::default();
-        let limits = Limits::default();
-        let table =
-            Table::new(me().incarnation(), store, limits, new.declaration, new.epochs.clone());
+        let limits = TableLimits::default();
+        let table = Table::new(me().incarnation(), store, limits, new.config, new.history.clone());
         assert!(self.tables.get_mut().insert(new.id, table).is_none(), "made twice");
         self.made.push(new.name.into());
     }
@@ -31,7 +31,7 @@ impl Tables for Memory {
         assert!(self.tables.get_mut().remove(&id).is_some(), "it was made");
     }
 
-    fn take_stirred(&mut self) -> Vec<TableId> {
+    fn take_dirty(&mut self) -> Vec<TableId> {
         self.tables.get_mut().keys().copied().collect()
     }
 
@@ -51,6 +51,6 @@ pub fn peer() -> NodeId {
 /// A node with a link to the peer.
 pub fn linked() -> Node<Memory> {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     node
 }

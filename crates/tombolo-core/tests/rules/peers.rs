@@ -2,9 +2,9 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Begin, BeginRule, Change, Effect, Epochs, Event, JoinState, LinkSample, Member, Message, Met,
-    Millis, Node, NodeId, Notice, PeerState, Settings, SyncBody, TableConfig, TableId, Tables,
-    Unready, VersionVector,
+    BootstrapRule, Change, ConfigHistory, DialResult, Effect, Event, JoinState, LinkSample,
+    Message, Millis, Node, NodeId, NodeInfo, Notice, PeerState, Settings, SyncBegin, SyncBody,
+    TableConfig, TableHost, TableId, UnreadyReason, VersionVector,
 };
 
 fn third() -> NodeId {
@@ -13,7 +13,7 @@ fn third() -> NodeId {
 
 /// A node that has begun a cluster.
 pub(crate) fn begun() -> Node<Memory> {
-    let begin = BeginRule { at_once: true, ..BeginRule::default() };
+    let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Memory::default(), NOW);
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
@@ -26,20 +26,18 @@ pub(crate) fn receives(node: &mut Node<Memory>, from: &NodeId, message: Message)
 
 /// Links a peer that has the table `t` as well.
 pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
-    let mut effects = node.handle(
-        NOW,
-        Event::Linked { peer: peer.clone(), site: String::new(), members: Vec::new() },
-    );
-    effects.extend(receives(node, peer, declaration()));
+    let mut effects = node
+        .handle(NOW, Event::Linked { peer: peer.clone(), site: String::new(), nodes: Vec::new() });
+    effects.extend(receives(node, peer, config()));
     effects
 }
 
 /// The message that declares the table `t`.
-pub(crate) fn declaration() -> Message {
+pub(crate) fn config() -> Message {
     Message::Declare {
         name: "t".into(),
-        declaration: TableConfig::last_writer_wins(),
-        epochs: Epochs::default(),
+        config: TableConfig::last_writer_wins(),
+        history: ConfigHistory::default(),
     }
 }
 
@@ -55,7 +53,7 @@ pub(crate) fn told(effects: Vec<Effect>, to: &NodeId) -> Vec<Message> {
 /// The session of the sync that `to` is asked for.
 pub(crate) fn session(effects: Vec<Effect>, to: &NodeId) -> Option<u64> {
     told(effects, to).into_iter().find_map(|message| match message {
-        Message::Sync { session, body: SyncBody::Ask(_), .. } => Some(session),
+        Message::Sync { session, body: SyncBody::Request(_), .. } => Some(session),
         _ => None,
     })
 }
@@ -65,7 +63,7 @@ pub(crate) fn tick(node: &mut Node<Memory>, now: u64) -> Vec<Effect> {
 }
 
 #[test]
-fn of_a_forgotten_process_that_comes_back_a_peer_is_told_all_again() {
+fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
     let mut node = begun();
     links(&mut node, &peer());
     let origin = third().incarnation();
@@ -87,7 +85,7 @@ fn of_a_forgotten_process_that_comes_back_a_peer_is_told_all_again() {
         });
         assert_eq!(passed_on, Some(seen.clone()), "at {now}");
         node.handle(NOW, Event::Unlinked { peer: third(), closed: true });
-        node.handle(NOW, Event::Dialled { address: String::new(), met: Met::Closed });
+        node.handle(NOW, Event::Dialled { address: String::new(), met: DialResult::Closed });
         node.forget("third").unwrap();
     }
 }
@@ -100,7 +98,7 @@ fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
     let own = me().incarnation();
     let other = peer().incarnation();
     node.tables().with(table, |table| {
-        table.set_members([other].into());
+        table.set_nodes([other].into());
         table.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: None });
         table.on_report(other, &[(own, 1)].into_iter().collect(), 0, NOW);
         assert_eq!(table.stable(own), 1);
@@ -111,7 +109,7 @@ fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
 }
 
 #[test]
-fn a_first_filling_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
+fn a_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
     let is_asked = |effects, to: &NodeId| session(effects, to).is_some();
@@ -123,7 +121,7 @@ fn a_first_filling_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     assert!(is_asked(effects.clone(), &peer()) && is_asked(effects, &third()), "each for a part");
 
     let table = TableId::of("t");
-    let apart = Message::Apart { table, members: 1, lowest: "peer".into(), must_hold: true };
+    let apart = Message::MergeBlocked { table, nodes: 1, lowest: "peer".into(), must_block: true };
     receives(&mut node, &peer(), apart);
     node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
     let mut effects = links(&mut node, &third());
@@ -133,13 +131,13 @@ fn a_first_filling_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
 }
 
 #[test]
-fn nothing_is_kept_of_members_that_said_goodbye_long_ago() {
+fn nothing_is_kept_of_nodes_that_said_goodbye_long_ago() {
     let mut node = begun();
     let mut forgotten = 0;
     for number in 0..100 {
         let pod = NodeId { name: format!("pod-{number}"), started: 1 };
         links(&mut node, &pod);
-        let goodbye = Member {
+        let goodbye = NodeInfo {
             id: pod.clone(),
             address: String::new(),
             left: true,
@@ -147,24 +145,24 @@ fn nothing_is_kept_of_members_that_said_goodbye_long_ago() {
             linked_to: Vec::new(),
             links_version: 1,
         };
-        receives(&mut node, &pod, Message::Members(vec![goodbye]));
+        receives(&mut node, &pod, Message::Membership(vec![goodbye]));
         node.handle(NOW, Event::Unlinked { peer: pod, closed: true });
         let effects = tick(&mut node, 2_000 + number);
         let is_forgotten =
             |effect: &&Effect| matches!(effect, Effect::Notice(Notice::Forgotten { .. }));
         forgotten += effects.iter().filter(is_forgotten).count();
     }
-    assert_eq!(forgotten + node.members().others().count(), 100);
+    assert_eq!(forgotten + node.nodes().others().count(), 100);
     assert!(forgotten > 50);
 }
 
 #[test]
-fn a_member_that_another_node_forgets_is_forgotten_here() {
+fn a_node_that_another_node_forgets_is_forgotten_here() {
     let mut node = linked();
     links(&mut node, &third());
     node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
-    let gone = Member { forgotten: 1, ..node.members().named("third").unwrap().member.clone() };
-    let effects = receives(&mut node, &peer(), Message::Members(vec![gone]));
+    let gone = NodeInfo { forgotten: 1, ..node.nodes().named("third").unwrap().node.clone() };
+    let effects = receives(&mut node, &peer(), Message::Membership(vec![gone]));
     let notice = Notice::Forgotten { node: third(), has_left: false };
     assert!(effects.contains(&Effect::Notice(notice)), "{effects:?}");
 }
@@ -198,7 +196,7 @@ fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
 
 /// Rule 1: such a process may have a part of a table.
 #[test]
-fn a_process_that_has_not_joined_fills_nobody() {
+fn a_process_that_has_not_joined_is_no_sync_source() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     links(&mut node, &peer());
     receives(&mut node, &peer(), Message::Join(JoinState::Joining));
@@ -212,46 +210,46 @@ fn a_process_that_has_not_joined_fills_nobody() {
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     let mut node = begun();
-    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
-    let effects = receives(&mut node, &peer(), declaration());
+    let effects = receives(&mut node, &peer(), config());
     assert!(session(effects, &peer()).is_some(), "the table is being filled");
     assert_eq!(node.unready(NOW), []);
 }
 
 /// Nodes that begin a cluster together have joined before they have filled each other's tables.
 #[test]
-fn a_node_that_begins_a_cluster_is_not_ready_before_its_tables_are_open() {
+fn a_node_that_bootstraps_a_cluster_is_not_ready_before_its_tables_are_open() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     links(&mut node, &peer());
     receives(&mut node, &peer(), Message::Join(JoinState::Searching));
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
     assert_eq!(node.join_state(), JoinState::Joined);
-    assert_eq!(node.unready(NOW), [Unready::Filling(TableId::of("t"))]);
+    assert_eq!(node.unready(NOW), [UnreadyReason::InitialSync(TableId::of("t"))]);
 }
 
 /// Rule 1: a process serves nobody before it has joined, and goes on when it loses its peers.
 #[test]
-fn a_node_is_ready_as_soon_as_its_tables_are_filled() {
+fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     let table = TableId::of("t");
     links(&mut node, &peer());
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
     let effects = node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
     let session = session(effects, &peer()).expect("the node asks to be filled");
-    let done = SyncBody::Done(Default::default());
-    for body in [SyncBody::Begin(Begin::default()), done] {
-        assert_eq!(node.unready(NOW), [Unready::Filling(table)]);
+    let done = SyncBody::End(Default::default());
+    for body in [SyncBody::Begin(SyncBegin::default()), done] {
+        assert_eq!(node.unready(NOW), [UnreadyReason::InitialSync(table)]);
         receives(&mut node, &peer(), Message::Sync { table, session, body });
     }
-    while node.finish_some(NOW).is_some() {}
+    while node.finish_sync_step(NOW).is_some() {}
     assert_eq!(node.unready(NOW), []);
     node.handle(NOW, Event::Unlinked { peer: peer(), closed: false });
     assert_eq!(node.unready(NOW), []);
 }
 
 #[test]
-fn no_writer_waits_for_a_silent_peer_until_it_is_heard_or_linked_again() {
+fn no_writer_waits_for_a_unresponsive_peer_until_it_is_heard_or_linked_again() {
     let mut node = begun();
     links(&mut node, &peer());
     let silent = |is_silent| {
@@ -277,10 +275,10 @@ fn fourth() -> NodeId {
 }
 
 /// Returns the entry of the member `id`, with one version of its list of links.
-fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> Member {
+fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> NodeInfo {
     let address = format!("{}:1", id.name);
     let linked_to = links.iter().map(NodeId::incarnation).collect();
-    Member { id, address, left: false, forgotten: 0, linked_to, links_version }
+    NodeInfo { id, address, left: false, forgotten: 0, linked_to, links_version }
 }
 
 /// Returns a node whose link to `third` has died unnoticed. `third` had reported the links `old`
@@ -290,9 +288,9 @@ fn with_dead_link_to_third(old: &[NodeId], new: &[NodeId]) -> Node<Memory> {
     links(&mut node, &peer());
     links(&mut node, &third());
     let direct = vec![with_links(third(), 1, old), with_links(fourth(), 1, &[])];
-    receives(&mut node, &third(), Message::Members(direct));
+    receives(&mut node, &third(), Message::Membership(direct));
     let relayed = vec![with_links(peer(), 1, &[me(), third()]), with_links(third(), 2, new)];
-    receives(&mut node, &peer(), Message::Members(relayed));
+    receives(&mut node, &peer(), Message::Membership(relayed));
     node
 }
 
@@ -328,9 +326,9 @@ fn a_deferred_list_of_links_is_relayed_after_the_timeout() {
     let fifth = NodeId { name: "fifth".into(), started: 1 };
     links(&mut node, &fifth);
     tick(&mut node, NOW.0);
-    let is_new_list = |member: &Member| member.id == third() && member.links_version == 2;
+    let is_new_list = |info: &NodeInfo| info.id == third() && info.links_version == 2;
     let has_new_list = |message: &Message| match message {
-        Message::Members(members) => members.iter().any(is_new_list),
+        Message::Membership(nodes) => nodes.iter().any(is_new_list),
         _ => false,
     };
     assert!(told(time_out_third(&mut node), &fifth).iter().any(has_new_list));

@@ -5,8 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use tombolo_core::{
-    BTreeStore, BeginRule, Change, DeclareError, Effect, Event, Incarnation, Limits, Message,
-    Millis, NewTable, Node, NodeId, Settings, Table, TableConfig, TableId, Tables,
+    BTreeStore, BootstrapRule, Change, CreateTableError, Effect, Event, Incarnation, Message,
+    Millis, NewTable, Node, NodeId, Settings, Table, TableConfig, TableHost, TableId, TableLimits,
 };
 
 /// Tables that count the steps that the node takes on them.
@@ -16,14 +16,14 @@ struct Counted {
     steps: Cell<usize>,
 }
 
-impl Tables for Counted {
+impl TableHost for Counted {
     type Store = BTreeStore;
 
     fn create(&mut self, new: NewTable<'_>) {
-        let limits = Limits::default();
+        let limits = TableLimits::default();
         let store = BTreeStore::default();
-        let epochs = new.epochs.clone();
-        let table = Table::new(me().incarnation(), store, limits, new.declaration, epochs);
+        let history = new.history.clone();
+        let table = Table::new(me().incarnation(), store, limits, new.config, history);
         self.tables.get_mut().insert(new.id, table);
     }
 
@@ -31,9 +31,9 @@ impl Tables for Counted {
         self.tables.get_mut().remove(&id);
     }
 
-    fn take_stirred(&mut self) -> Vec<TableId> {
+    fn take_dirty(&mut self) -> Vec<TableId> {
         let tables = self.tables.get_mut().iter_mut();
-        tables.filter_map(|(id, table)| table.take_stirred().then_some(*id)).collect()
+        tables.filter_map(|(id, table)| table.take_dirty().then_some(*id)).collect()
     }
 
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<BTreeStore>) -> R) -> R {
@@ -48,7 +48,7 @@ fn me() -> NodeId {
 
 /// A node that has begun a cluster.
 fn begun() -> Node<Counted> {
-    let begin = BeginRule { at_once: true, ..BeginRule::default() };
+    let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Counted::default(), Millis(0));
     node.handle(Millis(0), Event::Discovered { addresses: Vec::new(), complete: true });
@@ -65,7 +65,7 @@ fn second(node: &mut Node<Counted>, from: u64) -> usize {
 }
 
 #[test]
-fn ticks_look_only_at_tables_that_something_happened_to() {
+fn ticks_visit_only_tables_that_something_happened_to() {
     let mut node = begun();
     for number in 0..1_000 {
         let declared =
@@ -84,13 +84,13 @@ fn ticks_look_only_at_tables_that_something_happened_to() {
 #[test]
 fn the_number_of_tables_is_limited() {
     let mut node = begun();
-    for number in 0..DeclareError::MOST {
+    for number in 0..CreateTableError::MAX_TABLES {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
         declared.expect("there is room");
     }
     let refused = node.create(Millis(0), "one more", TableConfig::last_writer_wins());
-    assert_eq!(refused.map(drop), Err(DeclareError::TooMany("one more".into())));
+    assert_eq!(refused.map(drop), Err(CreateTableError::TooMany("one more".into())));
     assert!(node.create(Millis(0), "t0", TableConfig::last_writer_wins()).is_ok(), "it is there");
 }
 
@@ -115,7 +115,7 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
     assert!(node.is_at_rest());
     node.handle(
         Millis(1_000),
-        Event::Linked { peer: peer.clone(), site: String::new(), members: Vec::new() },
+        Event::Linked { peer: peer.clone(), site: String::new(), nodes: Vec::new() },
     );
     node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
     assert!(!node.is_at_rest(), "the table is filled first");
@@ -134,8 +134,8 @@ fn linked_to(count: usize) -> Node<Counted> {
     for number in 0..count {
         let peer = id(&format!("n{number}"));
         let from = peer.incarnation();
-        node.handle(Millis(0), Event::Linked { peer, site: String::new(), members: Vec::new() });
-        let message = Message::Clock { asked: Millis(0), wall: Millis(0) };
+        node.handle(Millis(0), Event::Linked { peer, site: String::new(), nodes: Vec::new() });
+        let message = Message::ClockReply { sent_at: Millis(0), wall: Millis(0) };
         node.handle(Millis(0), Event::Received { from, message });
     }
     node
@@ -151,10 +151,13 @@ fn probed(
     let mut probed = Vec::new();
     for now in span.step_by(50).map(Millis) {
         for (from, message) in sent(node.handle(now, Event::Tick { wall: now })) {
-            let Message::AskClock { asked } = message else { continue };
+            let Message::ClockRequest { sent_at } = message else { continue };
             probed.push(from);
             if let Some(wall) = clock(from, now) {
-                node.handle(now, Event::Received { from, message: Message::Clock { asked, wall } });
+                node.handle(
+                    now,
+                    Event::Received { from, message: Message::ClockReply { sent_at, wall } },
+                );
             }
         }
     }
@@ -188,7 +191,7 @@ fn a_node_probes_all_of_its_many_peers_as_soon_as_a_table_is_awake() {
 }
 
 #[test]
-fn one_late_answer_makes_a_node_probe_all_of_its_many_peers_until_it_comes() {
+fn one_late_reply_makes_a_node_probe_all_of_its_many_peers_until_it_comes() {
     let mut node = linked_to(80);
     let silent = probed(&mut node, 1_000..1_050, |_, _| None)[0];
     let others = probed(&mut node, 1_050..2_050, |peer, now| (peer != silent).then_some(now));
@@ -205,7 +208,7 @@ fn one_wrong_clock_makes_a_node_measure_all_of_its_many_peers() {
 }
 
 #[test]
-fn a_tick_looks_at_some_of_many_tables_and_all_get_their_turn() {
+fn a_tick_visits_some_of_many_tables_and_all_get_their_turn() {
     let steps_of_a_tick = |tables: usize| {
         let mut node = begun();
         for number in 0..tables {
@@ -222,19 +225,16 @@ fn a_tick_looks_at_some_of_many_tables_and_all_get_their_turn() {
 }
 
 #[test]
-fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
+fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
     let mut node = begun();
     let mut now = Millis(0);
     for name in ["x", "y"] {
-        node.handle(
-            now,
-            Event::Linked { peer: id(name), site: String::new(), members: Vec::new() },
-        );
+        node.handle(now, Event::Linked { peer: id(name), site: String::new(), nodes: Vec::new() });
     }
     // Returns the members that the node passes on after `name` has told its links.
     let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
         now = now.plus(100);
-        let member = tombolo_core::Member {
+        let info = tombolo_core::NodeInfo {
             id: id(name),
             address: String::new(),
             left: false,
@@ -242,14 +242,14 @@ fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
             linked_to: links.iter().map(|name| id(name).incarnation()).collect(),
             links_version: now.0,
         };
-        let message = Message::Members(vec![member]);
+        let message = Message::Membership(vec![info]);
         node.handle(now, Event::Received { from: id(name).incarnation(), message });
         let messages = sent(node.handle(now, Event::Tick { wall: now })).into_iter();
-        let members = messages.flat_map(|(_, message)| match message {
-            Message::Members(members) => members,
+        let nodes = messages.flat_map(|(_, message)| match message {
+            Message::Membership(nodes) => nodes,
             _ => Vec::new(),
         });
-        members.map(|member| member.id.name).collect()
+        nodes.map(|info| info.id.name).collect()
     };
     tells("x", &["y"]);
     assert!(tells("y", &["x"]).is_empty());
@@ -257,11 +257,11 @@ fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
 }
 
 #[test]
-fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
+fn a_new_table_that_waits_for_a_unresponsive_peer_leaves_the_node_ready() {
     let mut node = begun();
     node.handle(
         Millis(0),
-        Event::Linked { peer: id("n1"), site: String::new(), members: Vec::new() },
+        Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() },
     );
     node.create(Millis(0), "t", TableConfig::last_writer_wins()).unwrap();
     assert_eq!(node.unready(Millis(1)), []);
@@ -270,20 +270,20 @@ fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
 #[test]
 fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     let mut node = begun();
-    let linked = || Event::Linked { peer: id("n1"), site: String::new(), members: Vec::new() };
+    let linked = || Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() };
     node.handle(Millis(0), linked());
     for broken in [Millis(5_000), Millis(10_000)] {
         node.handle(broken, Event::Unlinked { peer: id("n1"), closed: false });
         node.handle(broken.plus(200), linked());
     }
-    assert_eq!(node.liveness().flapping_members().len(), 1);
+    assert_eq!(node.liveness().flapping_nodes().len(), 1);
     node.handle(Millis(10_250), Event::Tick { wall: Millis(10_250) });
-    assert_eq!(node.liveness().flapping_members(), []);
+    assert_eq!(node.liveness().flapping_nodes(), []);
 }
 
 /// Lets the peer `n0` report members. Returns true if the node cuts it off for that.
 fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
-    let member = |id| tombolo_core::Member {
+    let info = |id| tombolo_core::NodeInfo {
         id,
         address: String::new(),
         left: false,
@@ -291,7 +291,7 @@ fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
         linked_to: Vec::new(),
         links_version: 0,
     };
-    let message = Message::Members(ids.map(member).collect());
+    let message = Message::Membership(ids.map(info).collect());
     let effects = node.handle(Millis(0), Event::Received { from: id("n0").incarnation(), message });
     effects.iter().any(|it| matches!(it, Effect::Notice(tombolo_core::Notice::Flood { .. })))
 }
@@ -301,16 +301,16 @@ fn a_start_that_no_clock_shows_is_not_believed() {
     let mut node = linked_to(1);
     let ids = [tombolo_core::LATEST_START, 7].map(|started| NodeId { name: "b".into(), started });
     report(&mut node, ids.into_iter());
-    assert_eq!(node.members().named("b").map(|known| known.member.id.started), Some(7));
+    assert_eq!(node.nodes().named("b").map(|known| known.node.id.started), Some(7));
 }
 
 #[test]
-fn a_flood_of_members_is_forgotten_but_repeating_a_full_list_is_no_flood() {
+fn a_flood_of_nodes_is_forgotten_but_repeating_a_full_list_is_no_flood() {
     let mut node = linked_to(1);
     let invented = |numbers: Range<u32>| numbers.map(|number| id(&format!("x{number}")));
     for _ in 0..4 {
         assert!(!report(&mut node, invented(0..4_000)));
     }
     assert!(report(&mut node, invented(4_000..8_000)));
-    assert_eq!(node.members().others().count(), 1);
+    assert_eq!(node.nodes().others().count(), 1);
 }

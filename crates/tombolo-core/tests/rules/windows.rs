@@ -3,7 +3,8 @@
 use crate::memory::{Memory, NOW, peer};
 use crate::peers::{begun, links, receives};
 use tombolo_core::{
-    Answer, Ask, Change, Message, Node, Purpose, SyncBody, SyncWindow, TableConfig, Tables,
+    Change, Message, Node, ResponseProgress, SyncBody, SyncPurpose, SyncRequest, SyncWindow,
+    TableConfig, TableHost,
 };
 
 const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
@@ -17,9 +18,10 @@ fn responder(count: u32) -> Node<Memory> {
         node.tables().with(table, |table| _ = table.write(NOW, &key.to_be_bytes(), put));
     }
     links(&mut node, &peer());
-    let (seen, rest, live_beyond, sums, reclaimed) = Default::default();
-    let ask = Ask { seen, rest, live_beyond, sums, reclaimed, purpose: Purpose::Join };
-    receives(&mut node, &peer(), Message::Sync { table, session: 1, body: SyncBody::Ask(ask) });
+    let (seen, rest, live_beyond, checksums, reclaimed) = Default::default();
+    let ask =
+        SyncRequest { seen, rest, live_beyond, checksums, reclaimed, purpose: SyncPurpose::Merge };
+    receives(&mut node, &peer(), Message::Sync { table, session: 1, body: SyncBody::Request(ask) });
     node
 }
 
@@ -27,12 +29,12 @@ fn responder(count: u32) -> Node<Memory> {
 fn chunks(node: &mut Node<Memory>, window: SyncWindow) -> Vec<usize> {
     let mut chunks = Vec::new();
     loop {
-        match node.answer_some_of(peer().incarnation(), window, |_| true) {
-            Answer::Idle => return chunks,
-            Answer::Send(Message::Sync { body: SyncBody::Chunk(chunk), .. }) => {
+        match node.respond_step_within(peer().incarnation(), window, |_| true) {
+            ResponseProgress::Idle => return chunks,
+            ResponseProgress::Send(Message::Sync { body: SyncBody::Chunk(chunk), .. }) => {
                 chunks.push(chunk.keys.len());
             }
-            Answer::Walked | Answer::Send(_) => {}
+            ResponseProgress::Walked | ResponseProgress::Send(_) => {}
         }
     }
 }
@@ -41,7 +43,7 @@ fn chunks(node: &mut Node<Memory>, window: SyncWindow) -> Vec<usize> {
 fn a_small_response_ends_although_the_window_is_full() {
     let mut node = responder(3);
     assert_eq!(chunks(&mut node, FULL).iter().sum::<usize>(), 3);
-    assert!(node.asking_peers().is_empty());
+    assert!(node.requesting_peers().is_empty());
 }
 
 #[test]
@@ -52,5 +54,5 @@ fn a_large_response_waits_for_the_window_and_keeps_to_its_chunk_size() {
     sent.extend(chunks(&mut node, SyncWindow { is_full: false, ..FULL }));
     assert_eq!(sent.iter().sum::<usize>(), 20);
     assert_eq!(sent.iter().max(), Some(&4));
-    assert!(node.asking_peers().is_empty());
+    assert!(node.requesting_peers().is_empty());
 }

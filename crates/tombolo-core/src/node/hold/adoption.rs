@@ -8,38 +8,41 @@
 //! A peer that replicates the table is a *rival* if it lacks adopted writes, and has other writes
 //! from outside. No sync is taken from it. Two nodes that are rivals of each other part.
 
-use super::{Holding, Holds, OtherEnd, Stage};
+use super::{BlockStage, BlockedMerges, MergeControl, PeerEnd};
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::node::context::Context;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::mem;
 
-impl Holds {
+impl BlockedMerges {
     /// Returns true if a table lacks writes that it has adopted.
-    pub(in crate::node) fn lacks_adopted(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+    pub(in crate::node) fn lacks_adopted(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let has = |writes| cx.catalog.with(id, |table| table.origins().covers_all(writes));
         !self.adopted.get(&id).is_none_or(has)
     }
 }
 
-impl<T: Tables> Holding<'_, T> {
+impl<T: TableHost> MergeControl<'_, T> {
     /// Adopts those of the `writes` of `peer` that this copy lacks.
     pub(super) fn adopt(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let news = self.unseen(id, writes);
-        if news.is_empty() || !self.keeps_apart(id) {
+        if news.is_empty() || !self.blocks_merges(id) {
             return;
         }
-        self.holds.adopted.entry(id).or_default().join(&news);
-        if self.holds.sources.insert((id, peer)) {
-            self.holds.sources.retain(|(table, source)| *table != id || *source == peer);
+        self.blocked_merges.adopted.entry(id).or_default().join(&news);
+        if self.blocked_merges.sources.insert((id, peer)) {
+            self.blocked_merges.sources.retain(|(table, source)| *table != id || *source == peer);
         }
         // The previews of other islands know nothing of the conflicts with these writes.
-        for ((table, other), held) in &mut self.holds.held {
-            if *table == id && held.stage == Stage::Apart && held.shortage().is_none() {
-                held.preview = None;
+        for ((table, other), blocked) in &mut self.blocked_merges.blocked {
+            if *table == id
+                && blocked.stage == BlockStage::Diverged
+                && blocked.shortfall().is_none()
+            {
+                blocked.preview = None;
                 self.cx.catalog.with(id, |table| table.abandon(*other));
             }
         }
@@ -48,13 +51,14 @@ impl<T: Tables> Holding<'_, T> {
     /// Adopts `writes` that `peer` has at second hand, once for each origin. Otherwise a peer that
     /// only lags would never have them all while clients write.
     fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
-        let is_new = |origin| self.holds.adopted.get(&id).is_none_or(|it| it.reach(origin) == 0);
+        let is_new =
+            |origin| self.blocked_merges.adopted.get(&id).is_none_or(|it| it.seq_of(origin) == 0);
         let news = self.foreign(id, writes).iter().filter(|(origin, _)| is_new(*origin)).collect();
         self.adopt(peer, id, &news);
     }
 
     /// Adopts the writes that this island has, and that no sync has brought here yet.
-    pub(super) fn adopt_from_island(&mut self, id: TableId) {
+    pub(super) fn adopt_from_side(&mut self, id: TableId) {
         for peer in self.replication[id].peers().collect::<Vec<_>>() {
             if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
                 self.adopt_foreign(peer, id, &seen);
@@ -64,25 +68,27 @@ impl<T: Tables> Holding<'_, T> {
 
     /// Returns true if `writes` include all that this copy has adopted.
     pub(super) fn includes_adopted(&self, id: TableId, writes: &VersionVector) -> bool {
-        self.holds.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
+        self.blocked_merges.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
     }
 
     /// Returns true if the table cannot speak for an island yet, because it lacks adopted writes.
     /// An open one waits only for those that a peer can send.
     pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
         let is_coming = || {
-            let Some(adopted) = self.holds.adopted.get(&id) else { return false };
+            let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return false };
             let missing = self.unseen(id, adopted);
             let peers = self.replication[id].peers().filter(|peer| !self.is_rival(*peer, id));
             let mut reports = peers.filter_map(|it| self.reported(it, id));
             reports.any(|seen| missing.beyond(&seen) != missing)
         };
-        self.holds.lacks_adopted(self.cx, id) && (!self.cx.catalog[id].writable || is_coming())
+        self.blocked_merges.lacks_adopted(self.cx, id)
+            && (!self.cx.catalog[id].writable || is_coming())
     }
 
     /// Those of `writes` that are new, and whose origins do not replicate with this copy.
     fn foreign(&self, id: TableId, writes: &VersionVector) -> VersionVector {
-        let adopted = |origin| self.holds.adopted.get(&id).map_or(0, |it| it.reach(origin));
+        let adopted =
+            |origin| self.blocked_merges.adopted.get(&id).map_or(0, |it| it.seq_of(origin));
         let is_foreign = |(origin, seq): &(Incarnation, u64)| {
             *seq > adopted(*origin) && !self.replication[id].has_peer(*origin)
         };
@@ -91,7 +97,7 @@ impl<T: Tables> Holding<'_, T> {
 
     /// Returns true if `peer` is a rival, given that its copy of the table has `writes`.
     fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
-        !self.holds.sources.contains(&(id, peer))
+        !self.blocked_merges.sources.contains(&(id, peer))
             && !self.includes_adopted(id, writes)
             && !self.foreign(id, writes).is_empty()
     }
@@ -103,22 +109,22 @@ impl<T: Tables> Holding<'_, T> {
     }
 
     fn has_adopted(&self, id: TableId) -> bool {
-        self.keeps_apart(id) && self.holds.adopted.contains_key(&id)
+        self.blocks_merges(id) && self.blocked_merges.adopted.contains_key(&id)
     }
 
     /// Abandons the sync with `peer` if its response shows it to be a rival. Beyond the peer's
-    /// reports, the response may reflect the writes of `horizon` (rule 16).
+    /// reports, the response may reflect the writes of `high_water_mark` (rule 16).
     pub(in crate::node) fn check_response(
         &mut self,
         (peer, id, session): (Incarnation, TableId, u64),
-        horizon: impl Iterator<Item = (Incarnation, u64)>,
+        high_water_mark: impl Iterator<Item = (Incarnation, u64)>,
     ) {
-        let is_open = || self.cx.catalog.with(id, |table| table.aim(peer, session).is_some());
-        if !self.keeps_apart(id) || !self.replication[id].has_peer(peer) || !is_open() {
+        let is_open = || self.cx.catalog.with(id, |table| table.goal(peer, session).is_some());
+        if !self.blocks_merges(id) || !self.replication[id].has_peer(peer) || !is_open() {
             return;
         }
         let reported = self.reported(peer, id).unwrap_or_default();
-        let writes = reported.iter().chain(horizon).collect();
+        let writes = reported.iter().chain(high_water_mark).collect();
         if self.has_adopted(id) && self.is_rival_with(peer, id, &writes) {
             self.replication.postpone(self.cx, peer, id);
         } else {
@@ -127,21 +133,21 @@ impl<T: Tables> Holding<'_, T> {
     }
 
     /// Tells the rivals in these tables that they are, and returns them with their tables.
-    pub(in crate::node) fn tell_rivals(
+    pub(in crate::node) fn notify_rivals(
         &mut self,
         awake: &[TableId],
     ) -> BTreeSet<(Incarnation, TableId)> {
         awake.iter().for_each(|id| self.trim_adopted(*id));
-        let mut sources = mem::take(&mut self.holds.sources);
+        let mut sources = mem::take(&mut self.blocked_merges.sources);
         sources.retain(|(id, _)| self.has_adopted(*id));
-        self.holds.sources = sources;
+        self.blocked_merges.sources = sources;
         let concerned: BTreeSet<_> =
             awake.iter().copied().filter(|id| self.has_adopted(*id)).collect();
         let mut rivals = BTreeSet::new();
         for id in concerned {
             for peer in self.replication[id].peers().collect::<Vec<_>>() {
                 if self.is_rival(peer, id) {
-                    self.say_apart(peer, id, false);
+                    self.send_blocked(peer, id, false);
                     rivals.insert((peer, id));
                 }
             }
@@ -156,8 +162,8 @@ impl<T: Tables> Holding<'_, T> {
         let long = 3 * cx.settings.sync_interval;
         // The reports on a new link may still be on their way.
         let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
-        let mut members = cx.members.others().map(|known| known.member.id.incarnation());
-        members.all(|member| is_met(member) || cx.liveness.has_ended(member))
+        let mut nodes = cx.nodes.others().map(|known| known.node.id.incarnation());
+        nodes.all(|node| is_met(node) || cx.liveness.has_ended(node))
     }
 
     /// Returns true if a closed table has lost its source, and no held peer can go on with the
@@ -166,12 +172,15 @@ impl<T: Tables> Holding<'_, T> {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();
             self.includes_adopted(id, &seen)
-                && self.holds.get(peer, id).is_none_or(|held| seen.includes(&held.mine))
+                && self
+                    .blocked_merges
+                    .get(peer, id)
+                    .is_none_or(|blocked| seen.includes(&blocked.mine))
         };
         !self.cx.catalog[id].writable
-            && !self.is_filling(id)
-            && self.holds.peers(id).any(|peer| self.holds.is_apart(peer, id))
-            && !self.holds.peers(id).any(fits)
+            && !self.is_in_initial_sync(id)
+            && self.blocked_merges.peers(id).any(|peer| self.blocked_merges.is_diverged(peer, id))
+            && !self.blocked_merges.peers(id).any(fits)
     }
 
     /// Returns the part of the table's high-water mark that may still arrive.
@@ -192,36 +201,38 @@ impl<T: Tables> Holding<'_, T> {
             return VersionVector::default();
         }
         let mut available = VersionVector::default();
-        let linked = self.replication[id].peers().chain(self.holds.peers(id));
+        let linked = self.replication[id].peers().chain(self.blocked_merges.peers(id));
         linked.filter_map(|peer| self.reported(peer, id)).for_each(|seen| available.join(&seen));
-        mark.iter().map(|(origin, seq)| (origin, seq.min(available.reach(origin)))).collect()
+        mark.iter().map(|(origin, seq)| (origin, seq.min(available.seq_of(origin)))).collect()
     }
 
     /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
     fn trim_adopted(&mut self, id: TableId) {
-        let Some(adopted) = self.holds.adopted.get(&id) else { return };
+        let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return };
         let sources = || self.replication[id].peers();
-        if sources().any(|peer| self.cx.catalog.with(id, |table| table.asking(peer).is_some())) {
+        if sources()
+            .any(|peer| self.cx.catalog.with(id, |table| table.sync_activity(peer).is_some()))
+        {
             return;
         }
         let seen = self.cx.catalog.with(id, |table| table.seen());
         let mut coming = self.reachable_high_water_mark(id);
         coming.join(&seen);
         sources().filter_map(|peer| self.reported(peer, id)).for_each(|it| coming.join(&it));
-        let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.reach(origin))));
+        let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.seq_of(origin))));
         let kept: VersionVector = kept.collect();
         let has_them = |peer| self.reported(peer, id).is_some_and(|seen| seen.includes(&kept));
-        if seen.includes(&kept) && sources().chain(self.holds.peers(id)).all(has_them) {
-            self.holds.adopted.remove(&id);
+        if seen.includes(&kept) && sources().chain(self.blocked_merges.peers(id)).all(has_them) {
+            self.blocked_merges.adopted.remove(&id);
         } else {
-            self.holds.adopted.insert(id, kept);
+            self.blocked_merges.adopted.insert(id, kept);
         }
     }
 
     /// Holds a former rival, and tells it to do the same.
-    pub(in crate::node) fn hold_rival(&mut self, peer: Incarnation, id: TableId) {
-        self.say_apart(peer, id, true);
-        self.hold_anew(peer, id);
-        self.holds.set_other_end(peer, id, OtherEnd::Told);
+    pub(in crate::node) fn block_rival(&mut self, peer: Incarnation, id: TableId) {
+        self.send_blocked(peer, id, true);
+        self.block_again(peer, id);
+        self.blocked_merges.set_peer_end(peer, id, PeerEnd::Notified);
     }
 }

@@ -1,15 +1,15 @@
 //! Tables that are created, restored, altered and dropped, here or by a peer.
 
 use super::Node;
-use crate::declaration::{Epochs, TableConfig, TableConfigError};
-use crate::error::{AdminError, DeclareError, TableConfigMismatch};
+use crate::declaration::{ConfigHistory, TableConfig, TableConfigError};
+use crate::error::{AdminError, CreateTableError, TableConfigMismatch};
 use crate::id::{Incarnation, TableId};
-use crate::members::Member;
+use crate::members::NodeInfo;
 use crate::message::{Dropped, Message};
 use crate::node::agreement::{Agreement, agree};
-use crate::node::catalog::{Declared, Mismatch};
+use crate::node::catalog::{CatalogEntry, Mismatch};
 use crate::node::event::{Effect, Notice};
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::table_name::split_name;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -18,46 +18,46 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 /// Number of tables up to which this node creates the tables of its peers.
-const MOST_TABLES: usize = 32_768;
+const MAX_PEER_TABLES: usize = 32_768;
 
-impl<T: Tables> Node<T> {
+impl<T: TableHost> Node<T> {
     /// Declares a table on this node, and so in the cluster. An existing table stays as it is if
     /// its declaration, or one that it had before it was altered, is the same.
     pub fn create(
         &mut self,
         now: Millis,
         name: &str,
-        declaration: TableConfig,
-    ) -> Result<(TableId, Vec<Effect>), DeclareError> {
-        declaration.check()?;
+        config: TableConfig,
+    ) -> Result<(TableId, Vec<Effect>), CreateTableError> {
+        config.check()?;
         let id = self.id_of(name);
         if let Some(known) = self.cx.catalog.get(id) {
-            let agrees = known.declaration == declaration || known.epochs.knew(&declaration);
+            let agrees = known.config == config || known.history.contains_config(&config);
             // The id is a hash, so two names may have the same.
             if known.name != name || !agrees {
-                return Err(self.refuse(id, declaration));
+                return Err(self.refuse(id, config));
             }
             return Ok((id, Vec::new()));
         }
         // This limit applies only to local declarations. Peers' tables have a higher one, because
         // all nodes need the same tables.
-        if self.cx.catalog.len() >= DeclareError::MOST {
-            return Err(DeclareError::TooMany(name.into()));
+        if self.cx.catalog.len() >= CreateTableError::MAX_TABLES {
+            return Err(CreateTableError::TooMany(name.into()));
         }
-        self.add_table(now, name, &declaration, &Epochs::default());
-        let concerned = self.cx.attention.take_concerned();
+        self.add_table(now, name, &config, &ConfigHistory::default());
+        let concerned = self.cx.active_tables.take_concerned();
         self.open_tables(now, &concerned);
         Ok((id, self.cx.effects.take()))
     }
 
     /// The error for a caller whose declaration differs from that of the table `id`.
-    fn refuse(&self, id: TableId, ours: TableConfig) -> DeclareError {
+    fn refuse(&self, id: TableId, ours: TableConfig) -> CreateTableError {
         let known = &self.cx.catalog[id];
-        DeclareError::Mismatch(Box::new(TableConfigMismatch {
+        CreateTableError::Mismatch(Box::new(TableConfigMismatch {
             table: known.name.clone(),
             peer: self.cx.settings.id.name.clone(),
             ours,
-            theirs: known.declaration.clone(),
+            theirs: known.config.clone(),
         }))
     }
 
@@ -65,7 +65,7 @@ impl<T: Tables> Node<T> {
     /// node handles any event. The table syncs only the difference from each peer, and opens for
     /// writes after the first sync, or when no peer is found (rule 1).
     ///
-    /// `members` are the members that the earlier process knew, itself included. They are treated
+    /// `nodes` are the members that the earlier process knew, itself included. They are treated
     /// like a peer's gossip: processes that have been replaced since are superseded, and stability
     /// waits for the others.
     ///
@@ -74,48 +74,47 @@ impl<T: Tables> Node<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: TableConfig,
-        epochs: Epochs,
-        members: &[Member],
-    ) -> Result<(TableId, Vec<Effect>), DeclareError> {
+        config: TableConfig,
+        history: ConfigHistory,
+        nodes: &[NodeInfo],
+    ) -> Result<(TableId, Vec<Effect>), CreateTableError> {
         let (base, generation) = split_name(name);
-        declaration.check()?;
+        config.check()?;
         if generation < self.generation(base) {
-            return Err(DeclareError::Dropped(base.into()));
+            return Err(CreateTableError::Dropped(base.into()));
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
         // A declaration that was never in use gives way, as it does to that of a peer.
-        let is_unused = |known: &Declared| {
-            !known.declaration.can_become(&declaration) && !known.epochs.is_settled()
-        };
+        let is_unused =
+            |known: &CatalogEntry| !known.config.can_become(&config) && !known.history.is_settled();
         if self.cx.catalog.get(id).is_some_and(is_unused) {
             self.remove_table(id);
         }
         // The table may exist already, perhaps with an older declaration.
         if let Some(known) = self.cx.catalog.get(id) {
-            if !known.declaration.can_become(&declaration) {
-                return Err(self.refuse(id, declaration));
+            if !known.config.can_become(&config) {
+                return Err(self.refuse(id, config));
             }
-            if epochs.outlasts(&declaration, &known.epochs, &known.declaration) {
-                self.cx.adopt(id, &declaration, &epochs);
+            if history.wins_over(&config, &known.history, &known.config) {
+                self.cx.adopt(id, &config, &history);
             }
             return Ok((id, self.cx.effects.take()));
         }
         // Learn the members first: a table that hides refuses records of superseded processes.
-        self.learn_members(now, members);
-        self.add_table(now, base, &declaration, &epochs);
+        self.learn_nodes(now, nodes);
+        self.add_table(now, base, &config, &history);
         self.cx.catalog.settle(id);
         self.replication.on_restored(id);
-        if declaration.is_zonal() {
+        if config.is_zonal() {
             self.cx.join.on_zonal_snapshot();
         }
         Ok((id, self.cx.effects.take()))
     }
 
     /// Takes in the members that an earlier process knew, as [`Node::restore`] does.
-    pub fn restore_members(&mut self, now: Millis, members: &[Member]) -> Vec<Effect> {
-        self.learn_members(now, members);
+    pub fn restore_nodes(&mut self, now: Millis, nodes: &[NodeInfo]) -> Vec<Effect> {
+        self.learn_nodes(now, nodes);
         self.cx.effects.take()
     }
 
@@ -125,26 +124,26 @@ impl<T: Tables> Node<T> {
         self.cx.join.begin_search(now);
     }
 
-    fn learn_members(&mut self, now: Millis, members: &[Member]) {
+    fn learn_nodes(&mut self, now: Millis, nodes: &[NodeInfo]) {
         let Node { cx, replication, membership, .. } = self;
-        membership.learn(cx, replication, now, Incarnation::NOBODY, members);
+        membership.learn(cx, replication, now, Incarnation::NOBODY, nodes);
     }
 
     /// Sets the names of the strict tables, which their log owns (rule 17). A table of such a name
     /// that was never in use is removed, and is not taken from a peer. One that was in use stays,
     /// and is replicated as before.
-    pub fn set_logged(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
+    pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.logged.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
-            if !self.cx.catalog[id].epochs.is_settled() {
+            if !self.cx.catalog[id].history.is_settled() {
                 self.remove_table(id);
                 continue;
             }
             // The peers may have set it aside, before it was in use.
             self.cx.declare_to_all(id);
         }
-        for ((from, name), (declaration, epochs)) in self.logged.take_set_aside() {
-            self.on_declare(now, from, &name, &declaration, &epochs);
+        for ((from, name), (config, history)) in self.logged.take_postponed() {
+            self.on_declare(now, from, &name, &config, &history);
         }
         self.cx.effects.take()
     }
@@ -161,15 +160,15 @@ impl<T: Tables> Node<T> {
         &mut self,
         now: Millis,
         name: &str,
-        declaration: TableConfig,
+        config: TableConfig,
     ) -> Result<Vec<Effect>, AdminError> {
         let id = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let known = &self.cx.catalog[id];
-        known.declaration.check_alteration(name, &declaration)?;
-        if known.declaration != declaration {
-            let epochs = known.epochs.after(&known.declaration);
-            let epochs = epochs.ok_or_else(|| AdminError::TooOften(name.into()))?;
-            self.cx.adopt(id, &declaration, &epochs);
+        known.config.check_alteration(name, &config)?;
+        if known.config != config {
+            let history = known.history.after(&known.config);
+            let history = history.ok_or_else(|| AdminError::TooOften(name.into()))?;
+            self.cx.adopt(id, &config, &history);
             // The leader of a site must not go on as that of an ordered table, even until a tick.
             self.leaders.drive(&mut self.cx, &self.replication, now, &[id]);
         }
@@ -184,7 +183,7 @@ impl<T: Tables> Node<T> {
     /// [`AdminError`], if there is no such table or too many names were dropped.
     pub fn drop_table(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
-        if !self.cx.catalog.has_room_for_drop(name) {
+        if !self.cx.catalog.can_remember_drop(name) {
             return Err(AdminError::TooMany(name.into()));
         }
         let generations = self.generation(name) + 1;
@@ -211,18 +210,24 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    fn add_table(&mut self, now: Millis, name: &str, declaration: &TableConfig, epochs: &Epochs) {
-        assert!(!declaration.is_strict(), "strict tables belong to the Raft log");
-        let id = self.cx.add_table(now, name, declaration, epochs);
+    fn add_table(
+        &mut self,
+        now: Millis,
+        name: &str,
+        config: &TableConfig,
+        history: &ConfigHistory,
+    ) {
+        assert!(!config.is_strict(), "strict tables belong to the Raft log");
+        let id = self.cx.add_table(now, name, config, history);
         self.replication.add(id);
         self.leaders.add(id);
     }
 
     fn remove_table(&mut self, id: TableId) {
         self.leaders.remove(id, &mut self.cx.effects);
-        self.holds.remove(id);
+        self.blocked_merges.remove(id);
         self.replication.remove(id);
-        self.cx.attention.remove(id);
+        self.cx.active_tables.remove(id);
         self.cx.catalog.remove(id);
     }
 
@@ -231,15 +236,15 @@ impl<T: Tables> Node<T> {
         now: Millis,
         from: Incarnation,
         name: &str,
-        declaration: &TableConfig,
-        epochs: &Epochs,
+        config: &TableConfig,
+        history: &ConfigHistory,
     ) {
         let (base, generation) = split_name(name);
-        if let Err(error) = declaration.check() {
+        if let Err(error) = config.check() {
             return self.refuse_peer(from, base, error);
         }
         // Only the Raft log creates strict tables, so a correct peer never declares one.
-        if declaration.is_strict() {
+        if config.is_strict() {
             return;
         }
         // The peer has not learned yet that the table was dropped.
@@ -249,41 +254,41 @@ impl<T: Tables> Node<T> {
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
         let is_new = !self.cx.catalog.has(id);
-        if is_new && self.logged.has(base) && !epochs.is_settled() {
+        if is_new && self.logged.has(base) && !history.is_settled() {
             // The strict table may have been dropped already, further on in the log.
-            return self.logged.set_aside(from, name, declaration, epochs);
+            return self.logged.postpone(from, name, config, history);
         }
         // Ids are hashes, so a hostile peer can choose a name that has the id of a strict table.
         if is_new && self.cx.catalog.host().is_taken(id) {
             return;
         }
-        if is_new && self.cx.catalog.len() >= MOST_TABLES {
+        if is_new && self.cx.catalog.len() >= MAX_PEER_TABLES {
             return self.refuse_peer(
                 from,
                 base,
-                TableConfigError::TooManyTables { most: MOST_TABLES },
+                TableConfigError::TooManyTables { most: MAX_PEER_TABLES },
             );
         }
         if is_new {
-            self.add_table(now, base, declaration, epochs);
+            self.add_table(now, base, config, history);
             let peer = self.cx.links.name(from).into();
             self.cx.effects.notify(Notice::Adopted { table: base.into(), peer });
         }
-        match agree(&mut self.cx, from, base, declaration, epochs) {
+        match agree(&mut self.cx, from, base, config, history) {
             Agreement::Reached => {}
             Agreement::Replace => {
                 self.remove_table(id);
-                self.add_table(now, base, declaration, epochs);
+                self.add_table(now, base, config, history);
             }
             Agreement::Mismatch => {
-                let found = Mismatch { theirs: declaration.clone(), lasts: epochs.is_settled() };
+                let found = Mismatch { theirs: config.clone(), lasts: history.is_settled() };
                 return self.on_mismatch(from, id, &found);
             }
         }
         // The ids differ if the generation was too high to be accepted.
         if id == TableId::of(name) && !self.shares(from, id) {
             self.cx.catalog.set_mismatch(id, from, None);
-            self.holding(now).meet(from, id);
+            self.merge_control(now).meet(from, id);
         }
     }
 

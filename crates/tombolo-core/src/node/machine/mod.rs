@@ -12,11 +12,11 @@ mod syncs;
 use super::catching_up;
 use super::context::Context;
 use super::event::{Effect, Event};
-use super::hold::{Holding, Holds};
-use super::host::Tables;
+use super::hold::{BlockedMerges, MergeControl};
+use super::host::TableHost;
 use super::leaders::Leaders;
-use super::logged::Logged;
-use super::meeting::Meetings;
+use super::logged::StrictNames;
+use super::meeting::ClusterEncounters;
 use super::membership::Membership;
 use super::replication::Replication;
 use super::settings::Settings;
@@ -30,23 +30,23 @@ use alloc::vec::Vec;
 pub struct Node<T> {
     cx: Context<T>,
     replication: Replication,
-    holds: Holds,
+    blocked_merges: BlockedMerges,
     leaders: Leaders,
-    meetings: Meetings,
+    encounters: ClusterEncounters,
     membership: Membership,
-    logged: Logged,
+    logged: StrictNames,
 }
 
-impl<T: Tables> Node<T> {
+impl<T: TableHost> Node<T> {
     /// A node that knows nobody yet.
     pub fn new(settings: Settings, host: T, now: Millis) -> Node<T> {
         Node {
             replication: Replication::default(),
-            holds: Holds::default(),
+            blocked_merges: BlockedMerges::default(),
             leaders: Leaders::default(),
-            meetings: Meetings::default(),
+            encounters: ClusterEncounters::default(),
             membership: Membership::new(&settings),
-            logged: Logged::default(),
+            logged: StrictNames::default(),
             cx: Context::new(settings, host, now),
         }
     }
@@ -68,8 +68,8 @@ impl<T: Tables> Node<T> {
             self.cx.wake_all();
         }
         self.drive_join(now);
-        let concerned = self.cx.attention.take_concerned();
-        self.fill_tables(now, &concerned);
+        let concerned = self.cx.active_tables.take_concerned();
+        self.begin_initial_syncs(now, &concerned);
         self.open_tables(now, &concerned);
         self.leaders.drive(&mut self.cx, &self.replication, now, &concerned);
         self.leaders.release(&mut self.cx);
@@ -79,22 +79,22 @@ impl<T: Tables> Node<T> {
     fn on_event(&mut self, now: Millis, event: Event) {
         let Node { cx, replication, leaders, membership, .. } = self;
         match event {
-            Event::Linked { peer, site, members } => {
-                self.meetings.begin(cx, now, &peer, &members);
-                membership.on_linked(cx, replication, now, &peer, &members);
+            Event::Linked { peer, site, nodes } => {
+                self.encounters.begin(cx, now, &peer, &nodes);
+                membership.on_linked(cx, replication, now, &peer, &nodes);
                 cx.link(now, peer, &site);
             }
             Event::Unlinked { peer, closed } => self.on_unlinked(now, &peer, closed),
             Event::Received { from, message } => self.on_message(now, from, message),
             Event::Gap { table, .. }
-            | Event::Answered { table, .. }
+            | Event::Replied { table, .. }
             | Event::Resumed { table, .. }
                 if !cx.catalog.has(table) => {}
             Event::Gap { from, table } => {
                 catching_up::release_ops(cx, table);
-                replication.ask(cx, now, from, table);
+                replication.request_sync(cx, now, from, table);
             }
-            Event::Answered { table, id, attempt, reply } => {
+            Event::Replied { table, id, attempt, reply } => {
                 leaders.on_reply(cx, now, table, (id, attempt), reply);
             }
             Event::Discovered { addresses, complete } => {
@@ -105,14 +105,14 @@ impl<T: Tables> Node<T> {
             }
             // A table with an open sync or a request is always awake.
             Event::Arriving { from } => {
-                for id in cx.attention.awake() {
-                    cx.catalog.with(*id, |table| table.hear(from, now));
+                for id in cx.active_tables.awake() {
+                    cx.catalog.with(*id, |table| table.note_activity(from, now));
                 }
             }
             Event::LinksSampled(samples) => cx.on_links_sampled(now, &samples),
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer, table } => {
-                leaders.ask_again(now, peer, table);
+                leaders.resend_requests(now, peer, table);
                 // The peer acknowledges nothing until a sync has brought the dropped ops. For a
                 // merging peer, that sync has to wait for the entire merge.
                 if leaders.merging_peers(table).any(|merging| merging == peer) {
@@ -137,7 +137,7 @@ impl<T: Tables> Node<T> {
         self.logged.forget(peer);
         for table in self.cx.catalog.ids().collect::<Vec<_>>() {
             // Another leader may answer the requests that the peer took with it.
-            self.leaders.ask_again(now, peer, table);
+            self.leaders.resend_requests(now, peer, table);
             self.part_from(peer, table);
         }
     }
@@ -146,17 +146,17 @@ impl<T: Tables> Node<T> {
     fn part_from(&mut self, peer: Incarnation, table: TableId) {
         self.cx.catalog.set_mismatch(table, peer, None);
         self.replication.detach(&self.cx, peer, table);
-        self.holds.forget(peer, table);
+        self.blocked_merges.forget(peer, table);
         self.leaders.forget(peer, table);
     }
 
     /// Returns true if `peer` declares the table as this node does.
     fn shares(&self, peer: Incarnation, table: TableId) -> bool {
-        self.replication[table].has_peer(peer) || self.holds.has(peer, table)
+        self.replication[table].has_peer(peer) || self.blocked_merges.has(peer, table)
     }
 
-    fn holding(&mut self, now: Millis) -> Holding<'_, T> {
-        self.holds.at(&mut self.cx, &mut self.replication, now)
+    fn merge_control(&mut self, now: Millis) -> MergeControl<'_, T> {
+        self.blocked_merges.at(&mut self.cx, &mut self.replication, now)
     }
 
     fn on_message(&mut self, now: Millis, from: Incarnation, message: Message) {
@@ -166,8 +166,8 @@ impl<T: Tables> Node<T> {
             return;
         }
         match message {
-            Message::Declare { name, declaration, epochs } => {
-                self.on_declare(now, from, &name, &declaration, &epochs);
+            Message::Declare { name, config, history } => {
+                self.on_declare(now, from, &name, &config, &history);
             }
             // The peer may declare a table differently, and then uses another id.
             _ if message.table().is_some_and(|table| !cx.catalog.has(table)) => {}
@@ -179,55 +179,61 @@ impl<T: Tables> Node<T> {
                 // No link will bring these events, so only a sync with the peer that reported them
                 // can.
                 if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
-                    && !self.holding(now).is_rival(from, table)
+                    && !self.merge_control(now).is_rival(from, table)
                 {
-                    self.replication.ask(&mut self.cx, now, from, table);
+                    self.replication.request_sync(&mut self.cx, now, from, table);
                 }
                 // Reports that are passed on say nothing of the peer itself.
                 if about == from {
                     self.replication.on_own_report(&self.cx, table, from);
-                    self.holding(now).on_standing(from, table);
+                    self.merge_control(now).on_own_seen(from, table);
                 }
             }
-            Message::Apart { table, members, lowest, must_hold } => {
-                self.on_apart(now, from, table, must_hold);
-                self.holds.on_apart(from, table, (!must_hold).then_some((members, lowest)));
+            Message::MergeBlocked { table, nodes, lowest, must_block } => {
+                self.on_merge_blocked(now, from, table, must_block);
+                self.blocked_merges.on_merge_blocked(
+                    from,
+                    table,
+                    (!must_block).then_some((nodes, lowest)),
+                );
             }
             Message::Atomic { table, body } => self.leaders.on_message(cx, now, from, table, body),
             Message::Join(state) => {
                 cx.links.set_join(now, from, state);
-                self.meetings.on_join_state(from, state);
+                self.encounters.on_join_state(from, state);
                 // From now on tables may be filled from the peer, or need not wait for it.
                 cx.wake_all();
             }
             Message::Released => cx.links.on_released(from),
-            Message::Members(members) => {
-                if members.iter().any(|member| member.left && member.id.incarnation() == from) {
+            Message::Membership(nodes) => {
+                if nodes.iter().any(|node| node.left && node.id.incarnation() == from) {
                     cx.links.on_goodbye(from);
                 }
-                self.membership.learn(cx, &mut self.replication, now, from, &members);
+                self.membership.learn(cx, &mut self.replication, now, from, &nodes);
             }
-            Message::AskClock { asked } => cx.clocks.on_ask(now, from, asked, &mut cx.effects),
-            Message::Clock { asked, wall } => cx.clocks.on_answer(now, from, asked, wall),
+            Message::ClockRequest { sent_at } => {
+                cx.clocks.on_request(now, from, sent_at, &mut cx.effects)
+            }
+            Message::ClockReply { sent_at, wall } => cx.clocks.on_reply(now, from, sent_at, wall),
         }
     }
 
     fn on_tick(&mut self, now: Millis, wall: Millis) {
         self.membership.advance(&mut self.cx, &mut self.replication, now);
         self.end_flapping(now);
-        self.meetings.tick(&self.cx, &self.replication, now);
+        self.encounters.tick(&self.cx, &self.replication, now);
         // Before the probes: a write is a reason to probe every peer.
-        self.cx.wake_stirred();
+        self.cx.wake_dirty();
         let is_at_rest = self.is_at_rest();
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
         // Before the reports, which may be about members that a peer has not heard of.
-        self.membership.tell(&mut self.cx);
-        let awake = self.cx.attention.attend();
-        let rivals = self.holding(now).tell_rivals(&awake);
-        let is_short = |peer, id| self.holds.is_short(peer, id);
-        self.replication.tick(&mut self.cx, now, &awake, is_short, &rivals);
-        self.holding(now).tick(&awake);
-        if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
+        self.membership.announce(&mut self.cx);
+        let awake = self.cx.active_tables.attend();
+        let rivals = self.merge_control(now).notify_rivals(&awake);
+        let lacks_memory = |peer, id| self.blocked_merges.lacks_memory(peer, id);
+        self.replication.tick(&mut self.cx, now, &awake, lacks_memory, &rivals);
+        self.merge_control(now).tick(&awake);
+        if self.cx.active_tables.begin_round(now, self.cx.settings.report_interval) {
             self.replication.report(&mut self.cx, now, &awake);
             awake.into_iter().for_each(|table| self.end_turn(table));
         }
@@ -240,13 +246,13 @@ impl<T: Tables> Node<T> {
             catalog.iter().all(|(id, known)| {
                 // Tables that are kept apart or declared differently send the peer nothing.
                 known.mismatches.contains_key(&peer)
-                    || self.holds.has(peer, id)
+                    || self.blocked_merges.has(peer, id)
                     || self.replication[id].has_peer(peer)
                         && catalog.with(id, |table| table.has_caught_up(peer))
             })
         };
         if liveness.end_flapping(now, has_caught_up) {
-            self.cx.spread_doubts();
+            self.cx.publish_skipped_peers();
         }
     }
 
@@ -255,20 +261,22 @@ impl<T: Tables> Node<T> {
     fn end_turn(&mut self, table: TableId) {
         let cx = &mut self.cx;
         let known = &cx.catalog[table];
-        let has_siblings = cx.catalog.with(table, |machine| machine.has_siblings());
+        let has_siblings = cx.catalog.with(table, |table_state| table_state.has_siblings());
         if has_siblings {
             let rank = cx.joined_peers().filter(|peer| **peer < cx.settings.id).count();
             // Tables that hide write no outcomes: siblings may have several owners, and an outcome
             // has only one.
-            let keeps = known.declaration.owner_down == OwnerDown::Keep;
-            cx.effects
-                .push(Effect::Judge { table, rank: (keeps && known.writable).then_some(rank) });
+            let keeps = known.config.owner_down == OwnerDown::Keep;
+            cx.effects.push(Effect::ResolveConflicts {
+                table,
+                rank: (keeps && known.writable).then_some(rank),
+            });
         }
         let rests = known.writable
             && !has_siblings
-            && !self.holds.has_any(table)
+            && !self.blocked_merges.has_any(table)
             && self.replication.is_at_rest(cx, table)
             && self.leaders.is_at_rest(cx, &self.replication, table);
-        cx.attention.end_turn(table, rests);
+        cx.active_tables.end_turn(table, rests);
     }
 }

@@ -4,38 +4,38 @@ use super::Node;
 use crate::id::TableId;
 use crate::node::context::Context;
 use crate::node::event::{Effect, Notice};
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::node::links::Link;
-use crate::node::view::Unready;
+use crate::node::view::UnreadyReason;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
 /// Milliseconds for which a node probes its other peers after it has lost a link.
 const PROBE_AFTER_LINK_LOSS: u64 = 500;
 
-impl<T: Tables> Node<T> {
+impl<T: TableHost> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
     /// A node that has joined stays ready when it loses its peers, and during the syncs with peers
     /// that return. A new table does not count either: all nodes would be unready at once.
-    pub fn unready(&self, now: Millis) -> Vec<Unready> {
+    pub fn unready(&self, now: Millis) -> Vec<UnreadyReason> {
         let cx = &self.cx;
         let mut missing = self.obstacles(now);
         for (id, known) in cx.catalog.iter() {
             if !known.mismatches.is_empty() {
-                missing.push(Unready::Mismatch(id));
+                missing.push(UnreadyReason::Mismatch(id));
             }
             if cx.is_paused(id) {
-                missing.push(Unready::Paused(id));
+                missing.push(UnreadyReason::Paused(id));
             } else if !known.writable && !known.is_late {
-                missing.push(Unready::Filling(id));
+                missing.push(UnreadyReason::InitialSync(id));
             }
         }
         missing
     }
 
     /// Lists the reasons against beginning a cluster; empty if the node has found one.
-    pub fn obstacles(&self, now: Millis) -> Vec<Unready> {
+    pub fn obstacles(&self, now: Millis) -> Vec<UnreadyReason> {
         if self.cx.join.has_joined() || self.cx.links.any_joined() {
             return Vec::new();
         }
@@ -45,7 +45,7 @@ impl<T: Tables> Node<T> {
         if !obstacles.is_empty()
             && let Some(timeout) = join.site_restart_timeout(settings, dials)
         {
-            obstacles.insert(0, Unready::SiteRestart { timeout });
+            obstacles.insert(0, UnreadyReason::SiteRestart { timeout });
         }
         obstacles
     }
@@ -61,7 +61,7 @@ impl<T: Tables> Node<T> {
         // If the leader's link has ended, the stale route of a suspended peer may replace it.
         let has_lost_link = self.cx.links.has_lost_any_within(now, PROBE_AFTER_LINK_LOSS);
         self.cx.join.has_joined()
-            && (has_lost_link || self.cx.attention.awake().iter().any(is_waiting))
+            && (has_lost_link || self.cx.active_tables.awake().iter().any(is_waiting))
     }
 
     /// Joins if that is allowed, and sends the new join state to the peers.
@@ -73,7 +73,7 @@ impl<T: Tables> Node<T> {
             self.cx.wake_all();
             self.cx.effects.notify(notice);
         }
-        self.cx.join.tell(&self.cx.links, &mut self.cx.effects);
+        self.cx.join.announce(&self.cx.links, &mut self.cx.effects);
     }
 
     /// Returns the notice for the way in which the node may join now: a joined peer has filled
@@ -100,7 +100,7 @@ impl<T: Tables> Node<T> {
     }
 
     /// Begins to fill the empty tables among `concerned`.
-    pub(super) fn fill_tables(&mut self, now: Millis, concerned: &[TableId]) {
+    pub(super) fn begin_initial_syncs(&mut self, now: Millis, concerned: &[TableId]) {
         // The old content of other tables may take the room that these need (rule 19).
         let waits =
             || self.replication.is_restoring(&self.cx) && self.cx.catalog.host().memory().is_some();
@@ -110,8 +110,13 @@ impl<T: Tables> Node<T> {
         for id in concerned.iter().copied() {
             self.replication.skip_unresponsive(&self.cx, id, self.leaders.open_copies(id));
             let is_empty = self.replication.is_empty(&self.cx, id);
-            if is_empty && !self.cx.is_paused(id) && !self.awaits_declaration(now, id) {
-                self.replication.fill(&mut self.cx, now, id, self.leaders.open_copies(id));
+            if is_empty && !self.cx.is_paused(id) && !self.awaits_config(now, id) {
+                self.replication.begin_initial_sync(
+                    &mut self.cx,
+                    now,
+                    id,
+                    self.leaders.open_copies(id),
+                );
             }
         }
     }
@@ -132,44 +137,46 @@ impl<T: Tables> Node<T> {
 
     fn may_open(&self, now: Millis, id: TableId) -> bool {
         let state = &self.replication[id];
-        let awaits = self.awaits_declaration(now, id);
+        let awaits = self.awaits_config(now, id);
         // No peer can fill the table: no peer was ever linked, all linked peers declare the table
         // differently, or the link broke during the first sync and no peer came back.
-        let nobody =
-            !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
+        let nobody = !state.has_peers()
+            && !self.cx.links.were_lost_within(now, self.cx.settings.startup_timeout);
         // The peer that does not fit into the memory may have the only open copy (rule 19).
-        let is_short = self.holds.peers(id).any(|peer| self.holds.is_short(peer, id));
+        let lacks_memory =
+            self.blocked_merges.peers(id).any(|peer| self.blocked_merges.lacks_memory(peer, id));
         // It has a part of one island's records, and the peers may be of another (rule 8).
-        let is_torn = self.holds.has_any(id) && self.holds.lacks_adopted(&self.cx, id);
-        let is_whole =
-            state.is_filled(&self.cx) || nobody && !is_torn || self.is_filled_in_site(id);
-        !awaits && if is_short { state.has_synced_with_open() } else { is_whole }
+        let is_torn =
+            self.blocked_merges.has_any(id) && self.blocked_merges.lacks_adopted(&self.cx, id);
+        let is_complete =
+            state.has_all_records(&self.cx) || nobody && !is_torn || self.is_synced_in_site(id);
+        !awaits && if lacks_memory { state.has_synced_with_open() } else { is_complete }
     }
 
     /// Returns true if the table needs only the peers of this site, and is synced with them.
-    fn is_filled_in_site(&self, id: TableId) -> bool {
+    fn is_synced_in_site(&self, id: TableId) -> bool {
         let state = &self.replication[id];
-        let mut near = state.peers().filter(|peer| !self.cx.is_far(id, *peer));
+        let mut near = state.peers().filter(|peer| !self.cx.is_remote(id, *peer));
         self.cx.catalog[id].opens_in_its_site() && near.all(|peer| state.is_synced_with(peer))
     }
 
     /// Returns true if some linked peer has not declared the table yet, and may still do so.
-    fn awaits_declaration(&self, now: Millis, id: TableId) -> bool {
+    fn awaits_config(&self, now: Millis, id: TableId) -> bool {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
-        let counts = |link: &Link| !(link.is_far && known.opens_in_its_site());
+        let counts = |link: &Link| !(link.is_remote && known.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
             // While a hold is unresolved, the peer may turn out to be the one that fills this
             // table.
             let has_declared = state.has_peer(peer)
                 // The first write must wait for a peer whose declaration gives way.
                 || known.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
-                || self.holds.is_apart(peer, id)
-                || self.holds.has(peer, id) && state.has_peers();
+                || self.blocked_merges.is_diverged(peer, id)
+                || self.blocked_merges.has(peer, id) && state.has_peers();
             // A peer sends its join state after all its declarations, so until then it may have the
             // table. A peer that sends nothing at all loses its link.
             let since = link.since.max(known.created);
-            let may_declare = now.since(since) < self.cx.settings.patience
+            let may_declare = now.since(since) < self.cx.settings.startup_timeout
                 && !self.cx.liveness.is_unresponsive(peer);
             link.join.is_none() || !has_declared && may_declare
         })

@@ -1,32 +1,32 @@
 //! The calls of programs and operators that change no declaration.
 
 use super::Node;
-use crate::atomic::{Asking, RequestId};
+use crate::atomic::{NewRequest, RequestId};
 use crate::error::AdminError;
 use crate::id::TableId;
 use crate::node::event::Effect;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::time::Millis;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-impl<T: Tables> Node<T> {
-    /// Asks the leader of `table` to execute an operation. [`Effect::Answered`] follows once,
-    /// unless [`Node::give_up`] is called. By then this node has the write that the reply names.
+impl<T: TableHost> Node<T> {
+    /// Asks the leader of `table` to execute an operation. [`Effect::Replied`] follows once,
+    /// unless [`Node::cancel_request`] is called. By then this node has the write that the reply names.
     pub fn request(
         &mut self,
         now: Millis,
         table: TableId,
-        asking: Asking,
+        new_request: NewRequest,
     ) -> (RequestId, Vec<Effect>) {
-        let id = self.leaders.request(&mut self.cx, &self.replication, now, table, asking);
+        let id = self.leaders.request(&mut self.cx, &self.replication, now, table, new_request);
         (id, self.cx.effects.take())
     }
 
     /// Drops a request that no caller waits for any more. The request may have been executed, or
     /// may still be.
-    pub fn give_up(&mut self, table: TableId, id: RequestId) {
-        self.leaders.give_up(table, id);
+    pub fn cancel_request(&mut self, table: TableId, id: RequestId) {
+        self.leaders.cancel_request(table, id);
     }
 
     /// Replaces the call of an unanswered request, for all further attempts. An earlier attempt may
@@ -42,8 +42,8 @@ impl<T: Tables> Node<T> {
 
     /// Sends the leader of `table` a call that writes nothing, ahead of the requests that wait
     /// here. It is sent once, or not at all if there is no leader, and gets no answer.
-    pub fn send_aside(&mut self, table: TableId, call: Arc<[u8]>) -> Vec<Effect> {
-        self.leaders.send_aside(&mut self.cx, table, call);
+    pub fn send_unqueued(&mut self, table: TableId, call: Arc<[u8]>) -> Vec<Effect> {
+        self.leaders.send_unqueued(&mut self.cx, table, call);
         self.cx.effects.take()
     }
 
@@ -89,21 +89,21 @@ impl<T: Tables> Node<T> {
     /// one island must not lead both, even briefly, before it holds the leases of the other.
     fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {
         self.cx.wake_all();
-        let concerned = self.cx.attention.take_concerned();
+        let concerned = self.cx.active_tables.take_concerned();
         self.leaders.drive(&mut self.cx, &self.replication, now, &concerned);
         self.cx.effects.take()
     }
 
     /// Applies an operator's approval: the table merges with every peer that it is held apart from.
     pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
-        self.holding(now).approve(name)?;
+        self.merge_control(now).approve(name)?;
         Ok(self.lead_anew(now))
     }
 
     /// Applies an operator's choice of this node's side. The content of this island replaces that
     /// of every peer from which the table is held apart.
     pub fn choose(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
-        self.holding(now).choose(name)?;
+        self.merge_control(now).choose(name)?;
         Ok(self.cx.effects.take())
     }
 
@@ -111,7 +111,7 @@ impl<T: Tables> Node<T> {
     /// return, whatever its declaration, so that operators can see what a join would do.
     /// Afterwards, tables with `merge=auto` join.
     pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
-        self.holding(now).rehearse(on);
+        self.merge_control(now).rehearse(on);
         self.lead_anew(now)
     }
 
@@ -139,13 +139,13 @@ impl<T: Tables> Node<T> {
     ///
     /// [`AdminError`]: the member is unknown, is this node, or is up.
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
-        let was_member = self.cx.members.knows_name(name);
+        let was_node = self.cx.nodes.knows_name(name);
         match self.membership.forget(&mut self.cx, &mut self.replication, name) {
             // A node that waits for its cluster may be waiting for a former member.
-            Err(AdminError::UnknownNode { .. }) if was_member && self.cx.join.is_pending() => {}
+            Err(AdminError::UnknownNode { .. }) if was_node && self.cx.join.is_pending() => {}
             forgotten => forgotten?,
         }
-        self.cx.join.give_up(name);
+        self.cx.join.stop_expecting(name);
         Ok(self.cx.effects.take())
     }
 
@@ -168,8 +168,8 @@ impl<T: Tables> Node<T> {
     /// Wakes all tables. Returns those that were at rest. The simulator checks that a tick then
     /// finds nothing to do for them.
     pub fn wake_resting(&mut self) -> Vec<TableId> {
-        self.cx.wake_stirred();
-        let awake = self.cx.attention.awake();
+        self.cx.wake_dirty();
+        let awake = self.cx.active_tables.awake();
         let resting = self.cx.catalog.ids().filter(|id| !awake.contains(id)).collect();
         self.cx.wake_all();
         resting

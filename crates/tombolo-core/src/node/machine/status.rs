@@ -4,24 +4,24 @@ use super::Node;
 use crate::clock::{ClusterClock, VersionVector};
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::Liveness;
-use crate::members::Members;
+use crate::members::MembershipList;
 use crate::message::{Dropped, JoinState, Message};
-use crate::node::catalog::Declared;
-use crate::node::host::Tables;
-use crate::node::view::{LinkView, TableView, Unshared};
-use crate::replica::Sweep;
+use crate::node::catalog::CatalogEntry;
+use crate::node::host::TableHost;
+use crate::node::view::{LinkView, TableView, UnsharedWrites};
+use crate::replica::SweepScope;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-impl<T: Tables> Node<T> {
+impl<T: TableHost> Node<T> {
     /// The tables.
     pub fn tables(&self) -> &T {
         self.cx.catalog.host()
     }
 
     /// The members of the cluster.
-    pub fn members(&self) -> &Members {
-        &self.cx.members
+    pub fn nodes(&self) -> &MembershipList {
+        &self.cx.nodes
     }
 
     /// The failure detector, which knows the state of each member.
@@ -43,9 +43,9 @@ impl<T: Tables> Node<T> {
     /// is linked or is known to be gone.
     pub fn is_at_rest(&self) -> bool {
         self.cx.join.has_joined()
-            && self.cx.attention.awake().is_empty()
+            && self.cx.active_tables.awake().is_empty()
             && !self.cx.liveness.is_unsettled()
-            && self.membership.dials().is_patient()
+            && self.membership.dials().is_backed_off()
     }
 
     /// Returns true if a node that is not linked may run at an address that this node knows.
@@ -55,12 +55,12 @@ impl<T: Tables> Node<T> {
 
     /// Returns true during a rehearsal, in which every table is held apart from returning islands.
     pub fn is_rehearsing(&self) -> bool {
-        self.holds.is_rehearsal()
+        self.blocked_merges.is_rehearsal()
     }
 
     /// Returns true if the cluster has a zonal table, so that each site serves its own clients.
     pub fn has_zonal_tables(&self) -> bool {
-        self.cx.catalog.iter().any(|(_, known)| known.declaration.is_zonal())
+        self.cx.catalog.iter().any(|(_, known)| known.config.is_zonal())
     }
 
     /// Returns true if the linked `peer` belongs to another side of a network partition, and the
@@ -101,7 +101,7 @@ impl<T: Tables> Node<T> {
     /// the peers of its own site count.
     pub fn leader_name(&self) -> &str {
         let is_zonal = self.has_zonal_tables();
-        let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_far(peer.incarnation()));
+        let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_remote(peer.incarnation()));
         let is_own_side = |peer: &&NodeId| !self.is_on_other_side(peer.incarnation());
         &self
             .cx
@@ -112,10 +112,10 @@ impl<T: Tables> Node<T> {
             .name
     }
 
-    /// Milliseconds for which this node has had a write that `member` has not reported, in any
+    /// Milliseconds for which this node has had a write that `node` has not reported, in any
     /// table that merges. Only a node with a site keeps track of that.
-    pub fn lag_of(&self, member: Incarnation, now: Millis) -> u64 {
-        let lag = |id| self.replication[id].lag_of(&self.cx, id, member, now);
+    pub fn lag_of(&self, node: Incarnation, now: Millis) -> u64 {
+        let lag = |id| self.replication[id].lag_of(&self.cx, id, node, now);
         self.cx.catalog.ids().map(lag).max().unwrap_or(0)
     }
 
@@ -139,16 +139,16 @@ impl<T: Tables> Node<T> {
     /// The expired values that may be removed. A process that knows other nodes and the clock of
     /// none of them leaves theirs where they are: it may have begun from a snapshot on a machine
     /// whose clock is wrong.
-    pub fn may_sweep(&self, now: Millis) -> Sweep {
+    pub fn may_sweep(&self, now: Millis) -> SweepScope {
         if self.clock().is_compared() {
-            return Sweep::All;
+            return SweepScope::All;
         }
-        if !self.cx.members.awaited().is_empty() {
-            return Sweep::Nothing;
+        if !self.cx.nodes.awaited().is_empty() {
+            return SweepScope::Nothing;
         }
         // Nodes that said goodbye may be about to start again, when all were stopped in order.
         let may_return = self.cx.join.age(now) < self.cx.settings.forget_after;
-        if self.cx.members.had_others() && may_return { Sweep::Own } else { Sweep::All }
+        if self.cx.nodes.had_others() && may_return { SweepScope::Own } else { SweepScope::All }
     }
 
     /// The id of the table that users call `name`, if there is one.
@@ -168,7 +168,7 @@ impl<T: Tables> Node<T> {
 
     /// The `Declare` message of a table, with its current and earlier declarations.
     pub fn declared(&self, id: TableId) -> Option<Message> {
-        self.cx.catalog.get(id).map(Declared::declare)
+        self.cx.catalog.get(id).map(CatalogEntry::declare)
     }
 
     /// The views of all tables.
@@ -183,7 +183,7 @@ impl<T: Tables> Node<T> {
 
     /// Returns true if a linked peer shares a table with this node, and has not yet said that its
     /// own copy is open.
-    pub fn is_being_filled(&self, peer: Incarnation) -> bool {
+    pub fn is_peer_in_initial_sync(&self, peer: Incarnation) -> bool {
         let is_shared = |id: &TableId| self.replication[*id].peers().any(|it| it == peer);
         self.cx.catalog.ids().filter(is_shared).any(|id| !self.leaders.open_copies(id)(peer))
     }
@@ -196,7 +196,7 @@ impl<T: Tables> Node<T> {
         TableView {
             id,
             name: known.name.clone(),
-            declaration: known.declaration.clone(),
+            config: known.config.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(is_missing).collect(),
             merging: self.leaders.merging_peers(id).filter(|peer| is_open(*peer)).collect(),
@@ -205,9 +205,9 @@ impl<T: Tables> Node<T> {
                 .iter()
                 .map(|(peer, it)| (*peer, it.theirs.clone()))
                 .collect(),
-            held: self.holds.views(id),
-            epoch: known.epochs.current(),
-            carried_by: state.peers().chain(self.holds.peers(id)).collect(),
+            blocked: self.blocked_merges.views(id),
+            config_version: known.history.current(),
+            carried_by: state.peers().chain(self.blocked_merges.peers(id)).collect(),
             paused: self.cx.is_paused(id),
         }
     }
@@ -217,17 +217,19 @@ impl<T: Tables> Node<T> {
     fn partners(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
         let mismatches = &self.cx.catalog[id].mismatches;
         let peers = self.cx.links.peers();
-        peers.filter(move |peer| !mismatches.contains_key(peer) && !self.holds.is_apart(*peer, id))
+        peers.filter(move |peer| {
+            !mismatches.contains_key(peer) && !self.blocked_merges.is_diverged(*peer, id)
+        })
     }
 
     /// Returns true if a table is held apart from that of a peer.
-    pub fn is_apart_from(&self, table: TableId, peer: Incarnation) -> bool {
-        self.holds.has(peer, table)
+    pub fn is_merge_blocked_with(&self, table: TableId, peer: Incarnation) -> bool {
+        self.blocked_merges.has(peer, table)
     }
 
     /// The linked peers with which a table is not synced, for any reason. All linked peers if there
     /// is no such table.
-    pub fn apart_from(&self, table: TableId) -> Vec<Incarnation> {
+    pub fn unsynced_peers(&self, table: TableId) -> Vec<Incarnation> {
         let is_synced = |peer| {
             self.cx.catalog.has(table)
                 && self.replication[table].has_content_of(&self.cx, table, peer)
@@ -239,7 +241,7 @@ impl<T: Tables> Node<T> {
     /// latest message. Tables that take nothing from the peer do not count, nor do zonal ones
     /// for a peer in another site.
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
-        let mut near = self.cx.catalog.iter().filter(|(id, _)| !self.cx.is_far(*id, peer));
+        let mut near = self.cx.catalog.iter().filter(|(id, _)| !self.cx.is_remote(*id, peer));
         near.all(|(id, _)| self.has_writes_of(id, peer, &mut None))
     }
 
@@ -258,12 +260,12 @@ impl<T: Tables> Node<T> {
         let takes_writes = catalog.has(id)
             && catalog[id].writable
             && !catalog[id].mismatches.contains_key(&peer)
-            && !self.holds.has(peer, id)
+            && !self.blocked_merges.has(peer, id)
             && !self.cx.is_paused(id);
         if !takes_writes {
             return true;
         }
-        if !self.cx.is_far(id, peer) {
+        if !self.cx.is_remote(id, peer) {
             return self.replication[id].is_synced_with(peer)
                 && catalog.with(id, |table| table.is_current(peer));
         }
@@ -279,14 +281,14 @@ impl<T: Tables> Node<T> {
     ///
     /// Call this only once: while other nodes write, no peer's report ever covers the latest
     /// `seen`.
-    pub fn unshared(&self) -> Unshared {
+    pub fn unshared(&self) -> UnsharedWrites {
         let open = self.cx.catalog.iter().filter(|(_, it)| it.writable);
         open.map(|(id, _)| (id, self.cx.catalog.with(id, |table| table.seen()))).collect()
     }
 
     /// Removes from `unshared` the tables that a linked peer has caught up with, and those that no
     /// other node replicates. The remaining tables have writes that would be lost with this node.
-    pub fn drop_shared(&self, unshared: &mut Unshared) {
+    pub fn drop_shared(&self, unshared: &mut UnsharedWrites) {
         if self.cx.links.is_empty() {
             // A link that broke may be up again in a moment.
             let is_up = self.cx.liveness.is_unsettled();

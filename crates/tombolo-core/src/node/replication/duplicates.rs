@@ -12,17 +12,17 @@
 //!
 //! Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
 
-use super::{Replicated, Replication};
+use super::{Replication, TableReplication};
 use crate::id::{Incarnation, TableId};
 use crate::message::{Chunk, Message, SyncBody};
 use crate::node::context::Context;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::time::Millis;
 
 /// A sync is worth cancelling only if about this number of chunks is still to come.
 const MIN_CHUNKS_LEFT: u64 = 4;
 
-impl Replicated {
+impl TableReplication {
     /// Returns true if the first sync with `peer` has begun, and was cancelled as a duplicate.
     pub(in crate::node) fn has_cancelled(&self, peer: Incarnation) -> bool {
         self.sources.contains_key(&peer)
@@ -31,7 +31,7 @@ impl Replicated {
     /// Returns true if the sync with `peer` was cancelled, and its source is still delivering.
     pub(super) fn awaits_source(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         peer: Incarnation,
     ) -> bool {
@@ -46,7 +46,7 @@ impl Replication {
     /// Cancels the sync whose `chunk` has just been merged, if another join makes it redundant.
     pub(super) fn cancel_duplicate(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,

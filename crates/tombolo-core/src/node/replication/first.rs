@@ -4,33 +4,37 @@ use super::Replication;
 use crate::id::{Incarnation, TableId};
 use crate::message::JoinState;
 use crate::node::context::Context;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::node::links::Link;
-use crate::sync::{Aim, MemoryUse};
+use crate::sync::{MemoryUse, SyncGoal};
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// `is_open` is true for a peer whose copy of the table is open.
 impl Replication {
-    pub(super) fn is_past_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        self[id].filling.has_synced() || cx.catalog[id].writable
+    pub(super) fn is_past_initial_sync(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        self[id].initial_sync.has_synced() || cx.catalog[id].writable
     }
 
     /// Returns true if the table has a source, but has neither completed a sync nor opened yet. No
     /// filling takes place between two nodes that both have not joined.
-    pub(in crate::node) fn is_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        !self.is_past_filling(cx, id) && self[id].peers().any(|peer| cx.feeds(peer))
+    pub(in crate::node) fn is_in_initial_sync(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+    ) -> bool {
+        !self.is_past_initial_sync(cx, id) && self[id].peers().any(|peer| cx.may_sync_from(peer))
     }
 
     /// Returns true if the filling of a table has not even begun.
-    pub(in crate::node) fn is_empty(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        !self.is_past_filling(cx, id) && !self[id].filling.has_begun()
+    pub(in crate::node) fn is_empty(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        !self.is_past_initial_sync(cx, id) && !self[id].initial_sync.has_begun()
     }
 
     /// Notes that a snapshot replaces the first filling.
     pub(in crate::node) fn on_restored(&mut self, id: TableId) {
-        self.of(id).filling.begin(&[]);
+        self.of(id).initial_sync.begin(&[]);
         self.restored.insert(id);
         self.has_restored = true;
     }
@@ -48,7 +52,7 @@ impl Replication {
     /// Invariant: the table still opens only after a sync with at least one peer.
     pub(in crate::node) fn skip_unresponsive(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) {
@@ -72,27 +76,27 @@ impl Replication {
                 }
             });
         }
-        state.filling.skip(skipped);
+        state.initial_sync.skip(skipped);
     }
 
     /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
     /// if no copy is open.
-    pub(in crate::node) fn fill(
+    pub(in crate::node) fn begin_initial_sync(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) {
-        let (open, closed) = self.feeders(cx, id, &is_open);
-        let is_new = |link: &Link| now.since(link.since) < cx.settings.patience;
+        let (open, closed) = self.initial_sources(cx, id, &is_open);
+        let is_new = |link: &Link| now.since(link.since) < cx.settings.startup_timeout;
         let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
         // Without waiting for more open copies, a new node would be filled by one peer alone, which
         // takes longer.
         if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
             return;
         }
-        if open.first().is_some_and(|peer| cx.links.is_far(*peer)) && awaits_neighbour(cx, now) {
+        if open.first().is_some_and(|peer| cx.links.is_remote(*peer)) && awaits_neighbour(cx, now) {
             return;
         }
         let mut sources = if open.is_empty() { closed } else { open };
@@ -109,13 +113,18 @@ impl Replication {
             [] => {}
             // With a single peer, one ordinary sync brings all records and also advances `seen`.
             [_] => {
-                self.of(id).filling.begin(&[]);
-                self.ask_first(cx, now, id, is_open);
+                self.of(id).initial_sync.begin(&[]);
+                self.request_first_sync(cx, now, id, is_open);
             }
             sources => {
-                self.of(id).filling.begin(sources);
+                self.of(id).initial_sync.begin(sources);
                 for (index, peer) in (0..).zip(sources) {
-                    cx.ask_for(now, *peer, id, Aim::Fill { index, of: sources.len() as u32 });
+                    cx.start_sync(
+                        now,
+                        *peer,
+                        id,
+                        SyncGoal::InitialSync { index, of: sources.len() as u32 },
+                    );
                 }
             }
         }
@@ -123,52 +132,56 @@ impl Replication {
 
     /// Splits the peers that may fill a table into those with an open copy and the others. Of each
     /// kind, those of other sites are left out if this site has any.
-    fn feeders(
+    fn initial_sources(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) -> (Vec<Incarnation>, Vec<Incarnation>) {
         let nearest = |peers: Vec<Incarnation>| {
-            let (far, near): (Vec<_>, Vec<_>) = peers.iter().partition(|it| cx.links.is_far(**it));
-            if near.is_empty() && !cx.catalog[id].opens_in_its_site() { far } else { near }
+            let (remote, near): (Vec<_>, Vec<_>) =
+                peers.iter().partition(|it| cx.links.is_remote(**it));
+            if near.is_empty() && !cx.catalog[id].opens_in_its_site() { remote } else { near }
         };
-        let feeders = self[id].peers().filter(|peer| self[id].is_source(cx, *peer));
-        let (open, closed) = feeders.partition(|peer| is_open(*peer));
+        let initial_sources = self[id].peers().filter(|peer| self[id].is_source(cx, *peer));
+        let (open, closed) = initial_sources.partition(|peer| is_open(*peer));
         (nearest(open), nearest(closed))
     }
 
     /// Asks one peer for the rest of a first filling, unless a sync is under way already.
-    pub(in crate::node) fn ask_first(
+    pub(in crate::node) fn request_first_sync(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) {
-        if self[id].peers().any(|peer| cx.catalog.with(id, |table| table.asking(peer).is_some())) {
+        if self[id]
+            .peers()
+            .any(|peer| cx.catalog.with(id, |table| table.sync_activity(peer).is_some()))
+        {
             return;
         }
         // A single sync with an open copy is enough, because it has the content of the whole
         // cluster.
-        let (open, closed) = self.feeders(cx, id, is_open);
+        let (open, closed) = self.initial_sources(cx, id, is_open);
         if let Some(peer) = open.first().or(closed.first()) {
-            self.ask(cx, now, *peer, id);
+            self.request_sync(cx, now, *peer, id);
         }
     }
 }
 
 /// Returns true if this node and a lower one of its site are both new. The lower one is filled from
 /// afar, and then fills this node (rule 21).
-fn awaits_neighbour(cx: &Context<impl Tables>, now: Millis) -> bool {
+fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
     let goes_first = |link: &Link| match link.join {
         Some(JoinState::Joining) => true,
         // It may have no other way into the cluster than this node.
-        Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.patience,
+        Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.startup_timeout,
         Some(JoinState::Joined) | None => false,
     };
     let is_responsive = |link: &Link| !cx.liveness.is_unresponsive(link.peer.incarnation());
-    let mut near = cx.links.iter().map(|(_, link)| link).filter(|link| !link.is_far);
+    let mut near = cx.links.iter().map(|(_, link)| link).filter(|link| !link.is_remote);
     !cx.join.has_joined()
         && near.any(|link| link.peer < cx.settings.id && is_responsive(link) && goes_first(link))
 }

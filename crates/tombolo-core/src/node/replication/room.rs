@@ -14,7 +14,7 @@ use crate::message::Chunk;
 use crate::node::catching_up;
 use crate::node::context::Context;
 use crate::node::event::Effect;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::sync::MemoryUse;
 use crate::time::Millis;
 
@@ -32,20 +32,20 @@ pub(in crate::node) enum Admission {
 impl Replication {
     /// Returns false for the first filling of a node that began empty. It has nothing to remove or
     /// to lose, and stops if the tables do not fit.
-    pub(super) fn has_content(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        self.has_restored || cx.join.has_joined() || self.is_past_filling(cx, id)
+    pub(super) fn has_content(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        self.has_restored || cx.join.has_joined() || self.is_past_initial_sync(cx, id)
     }
 
     /// Returns true if a table from a snapshot is in its first sync, which may free memory.
-    pub(in crate::node) fn is_restoring(&self, cx: &Context<impl Tables>) -> bool {
-        self.restored.iter().any(|id| self.is_filling(cx, *id) && !cx.is_paused(*id))
+    pub(in crate::node) fn is_restoring(&self, cx: &Context<impl TableHost>) -> bool {
+        self.restored.iter().any(|id| self.is_in_initial_sync(cx, *id) && !cx.is_paused(*id))
     }
 
     /// Returns the memory as a join of the table `id` has to see it: the bytes that the joins of
     /// other tables have reserved count as used. `None` if the node has no limit.
     pub(in crate::node) fn memory_for(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
     ) -> Option<MemoryUse> {
         let memory = cx.catalog.host().memory()?;
@@ -65,36 +65,38 @@ impl Replication {
     }
 
     /// Ends the reservations of the joins that have broken off.
-    pub(super) fn release_abandoned(&mut self, cx: &Context<impl Tables>) {
-        self.reserved.retain(|(peer, id), _| cx.catalog.with(*id, |it| it.asking(*peer).is_some()));
+    pub(super) fn release_abandoned(&mut self, cx: &Context<impl TableHost>) {
+        self.reserved
+            .retain(|(peer, id), _| cx.catalog.with(*id, |it| it.sync_activity(*peer).is_some()));
     }
 
     pub(super) fn on_chunk(
         &mut self,
-        cx: &mut Context<impl Tables>,
+        cx: &mut Context<impl TableHost>,
         now: Millis,
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,
     ) {
-        self.admit_without_survey(cx, (from, table, session), chunk);
+        self.admit_without_estimate(cx, (from, table, session), chunk);
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
         // The admission has taken the reservations into account already.
-        let room = memory.and_then(|memory| match admission {
+        let available = memory.and_then(|memory| match admission {
             Some(_) => Some(memory),
             None => self.memory_for(cx, table),
         });
         let (expected, exclusive) = cx.catalog.with(table, |it| {
-            let check = |room| it.check_room((from, session), chunk, room, admission.is_some());
-            let expected = room.map_or(0, check);
+            let check =
+                |available| it.check_memory((from, session), chunk, available, admission.is_some());
+            let expected = available.map_or(0, check);
             (expected, it.on_chunk(from, session, chunk, now))
         });
         self.reserve(from, table, expected);
         cx.effects.override_writes(table, exclusive);
         catching_up::release_ops(cx, table);
         if let Some(Admission::Evicting(table)) = admission
-            && cx.catalog.host().memory().is_some_and(MemoryUse::is_short)
+            && cx.catalog.host().memory().is_some_and(MemoryUse::is_under_pressure)
         {
             // Twice as much as has come, so that the memory falls again.
             let bytes = 2 * chunk.size();
@@ -104,9 +106,9 @@ impl Replication {
 
     /// Lets an open table that can evict do so from `chunk` on, if its join does not fit and has
     /// hardly anything to prune.
-    fn admit_without_survey(
+    fn admit_without_estimate(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,
     ) {
@@ -114,7 +116,7 @@ impl Replication {
             && cx.catalog[table].writable
             && cx.catalog.host().evictable(table) > 0;
         let Some(memory) = may_evict.then(|| self.memory_for(cx, table)).flatten() else { return };
-        if cx.catalog.with(table, |it| it.skip_survey((from, session), chunk, memory)) {
+        if cx.catalog.with(table, |it| it.skip_estimate((from, session), chunk, memory)) {
             self.of(table).admitted.insert(from, Admission::Evicting(table));
         }
     }
@@ -123,7 +125,7 @@ impl Replication {
     /// The survey has found that the join adds `bytes`.
     pub(in crate::node) fn admit(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         peer: Incarnation,
         id: TableId,
         admission: Admission,

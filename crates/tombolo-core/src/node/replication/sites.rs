@@ -1,23 +1,23 @@
 //! Syncs between sites (rule 21). A difference crosses once: only the leader of a site fetches it,
 //! and from one peer after the other.
 
-use super::{Replicated, Replication};
+use super::{Replication, TableReplication};
 use crate::id::{Incarnation, TableId};
 use crate::node::context::Context;
-use crate::node::host::Tables;
+use crate::node::host::TableHost;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-impl Replicated {
+impl TableReplication {
     /// Returns the leader through which this node gets the writes of `peer`, if it asks for none.
     pub(super) fn gateway_to(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         peer: Incarnation,
     ) -> Option<Incarnation> {
-        let is_filled = cx.catalog[id].writable || self.has_synced_with_open();
-        let may_have = is_filled && cx.is_far(id, peer);
+        let has_all_records = cx.catalog[id].writable || self.has_synced_with_open();
+        let may_have = has_all_records && cx.is_remote(id, peer);
         may_have.then(|| cx.catalog.with(id, |table| table.gateway_to(peer))).flatten()
     }
 
@@ -25,7 +25,7 @@ impl Replicated {
     /// leader.
     pub(in crate::node) fn has_content_of(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         peer: Incarnation,
     ) -> bool {
@@ -35,36 +35,35 @@ impl Replicated {
         }
     }
 
-    /// Milliseconds for which the table has had a write that `member` has not reported.
+    /// Milliseconds for which the table has had a write that `node` has not reported.
     pub(in crate::node) fn lag_of(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
-        member: Incarnation,
+        node: Incarnation,
         now: Millis,
     ) -> u64 {
-        cx.catalog.with(id, |table| self.reports.lag.of(table, member, now))
+        cx.catalog.with(id, |table| self.reports.lag.of(table, node, now))
     }
 
     /// Returns true if a sync with `peer` may begin now.
-    pub(super) fn may_ask(
+    pub(super) fn may_request(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         now: Millis,
         id: TableId,
         peer: Incarnation,
     ) -> bool {
-        let is_filled = cx.catalog[id].writable || self.has_synced_with_open();
-        if !cx.links.is_far(peer) || is_filled && !cx.is_far(id, peer) {
+        let has_all_records = cx.catalog[id].writable || self.has_synced_with_open();
+        if !cx.links.is_remote(peer) || has_all_records && !cx.is_remote(id, peer) {
             return true;
         }
         if let Some(leader) = self.gateway_to(cx, id, peer) {
             // Links come up one by one after a cut, so the leader gets some time for its own.
-            let is_cut =
-                cx.members.find(leader).is_none_or(|it| !it.member.linked_to.contains(&peer));
+            let is_cut = cx.nodes.find(leader).is_none_or(|it| !it.node.linked_to.contains(&peer));
             let behind = cx.catalog.with(id, |table| table.behind(peer, now));
             let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
-            if !is_cut || behind.min(linked) < cx.settings.ask_timeout {
+            if !is_cut || behind.min(linked) < cx.settings.sync_timeout {
                 return false;
             }
         }
@@ -73,19 +72,19 @@ impl Replicated {
                 .links
                 .get(*other)
                 .filter(|_| *other != peer && !cx.liveness.is_unresponsive(*other));
-            link.is_some_and(|link| link.is_far || !is_filled)
+            link.is_some_and(|link| link.is_remote || !has_all_records)
         };
         let mut others = self.peers().filter(may_bring_it);
-        cx.catalog.with(id, |table| others.all(|other| table.asking(other).is_none()))
+        cx.catalog.with(id, |table| others.all(|other| table.sync_activity(other).is_none()))
     }
 
     /// Leaves the far peers to the leader. Should this node lead one day, it syncs with each.
-    pub(super) fn leave_to_leader(&mut self, cx: &Context<impl Tables>, id: TableId) {
-        if !cx.catalog[id].declaration.is_zonal() {
+    pub(super) fn leave_to_leader(&mut self, cx: &Context<impl TableHost>, id: TableId) {
+        if !cx.catalog[id].config.is_zonal() {
             return;
         }
-        let far = self.peers().filter(|peer| self.gateway_to(cx, id, *peer).is_some());
-        for peer in far.collect::<Vec<_>>() {
+        let remote = self.peers().filter(|peer| self.gateway_to(cx, id, *peer).is_some());
+        for peer in remote.collect::<Vec<_>>() {
             self.peers.insert(peer, false);
             cx.catalog.with(id, |table| {
                 table.decline_offer(peer);
@@ -99,7 +98,7 @@ impl Replicated {
     /// Returns true if the leader has the only work that is left with `peer`.
     pub(super) fn is_left_to_leader(
         &self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         peer: Incarnation,
     ) -> bool {
@@ -111,12 +110,12 @@ impl Replication {
     /// Notes a report of `peer` about itself. The first one on a link has all that it has seen.
     pub(in crate::node) fn on_own_report(
         &mut self,
-        cx: &Context<impl Tables>,
+        cx: &Context<impl TableHost>,
         id: TableId,
         peer: Incarnation,
     ) {
         let state = self.of(id);
-        if cx.links.is_far(peer) {
+        if cx.links.is_remote(peer) {
             let reported = || cx.catalog.with(id, |table| table.reported(peer));
             state.caught_up.entry(peer).or_insert_with(|| reported().map(|(seen, _)| seen));
         }

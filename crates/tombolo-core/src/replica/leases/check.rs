@@ -43,7 +43,7 @@ impl<S: Store> Replica<S> {
                 *keys.entry((id, key.into())).or_default() += 1;
             }
         });
-        let indexed_keys = index.keys.iter().map(|(place, it)| (place.clone(), it.values));
+        let indexed_keys = index.keys.iter().map(|(position, it)| (position.clone(), it.values));
         compare("keys", indexed_keys.collect(), keys)?;
         compare("entries", index.entries, counts.values().flatten().sum())?;
         let stored = index.leases.iter().filter(|(_, it)| it.phase != LeasePhase::Freed);

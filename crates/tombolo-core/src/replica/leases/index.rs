@@ -107,7 +107,7 @@ pub(super) struct LeaseState {
     /// True if an entry has arrived since the phase was computed.
     pub(super) has_arrival: bool,
     /// True if the peers were asked for the grant since the term has changed.
-    pub(super) has_asked: bool,
+    pub(super) has_requested_grant: bool,
     /// The time until which unstable records are not reclaimed.
     pub(super) grace_end: Millis,
     /// The value of `LeaseReclaiming::reclaims` after the last reclaim of an entry, or a later one.
@@ -140,7 +140,7 @@ impl LeaseIndex {
         } else {
             state.bookkeeping += 1;
             if LeaseId::of_grant(key).is_some() {
-                state.grant = Some((entry.dot, entry.stamp.millis()));
+                state.grant = Some((entry.dot, entry.timestamp.millis()));
             }
         }
         if !is_record || state.granted.is_none() {
@@ -159,12 +159,12 @@ impl LeaseIndex {
             state.records -= 1;
             self.hidden_values -= usize::from(state.phase != LeasePhase::Live);
             self.waiting_values -= usize::from(state.phase == LeasePhase::Waiting);
-            let place = (id, key.into());
-            let indexed = self.keys.get_mut(&place).expect("a stored record was indexed");
+            let position = (id, key.into());
+            let indexed = self.keys.get_mut(&position).expect("a stored record was indexed");
             debug_assert_eq!(indexed.settled_turns, state.turns, "a key is settled first");
             indexed.values -= 1;
             if indexed.values == 0 {
-                self.keys.remove(&place);
+                self.keys.remove(&position);
             }
         } else {
             state.bookkeeping -= 1;
@@ -225,8 +225,8 @@ impl LeaseIndex {
 
     /// The keys of a lease in ascending order, beginning at `from`.
     pub(super) fn keys_of(&self, id: LeaseId, from: Box<[u8]>) -> impl Iterator<Item = &[u8]> {
-        let all = self.keys.range((id, from)..).map(|(place, _)| place);
-        all.take_while(move |place| place.0 == id).map(|place| &*place.1)
+        let all = self.keys.range((id, from)..).map(|(position, _)| position);
+        all.take_while(move |position| position.0 == id).map(|position| &*position.1)
     }
 
     pub(super) fn info(&self, id: LeaseId) -> Option<LeaseInfo> {

@@ -28,7 +28,7 @@ use crate::clock::Dot;
 use crate::id::Incarnation;
 use crate::lease_notes::LeaseNotes;
 use crate::replica::Replica;
-use crate::replica::reclaimed::Reclaimed;
+use crate::replica::reclaimed::ReclaimedDots;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
@@ -50,7 +50,7 @@ fn any_record(id: LeaseId) -> Dot {
 }
 
 /// Returns false if the record of a loss note is known to be restored or deleted.
-pub(super) fn may_be_missing(reclaimed: &Reclaimed, id: LeaseId, dot: Dot) -> bool {
+pub(super) fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
     if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
 }
 
@@ -60,7 +60,7 @@ impl LeaseReclaiming {
         let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
         let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
         if !fits(dot, MAX_NOTES) {
-            self.given_up += 1;
+            self.dropped_count += 1;
             return;
         }
         let known = self.losses.entry((id, dot)).or_insert(age);
@@ -136,7 +136,7 @@ impl<S: Store> Replica<S> {
         }
         reclaiming.loss_checks.extend(live.into_iter().map(|id| (now, id)));
         let mut known: BTreeSet<_> = reclaiming.forgotten.iter().map(|it| it.process).collect();
-        let unknown = notes.forgotten.iter().filter(|member| known.insert(member.process));
+        let unknown = notes.forgotten.iter().filter(|node| known.insert(node.process));
         reclaiming.forgotten.extend(unknown.cloned());
     }
 
@@ -156,7 +156,7 @@ impl<S: Store> Replica<S> {
             let noted: Vec<Dot> = reclaiming.losses_of(id).collect();
             noted.iter().for_each(|dot| _ = reclaiming.losses.remove(&(id, *dot)));
             if noted.iter().any(|dot| may_be_missing(&self.reclaimed, id, *dot)) {
-                reclaiming.given_up += 1;
+                reclaiming.dropped_count += 1;
                 return Some(id);
             }
         }

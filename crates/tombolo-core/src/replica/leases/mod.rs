@@ -31,7 +31,7 @@ pub(super) use index::LeaseIndex;
 pub use index::{LeaseInfo, LeasePhase};
 pub use visibility::TurnedLeases;
 
-use super::{Removed, Replica};
+use super::{RemovedVersion, Replica};
 use crate::client_lease::{ClientLease, LeaseId};
 use crate::entry::EntryRef;
 use crate::store::Store;
@@ -45,22 +45,22 @@ impl LeaseIndex {
     pub(super) fn note_change(
         &mut self,
         key: &[u8],
-        removed: &[Removed],
+        removed: &[RemovedVersion],
         new: Option<&EntryRef<'_>>,
     ) {
-        if self.entries > 0 || new.is_some_and(|entry| entry.mark.owner.is_some()) {
+        if self.entries > 0 || new.is_some_and(|entry| entry.meta.owner.is_some()) {
             self.replace(key, removed, new.filter(|entry| entry.value.is_some()));
         }
     }
 
     #[inline(never)]
-    fn replace(&mut self, key: &[u8], removed: &[Removed], new: Option<&EntryRef<'_>>) {
+    fn replace(&mut self, key: &[u8], removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
         // Adding comes first, so that an overwrite keeps the key's item in the index.
         if let Some(entry) = new {
             self.add(key, entry);
         }
-        let values = removed.iter().filter(|event| event.print.is_some());
-        values.filter_map(|event| event.owner).for_each(|owner| self.remove(key, owner));
+        let values = removed.iter().filter(|version| version.fingerprint.is_some());
+        values.filter_map(|version| version.owner).for_each(|owner| self.remove(key, owner));
     }
 }
 
@@ -79,15 +79,15 @@ impl<S: Store> Replica<S> {
         changed
     }
 
-    /// Hides at most `most` leases whose term is over. Shows those again whose term is running
+    /// Hides at most `limit` leases whose term is over. Shows those again whose term is running
     /// because the clock was set back. Returns true if more leases may be due.
-    pub fn time_out_leases(&mut self, most: usize) -> bool {
+    pub fn time_out_leases(&mut self, limit: usize) -> bool {
         let time = self.lease_time().0;
         let index = &self.owners.leases;
         let over = index.queue(LeasePhase::Live).take_while(|(until, _)| *until <= time);
         let back = index.queue(LeasePhase::TimedOut).rev().take_while(|(until, _)| *until > time);
-        let mut due: Vec<LeaseId> = over.chain(back).take(most).map(|(_, id)| id).collect();
-        let is_full = due.len() == most;
+        let mut due: Vec<LeaseId> = over.chain(back).take(limit).map(|(_, id)| id).collect();
+        let is_full = due.len() == limit;
         due.retain(|id| self.refresh_lease(*id));
         self.show_turned_leases(&due);
         is_full
@@ -116,9 +116,9 @@ impl<S: Store> Replica<S> {
             index.by_user.extend(granted.map(|it| (it.user, id)));
         }
         if granted.is_none() && until > state.until {
-            state.has_asked = false;
+            state.has_requested_grant = false;
             // Another node may have the lease, so a reclaimed grant must not die of age here.
-            self.reclaimed.disturb();
+            self.reclaimed.note_possibly_shared();
         }
         state.granted = granted;
         state.until = until;
@@ -144,10 +144,10 @@ impl<S: Store> Replica<S> {
 
     /// Reads a lease from the store, with the end of its latest term.
     fn read_lease(&self, id: LeaseId) -> (Option<ClientLease>, Millis) {
-        let entries = |key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)| {
+        let entries = |key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)| {
             self.store.entries(key, &mut |entry| {
                 if entry.owner() == id.keeper() {
-                    see(entry);
+                    visit(entry);
                 }
             });
         };
@@ -172,26 +172,26 @@ impl<S: Store> Replica<S> {
     }
 
     /// See [`Table::leases`](crate::Table::leases).
-    pub fn leases(&self, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
+    pub fn leases(&self, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
         let index = &self.owners.leases;
         let following = index.leases.range((after.map_or(Unbounded, Excluded), Unbounded));
-        following.take(most).filter_map(|(id, _)| index.info(*id)).collect()
+        following.take(limit).filter_map(|(id, _)| index.info(*id)).collect()
     }
 
     /// See [`Table::leases_of`](crate::Table::leases_of).
-    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
+    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
         let index = &self.owners.leases;
         let from = (user, after.unwrap_or(LeaseId::FIRST));
         let ids = index.by_user.range(from..=(user, LeaseId::LAST)).map(|(_, id)| *id);
-        ids.filter(|id| Some(*id) != after).take(most).filter_map(|id| index.info(id)).collect()
+        ids.filter(|id| Some(*id) != after).take(limit).filter_map(|id| index.info(id)).collect()
     }
 
     /// See [`Table::lease_users`](crate::Table::lease_users).
-    pub fn lease_users(&self, after: Option<u64>, most: usize) -> Vec<u64> {
+    pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
         let next = |after: Option<u64>| {
             let from = after.map_or(Unbounded, |user| Excluded((user, LeaseId::LAST)));
             self.owners.leases.by_user.range((from, Unbounded)).next().map(|(user, _)| *user)
         };
-        core::iter::successors(next(after), |user| next(Some(*user))).take(most).collect()
+        core::iter::successors(next(after), |user| next(Some(*user))).take(limit).collect()
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
-use crate::lease_notes::ForgottenMember;
+use crate::lease_notes::ForgottenNode;
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,7 @@ pub(super) struct LeaseReclaiming {
     /// Number of the changes of `absent_since`, `stable` and `forgotten`, and of the possible
     /// revocations of reclaimed grants. Each makes all waiting leases due.
     pub(super) generation: u64,
-    pub(super) forgotten: Vec<ForgottenMember>,
+    pub(super) forgotten: Vec<ForgottenNode>,
     /// The last time at which a member was absent or forgotten.
     pub(super) last_absence: Millis,
     /// The lease whose records are being visited, and the next key.
@@ -37,7 +37,7 @@ pub(super) struct LeaseReclaiming {
     /// The live leases that have a loss note, each with the time since which that is known.
     pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
     /// Number of the records that may be lost, and that were not counted as an overrun yet.
-    pub(super) given_up: u64,
+    pub(super) dropped_count: u64,
 }
 
 /// Decides when a loss note is dropped.

@@ -29,7 +29,7 @@ use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
-use crate::lease_notes::ForgottenMember;
+use crate::lease_notes::ForgottenNode;
 use crate::replica::Replica;
 use crate::store::Store;
 use crate::time::Millis;
@@ -51,13 +51,13 @@ impl LeaseState {
 
 /// Choosing the next lease, and visiting its entries.
 impl<S: Store> Replica<S> {
-    /// See [`Table::set_absent_members`](crate::Table::set_absent_members). `stable` is empty if no
+    /// See [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` is empty if no
     /// member is absent.
-    pub fn set_absent_members(
+    pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
         stable: VersionVector,
-        forgotten: Vec<ForgottenMember>,
+        forgotten: Vec<ForgottenNode>,
     ) {
         let reclaiming = &mut self.owners.leases.reclaiming;
         if reclaiming.absent_since != absent_since
@@ -76,8 +76,8 @@ impl<S: Store> Replica<S> {
         reclaiming.age_losses(self.time);
     }
 
-    /// See [`Table::forgotten_members`](crate::Table::forgotten_members).
-    pub fn forgotten_members(&self) -> &[ForgottenMember] {
+    /// See [`Table::forgotten_nodes`](crate::Table::forgotten_nodes).
+    pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
         &self.owners.leases.reclaiming.forgotten
     }
 
@@ -86,8 +86,8 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
-    /// Returns true if the last call of [`Replica::set_absent_members`] named an absence.
-    pub fn has_absent_member(&self) -> bool {
+    /// Returns true if the last call of [`Replica::set_absent_nodes`] named an absence.
+    pub fn has_absent_node(&self) -> bool {
         self.owners.leases.reclaiming.absent_since.is_some()
     }
 
@@ -108,11 +108,12 @@ impl<S: Store> Replica<S> {
         self.owners.leases.first_due(LeasePhase::Incomplete, arrived)
     }
 
-    /// Returns a lease without a grant whose records are due for a pass. If memory `is_short`, all
+    /// Returns a lease without a grant whose records are due for a pass. If memory `is_under_pressure`, all
     /// such leases are due.
-    pub fn next_lease_to_free(&self, is_short: bool) -> Option<LeaseId> {
+    pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
-        let unless_short = |last: Option<u64>| if is_short { Some(u64::MAX) } else { last };
+        let unless_short =
+            |last: Option<u64>| if is_under_pressure { Some(u64::MAX) } else { last };
         let time = unless_short(Some(self.expiry_time().0));
         let generation = unless_short(index.reclaiming.generation.checked_sub(1));
         let visited = index.reclaiming.pass.as_ref().map(|(id, _)| *id);
@@ -123,12 +124,12 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the peers should be asked for the grant of an incomplete lease: somebody is
     /// renewing the lease, and this node may have reclaimed the grant. The lease then waits again.
-    pub fn begin_asking_for_grant(&mut self, id: LeaseId) -> bool {
+    pub fn begin_requesting_grant(&mut self, id: LeaseId) -> bool {
         let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
         let now = self.expiry_time();
         let index = &mut self.owners.leases;
         let Some(state) = index.leases.get_mut(&id) else { return false };
-        let asks = may_be_reclaimed && !core::mem::replace(&mut state.has_asked, true);
+        let asks = may_be_reclaimed && !core::mem::replace(&mut state.has_requested_grant, true);
         if asks {
             index.move_to(id, LeasePhase::Incomplete, now.0);
         }
@@ -167,14 +168,14 @@ impl<S: Store> Replica<S> {
         found
     }
 
-    /// Returns the records under the next `most` keys of a lease, and the key that follows. The
+    /// Returns the records under the next `limit` keys of a lease, and the key that follows. The
     /// keys continue the present pass, if that concerns the lease.
-    pub fn lease_records(&self, id: LeaseId, most: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
+    pub fn lease_records(&self, id: LeaseId, limit: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
         let index = &self.owners.leases;
         let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
         let mut keys = index.keys_of(id, pass.map_or_else(Box::default, |(_, key)| key.clone()));
         let mut found = LeaseEntries::new();
-        keys.by_ref().take(most).for_each(|key| self.find_values(key, id.owner(), &mut found));
+        keys.by_ref().take(limit).for_each(|key| self.find_values(key, id.owner(), &mut found));
         (found, keys.next().map(Box::from))
     }
 
@@ -201,22 +202,22 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the record `dot` of a lease has to wait for a forgotten member, unless
     /// memory is short. That member no longer counts for stability.
-    pub fn waits_for_forgotten_member(&self, id: LeaseId, dot: Dot) -> bool {
+    pub fn waits_for_forgotten_node(&self, id: LeaseId, dot: Dot) -> bool {
         self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
-            && self.awaited_members(id).any(|member| !member.confirmed.covers(dot))
+            && self.awaited_nodes(id).any(|node| !node.confirmed.covers(dot))
     }
 
     /// Returns the forgotten members that are still awaited, and may know the lease.
-    fn awaited_members(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenMember> {
+    fn awaited_nodes(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenNode> {
         let index = &self.owners.leases;
         let state = index.leases.get(&id);
-        let awaited = index.reclaiming.forgotten.iter().filter(|member| member.is_awaited);
-        awaited.filter(move |member| state.is_some_and(|it| it.is_exposed(member.since)))
+        let awaited = index.reclaiming.forgotten.iter().filter(|node| node.is_awaited);
+        awaited.filter(move |node| state.is_some_and(|it| it.is_exposed(node.since)))
     }
 
     /// Notes that the pass over a lease continues at the key `next`, or is over.
     pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
-        let is_awaited = self.awaited_members(id).next().is_some();
+        let is_awaited = self.awaited_nodes(id).next().is_some();
         let is_exposed = is_awaited || self.is_exposed(id);
         let index = &mut self.owners.leases;
         let is_left =
@@ -236,26 +237,26 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Drops at most `most` leases that have had no entry for `retention` milliseconds. Returns
+    /// Drops at most `limit` leases that have had no entry for `retention` milliseconds. Returns
     /// true if more may be due.
-    pub fn forget_freed_leases(&mut self, retention: u64, most: usize) -> bool {
+    pub fn forget_freed_leases(&mut self, retention: u64, limit: usize) -> bool {
         let now = self.expiry_time().0;
         let index = &mut self.owners.leases;
         // The distance counts in both directions, because the clock may have been set back.
         let is_due = |(freed_at, _): &(u64, LeaseId)| now.abs_diff(*freed_at) >= retention;
-        let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(most).collect();
+        let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(limit).collect();
         for &(freed_at, id) in &due {
             index.queues.remove(&(LeasePhase::Freed, freed_at, id));
             let Some(state) = index.leases.remove(&id) else { continue };
             let reclaiming = &mut index.reclaiming;
             reclaiming.forgotten_reclaims = reclaiming.forgotten_reclaims.max(state.last_reclaim);
             // Without memory pressure, the records would have been freed by now, without a note.
-            let forgotten = reclaiming.forgotten.iter().map(|member| member.since);
+            let forgotten = reclaiming.forgotten.iter().map(|node| node.since);
             if !forgotten.chain(reclaiming.absent_since).any(|since| state.is_exposed(since)) {
                 reclaiming.drop_provisional_losses(id);
             }
         }
-        due.len() == most
+        due.len() == limit
     }
 }
 
@@ -273,7 +274,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.
-    pub fn lease_of_event(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
+    pub fn lease_of_version(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
         let mut lease = None;
         if self.has_leases() {
             self.store.entries(key, &mut |entry| {
@@ -290,9 +291,9 @@ impl<S: Store> Replica<S> {
     /// name a lease that is complete, but only one whose grant is as late as such a grant.
     #[inline]
     pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
-        let id = LeaseId::of_keeper(entry.mark.owner?)?;
+        let id = LeaseId::of_keeper(entry.meta.owner?)?;
         let latest = self.owners.leases.reclaiming.latest_record_without_grant;
-        let is_late = entry.stamp.millis() <= latest && !self.reclaimed.is_empty();
+        let is_late = entry.timestamp.millis() <= latest && !self.reclaimed.is_empty();
         let is_new = entry.value.is_some() && !self.origins.refuses(entry.dot);
         LeaseId::of_grant(key).filter(|granted| *granted == id && is_late && is_new)
     }
@@ -315,7 +316,7 @@ impl<S: Store> Replica<S> {
             let latest = &mut reclaiming.latest_record_without_grant;
             self.store.entries(key, &mut |entry| {
                 if entry.dot == dot {
-                    *latest = entry.stamp.millis().min(now).max(*latest);
+                    *latest = entry.timestamp.millis().min(now).max(*latest);
                 }
             });
         }
@@ -323,10 +324,10 @@ impl<S: Store> Replica<S> {
         let mut forgotten = reclaiming.forgotten.iter().filter(|it| state.is_exposed(it.since));
         if is_exposed || forgotten.clone().next().is_some() {
             // The dot must not die of age while the other side may renew the lease.
-            self.reclaimed.disturb();
+            self.reclaimed.note_possibly_shared();
         }
         let absent_lacks = is_record && is_exposed && !is_stable && !reclaiming.stable.covers(dot);
-        reclaiming.given_up += u64::from(absent_lacks);
+        reclaiming.dropped_count += u64::from(absent_lacks);
         let may_be_lost =
             absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
         if may_be_lost {
@@ -347,7 +348,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns the number of records that were reclaimed since the last call although they may
     /// exist nowhere else, and of the leases that had to end for that reason.
-    pub fn take_given_up_records(&mut self) -> u64 {
-        core::mem::take(&mut self.owners.leases.reclaiming.given_up)
+    pub fn take_lost_records(&mut self) -> u64 {
+        core::mem::take(&mut self.owners.leases.reclaiming.dropped_count)
     }
 }

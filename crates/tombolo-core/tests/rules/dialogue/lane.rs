@@ -30,17 +30,17 @@ pub fn number(word: &str) -> u64 {
 
 /// The declaration of a table from its words, in any order.
 pub fn declared(words: &[&str]) -> TableConfig {
-    let mut declaration = TableConfig::last_writer_wins();
+    let mut config = TableConfig::last_writer_wins();
     for word in words {
         let known = "a word of a declaration";
         match word.split_once('=').unwrap_or_else(|| panic!("`{word}` is no NAME=VALUE")) {
-            ("kind", kind) => declaration.kind = kind.parse().expect(known),
-            ("policy", policy) => declaration.policy = policy.parse().expect(known),
-            ("owner_down", choice) => declaration.owner_down = choice.parse().expect(known),
-            ("merge", choice) => declaration.merge = choice.parse().expect(known),
-            ("ttl", span) => declaration.ttl = Some(Duration::from_millis(number(span))),
+            ("kind", kind) => config.kind = kind.parse().expect(known),
+            ("policy", policy) => config.policy = policy.parse().expect(known),
+            ("owner_down", choice) => config.owner_down = choice.parse().expect(known),
+            ("merge", choice) => config.merge = choice.parse().expect(known),
+            ("ttl", span) => config.ttl = Some(Duration::from_millis(number(span))),
             _ => panic!("`{word}` is no word of a declaration"),
         }
     }
-    declaration
+    config
 }

@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    BTreeStore, Change, Entry, ExclusiveWrite, Incarnation, Limits, Millis, NewTable, Node, NodeId,
-    OpRef, Resolvable, Resolved, Settings, Table, TableId, Tables, Written,
+    BTreeStore, Change, Entry, ExclusiveWrite, Incarnation, LocalWrite, Millis, NewTable, Node,
+    NodeId, OpRef, Resolution, ResolvableKey, Settings, Table, TableHost, TableId, TableLimits,
 };
 
 /// One op on its way.
@@ -16,11 +16,11 @@ pub struct Op {
 }
 
 impl Op {
-    fn of(key: &[u8], written: &Written<'_>, value: Option<&[u8]>) -> Op {
+    fn of(key: &[u8], written: &LocalWrite<'_>, value: Option<&[u8]>) -> Op {
         let entry = Entry {
             dot: written.dot,
-            stamp: written.stamp,
-            mark: written.mark,
+            timestamp: written.timestamp,
+            meta: written.meta,
             expires: written.expires,
             value: value.map(Into::into),
         };
@@ -39,17 +39,17 @@ impl Op {
 pub struct Memory {
     me: Incarnation,
     /// The limits of the tables that are created from now on.
-    limits: Cell<Limits>,
+    limits: Cell<TableLimits>,
     tables: RefCell<BTreeMap<TableId, Table<BTreeStore>>>,
 }
 
-impl Tables for Memory {
+impl TableHost for Memory {
     type Store = BTreeStore;
 
     fn create(&mut self, new: NewTable<'_>) {
         let store = BTreeStore::default();
         let limits = self.limits.get();
-        let table = Table::new(self.me, store, limits, new.declaration, new.epochs.clone());
+        let table = Table::new(self.me, store, limits, new.config, new.history.clone());
         self.tables.get_mut().insert(new.id, table);
     }
 
@@ -57,9 +57,9 @@ impl Tables for Memory {
         self.tables.get_mut().remove(&id);
     }
 
-    fn take_stirred(&mut self) -> Vec<TableId> {
+    fn take_dirty(&mut self) -> Vec<TableId> {
         let tables = self.tables.get_mut().iter_mut();
-        tables.filter_map(|(id, table)| table.take_stirred().then_some(*id)).collect()
+        tables.filter_map(|(id, table)| table.take_dirty().then_some(*id)).collect()
     }
 
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<BTreeStore>) -> R) -> R {
@@ -111,7 +111,7 @@ impl Process {
 
     /// Makes later tables take every difference for a large one.
     pub fn make_stepwise(&self) {
-        self.node.tables().limits.set(Limits { one_step_bytes: 0, ..Limits::default() });
+        self.node.tables().limits.set(TableLimits { one_step_bytes: 0, ..TableLimits::default() });
     }
 
     /// The tables that it has.
@@ -139,11 +139,11 @@ impl Process {
     }
 
     /// Lets the newest of some siblings take the place of all.
-    pub fn resolve(&self, now: Millis, table: TableId, resolvable: &Resolvable) -> Option<Op> {
+    pub fn resolve(&self, now: Millis, table: TableId, resolvable: &ResolvableKey) -> Option<Op> {
         let newest = resolvable.siblings.last()?;
         let value = newest.value.as_deref()?;
         self.with(table, |table| {
-            let resolved = Resolved::Value { value, expires: newest.expires };
+            let resolved = Resolution::Value { value, expires: newest.expires };
             let written = table.resolve(self.time(now), resolvable, resolved)?;
             Some(Op::of(&resolvable.key, &written, Some(value)))
         })

@@ -3,9 +3,9 @@
 use super::process::{Op, Process};
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Ask, Chunk, Conflict, Dot, DotSet, Dots, DownCause, Entry, Incarnation, LiveSet, Member,
-    Message, Millis, NodeId, Notice, Preview, Purpose, Stamp, Store, SyncBody, TableId,
-    VersionVector,
+    Chunk, Conflict, Dot, DotSet, Dots, DownCause, Entry, Incarnation, LiveSet, Message, Millis,
+    NodeId, NodeInfo, Notice, Preview, Store, SyncBody, SyncPurpose, SyncRequest, TableId,
+    Timestamp, VersionVector,
 };
 
 /// The names of everything that goes by a hash.
@@ -14,7 +14,7 @@ pub struct Names {
     nodes: BTreeMap<Incarnation, String>,
     tables: BTreeMap<TableId, String>,
     /// The dots of the values that add up to a fingerprint, or to one origin's part of it.
-    sums: BTreeMap<u64, String>,
+    checksums: BTreeMap<u64, String>,
 }
 
 /// A list, or a dash for an empty one.
@@ -33,10 +33,10 @@ pub fn label(id: &NodeId) -> String {
     if id.started == 1 { id.name.clone() } else { format!("{}{}", id.name, id.started) }
 }
 
-fn stamp(stamp: Stamp) -> String {
-    match stamp.0 & 0xffff {
-        0 => stamp.millis().0.to_string(),
-        counter => format!("{}+{counter}", stamp.millis().0),
+fn timestamp(timestamp: Timestamp) -> String {
+    match timestamp.0 & 0xffff {
+        0 => timestamp.millis().0.to_string(),
+        counter => format!("{}+{counter}", timestamp.millis().0),
     }
 }
 
@@ -52,17 +52,17 @@ impl Names {
     /// Learns what the present fingerprints of a process stand for.
     pub fn add_sums(&mut self, process: &Process) {
         for id in process.tables() {
-            let (whole, parts) =
-                process.with(id, |table| (table.fingerprint(), table.origins().sums()));
+            let (entire, parts) =
+                process.with(id, |table| (table.fingerprint(), table.origins().checksums()));
             let mut values: BTreeMap<Incarnation, Vec<String>> = BTreeMap::new();
             self.each_entry(process, id, |_, entry| {
                 if entry.value.is_some() {
                     values.entry(entry.dot.origin).or_default().push(self.dot(entry.dot));
                 }
             });
-            self.sums.insert(whole, list(values.values().flatten().cloned()));
+            self.checksums.insert(entire, list(values.values().flatten().cloned()));
             for (origin, sum) in parts {
-                self.sums.insert(sum, list(values.remove(&origin).unwrap_or_default()));
+                self.checksums.insert(sum, list(values.remove(&origin).unwrap_or_default()));
             }
         }
     }
@@ -96,7 +96,7 @@ impl Names {
     }
 
     fn sum(&self, sum: u64) -> &str {
-        self.sums.get(&sum).map_or("values that nobody has", String::as_str)
+        self.checksums.get(&sum).map_or("values that nobody has", String::as_str)
     }
 
     fn entry(&self, key: &[u8], entry: &Entry) -> String {
@@ -105,14 +105,14 @@ impl Names {
             None => format!("{} deleted", text(key)),
         };
         let until = entry.expires.map_or(String::new(), |at| format!(" until {}", at.0));
-        let epoch = match entry.mark.epoch {
+        let config_version = match entry.meta.config_version {
             0 => String::new(),
-            epoch => format!(" in epoch {epoch}"),
+            config_version => format!(" in epoch {config_version}"),
         };
-        let how = if entry.mark.outcome { ", an outcome" } else { "" };
+        let how = if entry.meta.is_resolution { ", an outcome" } else { "" };
         let dot = self.dot(entry.dot);
-        let at = stamp(entry.stamp);
-        format!("{what} ({dot} at {at}{epoch}{until}{how})")
+        let at = timestamp(entry.timestamp);
+        format!("{what} ({dot} at {at}{config_version}{until}{how})")
     }
 
     pub fn op(&self, table: TableId, op: &Op) -> String {
@@ -124,9 +124,9 @@ impl Names {
     /// A message from one node to another.
     pub fn message(&self, from: Incarnation, to: Incarnation, message: &Message) -> String {
         match message {
-            Message::Declare { name, declaration, epochs } => match epochs.current() {
-                0 => format!("declare {name}: {declaration}"),
-                times => format!("declare {name}: {declaration}, altered {times} times"),
+            Message::Declare { name, config, history } => match history.current() {
+                0 => format!("declare {name}: {config}"),
+                times => format!("declare {name}: {config}, altered {times} times"),
             },
             Message::Attach { table, seq } => {
                 let next = self.dot(Dot { origin: from, seq: seq + 1 });
@@ -137,10 +137,10 @@ impl Names {
                 format!("ack {}: up to {last}", self.table(*table))
             }
             Message::Sync { table, session, body } => {
-                let asker = if matches!(body, SyncBody::Ask(_)) { from } else { to };
+                let requester = if matches!(body, SyncBody::Request(_)) { from } else { to };
                 let table = self.table(*table);
-                let asker = self.node(asker);
-                format!("sync {table} {asker}#{session}: {}", self.sync(body))
+                let requester = self.node(requester);
+                format!("sync {table} {requester}#{session}: {}", self.sync(body))
             }
             Message::Report { table, about, seen, fingerprint } => {
                 let table = self.table(*table);
@@ -149,68 +149,68 @@ impl Names {
                 let values = self.sum(*fingerprint);
                 format!("report {table}: {about} has newly seen {seen}, holds values {values}")
             }
-            Message::Apart { table, members, lowest, .. } => format!(
-                "{} is kept apart; this island has {members} nodes, the lowest is {lowest}",
+            Message::MergeBlocked { table, nodes, lowest, .. } => format!(
+                "{} is kept apart; this island has {nodes} nodes, the lowest is {lowest}",
                 self.table(*table)
             ),
             Message::Atomic { table, body } => {
                 format!("serial {}: {body}", self.table(*table))
             }
             Message::Join(state) => format!("join: I am {state:?}").to_lowercase(),
-            Message::Members(members) => {
-                format!("members: {}", list(members.iter().map(|member| self.member(member))))
+            Message::Membership(nodes) => {
+                format!("members: {}", list(nodes.iter().map(|node| self.node_info(node))))
             }
             Message::Dropped(_)
             | Message::Released
-            | Message::AskClock { .. }
-            | Message::Clock { .. } => {
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => {
                 unreachable!("no dialogue shows it")
             }
         }
     }
 
-    fn member(&self, member: &Member) -> String {
-        let links = list(member.linked_to.iter().map(|peer| self.node(*peer).to_string()));
-        let left = if member.left { ", has left" } else { "" };
-        let forgotten = if member.is_forgotten() { ", is forgotten" } else { "" };
-        format!("[{} linked to {links}{left}{forgotten}]", label(&member.id))
+    fn node_info(&self, node: &NodeInfo) -> String {
+        let links = list(node.linked_to.iter().map(|peer| self.node(*peer).to_string()));
+        let left = if node.left { ", has left" } else { "" };
+        let forgotten = if node.is_forgotten() { ", is forgotten" } else { "" };
+        format!("[{} linked to {links}{left}{forgotten}]", label(&node.id))
     }
 
     fn sync(&self, body: &SyncBody) -> String {
         match body {
-            SyncBody::Ask(ask) => self.ask(ask),
-            SyncBody::AskMore { parts } => format!("ask with more origins: parts {parts:?}"),
+            SyncBody::Request(ask) => self.sync_request(ask),
+            SyncBody::NeedOrigins { parts } => format!("ask with more origins: parts {parts:?}"),
             SyncBody::Begin(begin) => {
                 let seen = begin.seen.iter();
                 let seen = list(seen.map(|(o, seq)| self.dot(Dot { origin: *o, seq: *seq })));
                 format!("begin, seen other than yours {seen}, {} to come", begin.lacking)
             }
             SyncBody::Chunk(chunk) => self.chunk(chunk),
-            SyncBody::Offer | SyncBody::Cancel | SyncBody::Full { .. } => body.to_string(),
-            SyncBody::Done(tombolo_core::SyncEnd { live, removed_ahead, .. }) => {
+            SyncBody::Offer | SyncBody::Cancel | SyncBody::OutOfMemory { .. } => body.to_string(),
+            SyncBody::End(tombolo_core::SyncEnd { live, pending_removals, .. }) => {
                 let set = |set: &LiveSet| {
                     let live = self.dot_set(set.origin, &set.live);
                     format!("[{}: {live}]", self.node(set.origin))
                 };
                 let live = list(live.iter().map(set));
-                let removed = self.dots(&Vec::from_iter(Dot::each(removed_ahead)));
+                let removed = self.dots(&Vec::from_iter(Dot::each(pending_removals)));
                 format!("done, live where we differ {live}, removed ahead {removed}")
             }
         }
     }
 
-    fn ask(&self, ask: &Ask) -> String {
+    fn sync_request(&self, ask: &SyncRequest) -> String {
         let purpose = match ask.purpose {
-            Purpose::Join => "ask".to_string(),
-            Purpose::Fill { index, of } => format!("ask for part {} of {of}", index + 1),
-            Purpose::Look => "ask for a look".to_string(),
+            SyncPurpose::Merge => "ask".to_string(),
+            SyncPurpose::InitialSync { index, of } => format!("ask for part {} of {of}", index + 1),
+            SyncPurpose::Preview => "ask for a look".to_string(),
         };
         let rest = if ask.rest.is_some() { " and a sum of others" } else { "" };
         format!(
             "{purpose}, seen {}{rest}, live beyond that {}, values {}",
             self.vector(&ask.seen),
             self.dot_sets(&ask.live_beyond),
-            list(ask.sums.values().map(|sum| self.sum(*sum).to_string()))
+            list(ask.checksums.values().map(|sum| self.sum(*sum).to_string()))
         )
     }
 
@@ -234,7 +234,7 @@ impl Names {
     /// The text of a notice to an operator; none if messages have just said the same.
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         Some(match notice {
-            Notice::Syncing { .. } | Notice::Filled { .. } => return None,
+            Notice::Syncing { .. } | Notice::PartReceived { .. } => return None,
             Notice::Joined { begun: true } => "begins a cluster".to_string(),
             Notice::Joined { begun: false } => "has joined the cluster".to_string(),
             Notice::SiteRestarted => "restarts its site".to_string(),
@@ -275,14 +275,14 @@ impl Names {
             Notice::Down { node, .. } => format!("hears {} no more", label(node)),
             Notice::Forgotten { node, .. } => format!("forgets {}", label(node)),
             Notice::Dropped { table } => format!("has dropped {table}"),
-            Notice::Altered { table, declaration } => {
-                format!("knows that {} is altered: {declaration}", self.table(*table))
+            Notice::Altered { table, config } => {
+                format!("knows that {} is altered: {config}", self.table(*table))
             }
-            Notice::Apart { table, peer } => {
+            Notice::MergeBlocked { table, peer } => {
                 format!("warns: {} is kept apart from {}'s", self.table(*table), self.node(*peer))
             }
-            Notice::Short { .. } => unreachable!("no script limits the memory"),
-            Notice::Rejoined { table, peer } => {
+            Notice::NotEnoughMemory { .. } => unreachable!("no script limits the memory"),
+            Notice::MergeUnblocked { table, peer } => {
                 format!("joins {} with {}'s", self.table(*table), self.node(*peer))
             }
         })
@@ -307,12 +307,12 @@ impl Names {
     pub fn show(&self, process: &Process, now: Millis) -> Vec<String> {
         let links = process.node.link_views();
         let links = list(links.iter().map(|link| label(&link.peer)));
-        let known = process.node.members().others();
+        let known = process.node.nodes().others();
         let known = list(known.map(|known| {
             format!(
                 "[{} {:?}]",
-                label(&known.member.id),
-                process.node.liveness().report(&known.member).state
+                label(&known.node.id),
+                process.node.liveness().report(&known.node).state
             )
             .to_lowercase()
         }));
@@ -320,7 +320,7 @@ impl Names {
         for id in process.tables() {
             let open = if process.writable.contains(&id) { "writable" } else { "not yet writable" };
             let (seen, removed) =
-                process.with(id, |table| (table.seen(), table.origins().removed_ahead()));
+                process.with(id, |table| (table.seen(), table.origins().pending_removals()));
             let seen = self.vector(&seen);
             let removed = self.dots(&Vec::from_iter(Dot::each(&removed)));
             let name = self.table(id);
@@ -346,26 +346,26 @@ impl Names {
     fn troubles(&self, process: &Process, id: TableId) -> Vec<String> {
         let mut lines = Vec::new();
         let views = process.node.table_views();
-        for held in views.iter().filter(|view| view.id == id).flat_map(|view| &view.held) {
+        for held in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
             let preview = held.preview.as_ref();
             let would = preview.map_or(String::new(), |(p, _)| format!(": {}", self.preview(p)));
-            let apart = if held.apart { "is apart from" } else { "may be apart from" };
+            let apart = if held.is_diverged { "is apart from" } else { "may be apart from" };
             lines.push(format!("  {apart} {}{would}", self.node(held.peer)));
         }
         process.with(id, |table| {
             for waits in table.unresolved(b"", 100) {
                 lines.push(format!("  {} waits for somebody: {}", text(&waits.key), waits.cause));
             }
-            let conflicts = table.ledger().iter();
+            let conflicts = table.conflict_log().iter();
             lines.extend(conflicts.map(|conflict| format!("  noted {}", self.conflict(conflict))));
         });
         lines
     }
 
-    fn each_entry(&self, process: &Process, id: TableId, mut see: impl FnMut(&[u8], &Entry)) {
+    fn each_entry(&self, process: &Process, id: TableId, mut visit: impl FnMut(&[u8], &Entry)) {
         process.with(id, |table| {
             let store = table.store();
-            store.walk_all(&mut |key, entry| see(key, &entry.to_entry()));
+            store.walk_all(&mut |key, entry| visit(key, &entry.to_entry()));
         });
     }
 }

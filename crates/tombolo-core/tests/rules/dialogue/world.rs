@@ -5,8 +5,8 @@ use super::process::{Memory, Op, Process};
 use super::render::{Names, label};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tombolo_core::{
-    Answer, Arrival, Effect, Event, ExclusiveWrite, Incarnation, Message, Met, Millis, Node,
-    NodeId, Policy, TableConfig, TableId,
+    DialResult, Effect, Event, ExclusiveWrite, Incarnation, Message, Millis, Node, NodeId,
+    OpArrival, Policy, ResponseProgress, TableConfig, TableId,
 };
 
 /// All nodes of a dialogue. Nothing happens in it but by command.
@@ -62,9 +62,9 @@ impl World {
             }
             ["delete", name, key] => self.write(name, key, None),
             ["deliver", way] => self.deliver(&arrow(way), usize::MAX),
-            ["deliver", way, most] => self.deliver(&arrow(way), number(most) as usize),
-            ["answer", way] => drop(self.answer(&arrow(way), usize::MAX)),
-            ["answer", way, most] => drop(self.answer(&arrow(way), number(most) as usize)),
+            ["deliver", way, limit] => self.deliver(&arrow(way), number(limit) as usize),
+            ["answer", way] => drop(self.respond(&arrow(way), usize::MAX)),
+            ["answer", way, limit] => drop(self.respond(&arrow(way), number(limit) as usize)),
             ["finish", name] => drop(self.finish(name)),
             ["arriving", name, peer] => {
                 let from = self.incarnation(peer);
@@ -123,18 +123,18 @@ impl World {
         self.event(name, Event::Discovered { addresses, complete: true });
     }
 
-    fn declare(&mut self, name: &str, table: &str, declaration: TableConfig) {
+    fn declare(&mut self, name: &str, table: &str, config: TableConfig) {
         self.names.add_table(table);
         let now = self.now;
-        match self.node(name).node.create(now, table, declaration) {
+        match self.node(name).node.create(now, table, config) {
             Ok((_, effects)) => self.carry_out(name, effects),
             Err(mismatch) => self.tell(name, &format!("refuses: {mismatch}")),
         }
     }
 
-    fn alter(&mut self, name: &str, table: &str, declaration: TableConfig) {
+    fn alter(&mut self, name: &str, table: &str, config: TableConfig) {
         let now = self.now;
-        match self.node(name).node.alter(now, table, declaration) {
+        match self.node(name).node.alter(now, table, config) {
             Ok(effects) => self.carry_out(name, effects),
             Err(error) => self.tell(name, &format!("refuses: {error}")),
         }
@@ -159,13 +159,14 @@ impl World {
         let ends = [(a, b), (b, a)];
         let told = ends.map(|(_, peer)| {
             let peer = self.node(peer);
-            (peer.id.clone(), peer.node.members().to_tell())
+            (peer.id.clone(), peer.node.nodes().to_gossip())
         });
-        for ((name, peer), (id, members)) in ends.into_iter().zip(told) {
+        for ((name, peer), (id, nodes)) in ends.into_iter().zip(told) {
             self.lanes.insert((name.to_string(), peer.to_string()), VecDeque::new());
-            self.event(name, Event::Linked { peer: id.clone(), site: String::new(), members });
+            self.event(name, Event::Linked { peer: id.clone(), site: String::new(), nodes });
             if self.node(name).dialling.remove(peer) {
-                let dialled = Event::Dialled { address: peer.to_string(), met: Met::Node(id) };
+                let dialled =
+                    Event::Dialled { address: peer.to_string(), met: DialResult::Node(id) };
                 self.event(name, dialled);
             }
         }
@@ -173,7 +174,7 @@ impl World {
 
     fn dial_fails(&mut self, name: &str, address: &str) {
         assert!(self.node(name).dialling.remove(address), "{name} does not dial {address}");
-        self.event(name, Event::Dialled { address: address.to_string(), met: Met::Closed });
+        self.event(name, Event::Dialled { address: address.to_string(), met: DialResult::Closed });
     }
 
     fn unlink(&mut self, a: &str, b: &str) {
@@ -262,18 +263,23 @@ impl World {
                     self.tell(name, &format!("may write {table_name} from now on"));
                     self.node(name).writable.insert(table);
                 }
-                Effect::Adopt { table, declaration, epochs } => {
-                    let epoch = epochs.current();
+                Effect::Adopt { table, config, history } => {
+                    let config_version = history.current();
                     let known = self.names.table(table).to_string();
-                    self.node(name).with(table, |table| table.adopt(&declaration, epochs));
-                    self.tell(name, &format!("writes {known} in epoch {epoch} from now on"));
+                    self.node(name).with(table, |table| table.adopt(&config, history));
+                    self.tell(
+                        name,
+                        &format!("writes {known} in epoch {config_version} from now on"),
+                    );
                 }
-                Effect::Judge { table, rank } => self.judge(name, table, rank == Some(0)),
+                Effect::ResolveConflicts { table, rank } => {
+                    self.judge(name, table, rank == Some(0))
+                }
                 Effect::Override { table, exclusive } => {
                     self.override_writes(name, table, &exclusive)
                 }
                 Effect::Evict { .. } => panic!("no script limits the memory"),
-                Effect::Serve { .. } | Effect::Answered { .. } => {
+                Effect::Serve { .. } | Effect::Replied { .. } => {
                     panic!("no script asks for atomic operations")
                 }
                 Effect::Notice(notice) => {
@@ -291,7 +297,7 @@ impl World {
         let now = self.now;
         let views = self.nodes[name].node.table_views();
         let view = views.iter().find(|view| view.id == id).expect("it has the table");
-        let decides = view.declaration.policy != Policy::MergeOnly;
+        let decides = view.config.policy != Policy::MergeOnly;
         for resolvable in self.node(name).with(id, |table| table.resolvable(now, 100)) {
             if !decides && !resolvable.agree() {
                 let cause = "the values differ";
@@ -323,8 +329,9 @@ impl World {
     }
 
     fn send(&mut self, name: &str, to: Incarnation, packet: Packet) {
-        if let Packet::Message(message @ (Message::AskClock { .. } | Message::Clock { .. })) =
-            packet
+        if let Packet::Message(
+            message @ (Message::ClockRequest { .. } | Message::ClockReply { .. }),
+        ) = packet
         {
             // Clocks are measured all the time. It would drown what the dialogue is about.
             let from = self.incarnation(name);
@@ -342,11 +349,11 @@ impl World {
     }
 
     /// Lets packets arrive. A run of ops is acknowledged once, at its end.
-    fn deliver(&mut self, way: &Way, most: usize) {
+    fn deliver(&mut self, way: &Way, limit: usize) {
         let from = self.incarnation(&way.0);
         let to = self.incarnation(&way.1);
         let mut unacknowledged = BTreeSet::new();
-        for _ in 0..most.min(self.lanes[way].len()) {
+        for _ in 0..limit.min(self.lanes[way].len()) {
             let lane = self.lanes.get_mut(way).expect("it was there above");
             let packet = lane.pop_front().expect("that many are on the way");
             if matches!(packet, Packet::Message(_)) {
@@ -357,7 +364,7 @@ impl World {
             self.tell(&way.1, &text);
             match packet {
                 Packet::Op(table, op) => {
-                    self.take_in(&way.1, from, table, &op);
+                    self.apply_op(&way.1, from, table, &op);
                     unacknowledged.insert(table);
                 }
                 Packet::Message(message) => self.event(&way.1, Event::Received { from, message }),
@@ -366,11 +373,11 @@ impl World {
         self.acknowledge(&way.1, from, &mut unacknowledged);
     }
 
-    fn take_in(&mut self, name: &str, from: Incarnation, table: TableId, op: &Op) {
+    fn apply_op(&mut self, name: &str, from: Incarnation, table: TableId, op: &Op) {
         let now = self.now;
         self.node(name).set_wall(now);
-        let arrival = self.node(name).with(table, |table| table.take_in(from, &op.as_ref()));
-        if arrival == Arrival::Gap {
+        let arrival = self.node(name).with(table, |table| table.apply_op(from, &op.as_ref()));
+        if arrival == OpArrival::Gap {
             let dot = self.names.dot(op.entry.dot);
             self.tell(name, &format!("lacks ops before {dot}"));
             self.event(name, Event::Gap { from, table });
@@ -387,14 +394,14 @@ impl World {
 
     /// Does the answers of one node to another, up to so many messages. False if there was nothing
     /// to do.
-    fn answer(&mut self, way: &Way, most: usize) -> bool {
+    fn respond(&mut self, way: &Way, limit: usize) -> bool {
         let to = self.incarnation(&way.1);
         let mut sent = 0;
-        while sent < most {
-            match self.node(&way.0).node.answer_some(to) {
-                Answer::Idle => break,
-                Answer::Walked => {}
-                Answer::Send(message) => {
+        while sent < limit {
+            match self.node(&way.0).node.respond_step(to) {
+                ResponseProgress::Idle => break,
+                ResponseProgress::Walked => {}
+                ResponseProgress::Send(message) => {
                     self.send(&way.0, to, Packet::Message(message));
                     sent += 1;
                 }
@@ -407,7 +414,7 @@ impl World {
     fn finish(&mut self, name: &str) -> bool {
         let now = self.now;
         let mut worked = false;
-        while let Some(effects) = self.node(name).node.finish_some(now) {
+        while let Some(effects) = self.node(name).node.finish_sync_step(now) {
             self.carry_out(name, effects);
             worked = true;
         }
@@ -425,7 +432,7 @@ impl World {
                 self.deliver(way, usize::MAX);
             }
             for way in &ways {
-                worked |= self.answer(way, usize::MAX);
+                worked |= self.respond(way, usize::MAX);
             }
             for name in &names {
                 worked |= self.finish(name);
@@ -443,7 +450,7 @@ impl World {
             let time = node.node.clock().time(now);
             let may_sweep = node.node.may_sweep(now);
             for id in node.tables() {
-                while node.with(id, |table| table.upkeep(now, time, may_sweep)) {}
+                while node.with(id, |table| table.gc(now, time, may_sweep)) {}
             }
         }
     }

@@ -2,15 +2,15 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    DeclareError, Dropped, Effect, Epochs, Event, JoinState, Kind, Merge, Message, Node, Notice,
-    Policy, Settings, TableConfig, TableConfigError, TableId,
+    ConfigHistory, CreateTableError, Dropped, Effect, Event, JoinState, Kind, Merge, Message, Node,
+    Notice, Policy, Settings, TableConfig, TableConfigError, TableId,
 };
 
-fn hears(node: &mut Node<Memory>, declaration: &TableConfig, epochs: &Epochs) -> Vec<Effect> {
+fn hears(node: &mut Node<Memory>, config: &TableConfig, history: &ConfigHistory) -> Vec<Effect> {
     let name = "t".to_owned();
-    let declaration = declaration.clone();
-    let epochs = epochs.clone();
-    let message = Message::Declare { name, declaration, epochs };
+    let config = config.clone();
+    let history = history.clone();
+    let message = Message::Declare { name, config, history };
     node.handle(NOW, Event::Received { from: peer().incarnation(), message })
 }
 
@@ -46,25 +46,27 @@ fn notices(effects: &[Effect]) -> Vec<&Notice> {
 #[test]
 fn a_node_creates_the_table_that_a_peer_declares() {
     let mut node = linked();
-    let effects = hears(&mut node, &sorted(), &Epochs::default());
+    let effects = hears(&mut node, &sorted(), &ConfigHistory::default());
     assert_eq!(node.tables().made, ["t"]);
     assert_eq!(told(&effects), ["t"]);
     assert!(matches!(notices(&effects)[..], [Notice::Adopted { table, .. }] if table == "t"));
     assert_eq!(attached(&effects), [TableId::of("t")]);
     let view = node.table_view(TableId::of("t")).unwrap();
-    assert_eq!((view.declaration, view.missing.len()), (sorted(), 1));
+    assert_eq!((view.config, view.missing.len()), (sorted(), 1));
 }
 
 #[test]
 fn the_alteration_of_a_peer_is_adopted() {
     let mut node = linked();
-    hears(&mut node, &sorted(), &Epochs::default());
+    hears(&mut node, &sorted(), &ConfigHistory::default());
     let altered = TableConfig { policy: Policy::Newest, ..sorted() };
-    let epochs = Epochs::default().after(&sorted()).unwrap();
-    let effects = hears(&mut node, &altered, &epochs);
+    let history = ConfigHistory::default().after(&sorted()).unwrap();
+    let effects = hears(&mut node, &altered, &history);
     let adopted = effects.iter().filter(|effect| matches!(effect, Effect::Adopt { .. }));
     assert_eq!(adopted.count(), 1);
-    assert!(node.table_views().iter().all(|view| view.declaration == altered && view.epoch == 1));
+    assert!(
+        node.table_views().iter().all(|view| view.config == altered && view.config_version == 1)
+    );
     assert!(matches!(
         notices(&effects)[..],
         [Notice::Altered { table, .. }] if *table == TableId::of("t")
@@ -76,7 +78,7 @@ fn the_alteration_of_a_peer_is_adopted() {
 #[test]
 fn another_kind_is_a_mismatch() {
     let mut node = linked();
-    let in_use = Epochs::from_past(Vec::new(), true).unwrap();
+    let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
     hears(&mut node, &sorted(), &in_use);
     let other = TableConfig::last_writer_wins();
     let effects = hears(&mut node, &other, &in_use);
@@ -86,7 +88,7 @@ fn another_kind_is_a_mismatch() {
     assert!(node.table_views().iter().all(|view| {
         view.mismatches == [(peer().incarnation(), other.clone())] && view.missing.is_empty()
     }));
-    assert!(matches!(node.create(NOW, "t", other), Err(DeclareError::Mismatch(_))));
+    assert!(matches!(node.create(NOW, "t", other), Err(CreateTableError::Mismatch(_))));
 }
 
 /// Two nodes declare a table at one moment, and cannot both have their way.
@@ -95,22 +97,25 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let mut node = linked();
     node.create(NOW, "t", sorted()).unwrap();
     let other = TableConfig::last_writer_wins();
-    let in_use = Epochs::from_past(Vec::new(), true).unwrap();
+    let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
     let effects = hears(&mut node, &other, &in_use);
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
     assert_eq!((told(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
     let views = node.table_views();
-    assert!(views.len() == 1 && views.iter().all(|view| view.declaration == other));
-    assert!(matches!(node.create(NOW, "t", sorted()), Err(DeclareError::Mismatch(_))));
+    assert!(views.len() == 1 && views.iter().all(|view| view.config == other));
+    assert!(matches!(node.create(NOW, "t", sorted()), Err(CreateTableError::Mismatch(_))));
 }
 
 #[test]
-fn an_invalid_declaration_is_refused() {
+fn an_invalid_config_is_refused() {
     let mut node = linked();
     let invalid = TableConfig { max_memory: Some(0), ..sorted() };
-    let effects = hears(&mut node, &invalid, &Epochs::default());
+    let effects = hears(&mut node, &invalid, &ConfigHistory::default());
     let error = TableConfigError::NoMemory;
-    assert_eq!(node.create(NOW, "t", invalid).unwrap_err(), DeclareError::Invalid(error.clone()));
+    assert_eq!(
+        node.create(NOW, "t", invalid).unwrap_err(),
+        CreateTableError::Invalid(error.clone())
+    );
     assert_eq!(
         notices(&effects),
         [&Notice::Refused { table: "t".into(), peer: "peer".into(), error }]
@@ -125,7 +130,7 @@ fn a_new_peer_hears_of_dropped_tables_first() {
     node.drop_table("t").unwrap();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let effects =
-        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
     let place = |wanted: &dyn Fn(&Message) -> bool| {
         let sent =
@@ -142,8 +147,8 @@ fn a_peer_cannot_declare_tables_without_end() {
     let mut refused = 0;
     for number in 0..32_768 + 8 {
         let name = format!("t{number}");
-        let declaration = TableConfig::last_writer_wins();
-        let message = Message::Declare { name, declaration, epochs: Epochs::default() };
+        let config = TableConfig::last_writer_wins();
+        let message = Message::Declare { name, config, history: ConfigHistory::default() };
         let effects = node.handle(NOW, Event::Received { from: peer().incarnation(), message });
         let is_refusal = |notice: &&&Notice| matches!(notice, Notice::Refused { .. });
         refused += notices(&effects).iter().filter(is_refusal).count();
@@ -153,17 +158,17 @@ fn a_peer_cannot_declare_tables_without_end() {
 
 /// A table that opened before would not wait for that peer at its first write.
 #[test]
-fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
+fn a_table_stays_closed_while_the_config_of_a_peer_gives_way() {
     let opens = |in_use| {
         let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
         node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
         let message = Message::Join(JoinState::Joined);
         node.handle(NOW, Event::Received { from: peer().incarnation(), message });
-        let used = Epochs::from_past(Vec::new(), true).unwrap();
+        let used = ConfigHistory::from_past(Vec::new(), true).unwrap();
         node.restore(NOW, "t", sorted(), used, &[]).unwrap();
-        let epochs = Epochs::from_past(Vec::new(), in_use).unwrap();
-        hears(&mut node, &TableConfig::last_writer_wins(), &epochs);
+        let history = ConfigHistory::from_past(Vec::new(), in_use).unwrap();
+        hears(&mut node, &TableConfig::last_writer_wins(), &history);
         node.table_views().iter().all(|view| view.writable)
     };
     assert!(opens(true) && !opens(false));

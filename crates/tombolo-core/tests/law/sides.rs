@@ -1,30 +1,30 @@
 //! The preview of a join, and the overriding of another island.
 
 use super::{LEFT, RIGHT, Turn, config, turns};
-use crate::replica::answers::exchange;
 use crate::replica::history::{History, history};
+use crate::replica::responses::exchange;
 use crate::replica::setup::{Setup, plain};
 use crate::replica::{Contents, Op, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Aim, Change, Entry, Incarnation, Millis, Preview};
+use tombolo_core::{Change, Entry, Incarnation, Millis, Preview, SyncGoal};
 
 /// Nothing that a history writes has expired.
 const NOW: Millis = Millis(1_000);
 
 /// The exclusive changes of an island: key, value, or a delete.
-type Deeds = Vec<(u8, u8, bool)>;
+type Actions = Vec<(u8, u8, bool)>;
 
-fn deeds() -> impl Strategy<Value = Deeds> {
+fn actions() -> impl Strategy<Value = Actions> {
     vec((0u8..6, 0u8..4, proptest::bool::weighted(0.3)), 0..8)
 }
 
 /// A replica that got some ops and lacks nothing of what their writers saw, and then wrote alone.
-fn alone(history: &History, id: Incarnation, turns: &[Turn], deeds: &Deeds) -> Replica {
+fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) -> Replica {
     let mut replica = Replica::new(id, &history.setup);
     turns.iter().for_each(|(origin, _)| replica.deliver_in_turn(&history.ops, *origin));
-    for (key, value, delete) in deeds {
+    for (key, value, delete) in actions {
         let change = match delete {
             true => Change::Delete,
             false => Change::Put { value: &[*value], expires: None, owner: None },
@@ -60,12 +60,13 @@ fn counts(preview: &Preview) -> [u64; 4] {
 
 /// A look, and then the join: the preview, and what the keys held before and after.
 fn look_and_join(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
-    let before = (left.snapshot(), left.table.ledger().noted());
-    let looked = exchange(left, right, Aim::Look).preview.expect("a look ends with a preview");
-    let after = (left.snapshot(), left.table.ledger().noted());
+    let before = (left.snapshot(), left.table.conflict_log().noted());
+    let looked =
+        exchange(left, right, SyncGoal::Preview).preview.expect("a look ends with a preview");
+    let after = (left.snapshot(), left.table.conflict_log().noted());
     assert_eq!(after, before, "a look changes nothing");
     let values = left.values();
-    exchange(left, right, Aim::Join);
+    exchange(left, right, SyncGoal::Merge);
     (looked, values, left.values())
 }
 
@@ -86,10 +87,10 @@ proptest! {
     fn a_preview_is_what_a_join_then_does(
         history in history(prop_oneof![Just(Setup::siblings()), Just(Setup::bag())]),
         turns in [turns(), turns()],
-        deeds in [deeds(), deeds()],
+        actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &deeds[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &deeds[1]);
+        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
         let (looked, before, after) = look_and_join(&mut left, &mut right);
         prop_assert_eq!(counts(&looked), counts(&really(&before, &after)));
         let came = after.keys().filter(|key| !before.contains_key(*key));
@@ -105,10 +106,10 @@ proptest! {
     fn a_preview_bounds_what_a_join_then_does_where_the_last_writer_wins(
         history in history(Just(Setup::last_writer_wins())),
         turns in [turns(), turns()],
-        deeds in [deeds(), deeds()],
+        actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &deeds[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &deeds[1]);
+        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
         let (looked, before, after) = look_and_join(&mut left, &mut right);
         let real = really(&before, &after);
         prop_assert!(looked.adds <= real.adds);
@@ -123,19 +124,19 @@ proptest! {
     }
 
     #[test]
-    fn the_word_of_one_island_undoes_what_the_other_did_alone(
+    fn the_report_of_one_side_undoes_what_the_other_did_alone(
         history in history(plain().prop_filter("choosing a side hides nobody", |s| !s.hides)),
         turns in [turns(), turns()],
-        deeds in [deeds(), deeds()],
+        actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &deeds[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &deeds[1]);
-        left.adopt(right.epoch);
-        right.adopt(left.epoch);
+        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
+        left.adopt(right.config_version);
+        right.adopt(left.config_version);
         let before = shown(&left);
         right.link(LEFT, left.table.last_written());
         let seen = left.table.seen();
-        let told = exchange(&mut left, &mut right, Aim::Override).exclusive;
+        let told = exchange(&mut left, &mut right, SyncGoal::Override).exclusive;
         prop_assert_eq!(left.table.seen(), seen, "a look claims nothing");
         let ops: Vec<Op> = told
             .iter()
@@ -143,11 +144,11 @@ proptest! {
             .collect();
         prop_assert_eq!(shown(&left), before.clone());
         for op in &ops {
-            prop_assert!(op.entry.mark.outcome);
-            right.take_in(op);
+            prop_assert!(op.entry.meta.is_resolution);
+            right.apply_op(op);
         }
-        exchange(&mut left, &mut right, Aim::Join);
-        exchange(&mut right, &mut left, Aim::Join);
+        exchange(&mut left, &mut right, SyncGoal::Merge);
+        exchange(&mut right, &mut left, SyncGoal::Merge);
         prop_assert_eq!(shown(&left), before.clone());
         prop_assert_eq!(shown(&right), before);
         prop_assert_eq!(left.values(), right.values());

@@ -14,7 +14,7 @@ const LITTLE: usize = 1_000;
 
 /// The dots that a replica noted as discarded.
 fn discarded(replica: &Replica) -> BTreeSet<Dot> {
-    let noted = replica.table.ledger().iter();
+    let noted = replica.table.conflict_log().iter();
     let noted = noted.filter(|conflict| conflict.outcome == Outcome::Discarded);
     noted.flat_map(|conflict| conflict.lost.iter().map(|lost| lost.dot)).collect()
 }
@@ -62,7 +62,7 @@ proptest! {
 
     /// Of what comes by ops: a sync does not tell what the writers had seen.
     #[test]
-    fn overwritten_values_do_not_stay_in_the_ledger(
+    fn overwritten_values_do_not_stay_in_the_conflict_log(
         history in history(any_setup()),
         turns in turns(),
     ) {
@@ -72,30 +72,30 @@ proptest! {
     }
 
     #[test]
-    fn the_ledger_keeps_the_newest_that_fit(
+    fn the_conflict_log_keeps_the_newest_that_fit(
         history in history(any_setup()),
         turns in gaps(),
     ) {
-        let mut little = Replica::with_ledger(LEFT, &history.setup, LITTLE);
-        let mut whole = Replica::new(LEFT, &history.setup);
+        let mut little = Replica::with_conflict_log(LEFT, &history.setup, LITTLE);
+        let mut entire = Replica::new(LEFT, &history.setup);
         for (origin, dropped) in turns {
-            for replica in [&mut little, &mut whole] {
+            for replica in [&mut little, &mut entire] {
                 match dropped {
                     true => replica.drop_next(&history.ops, origin),
                     false => drop(replica.deliver(&history.ops, origin)),
                 }
             }
-            let ledger = little.table.ledger();
-            prop_assert!(ledger.bytes().0 <= LITTLE);
-            let gone = ledger.dropped() + ledger.retracted();
-            prop_assert_eq!(ledger.noted(), ledger.len() as u64 + gone);
-            let all: Vec<_> = whole.table.ledger().iter().collect();
-            for kept in ledger.iter() {
+            let conflict_log = little.table.conflict_log();
+            prop_assert!(conflict_log.bytes().0 <= LITTLE);
+            let gone = conflict_log.dropped() + conflict_log.retracted();
+            prop_assert_eq!(conflict_log.noted(), conflict_log.len() as u64 + gone);
+            let all: Vec<_> = entire.table.conflict_log().iter().collect();
+            for kept in conflict_log.iter() {
                 prop_assert!(all.contains(&kept));
-                prop_assert_eq!(ledger.find(kept.id).map(|found| found.id), Some(kept.id));
+                prop_assert_eq!(conflict_log.find(kept.id).map(|found| found.id), Some(kept.id));
             }
         }
-        prop_assert_eq!(whole.table.ledger().dropped(), 0);
-        prop_assert_eq!(little.snapshot(), whole.snapshot());
+        prop_assert_eq!(entire.table.conflict_log().dropped(), 0);
+        prop_assert_eq!(little.snapshot(), entire.snapshot());
     }
 }

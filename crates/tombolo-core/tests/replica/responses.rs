@@ -1,0 +1,137 @@
+//! Syncs between two replicas, step by step.
+
+use super::Replica;
+use std::collections::VecDeque;
+use tombolo_core::{
+    ExclusiveWrite, FinishStep, Millis, Preview, ResponseStep, SyncBody, SyncGoal, SyncReport,
+};
+
+/// The messages on their way from a responder to an asker. They outlive the exchange they belong
+/// to, as a lane between two nodes keeps the messages of an older response.
+#[derive(Default)]
+pub struct RecordedResponses {
+    on_the_way: VecDeque<(u64, SyncBody)>,
+    /// The exclusive writes of the responder that were told.
+    pub exclusive: Vec<ExclusiveWrite>,
+    /// The preview of a join, once it is complete.
+    pub preview: Option<Preview>,
+    /// The report of the last join.
+    pub report: Option<SyncReport>,
+    /// Number of times that the responder had to be asked with more origins named.
+    pub asked_more: usize,
+}
+
+impl RecordedResponses {
+    pub fn request_sync(&mut self, requester: &mut Replica, responder: &mut Replica) {
+        self.start_sync(requester, responder, SyncGoal::Merge);
+    }
+
+    pub fn start_sync(&mut self, requester: &mut Replica, responder: &mut Replica, goal: SyncGoal) {
+        self.ask_with(requester, responder, goal, Vec::new());
+    }
+
+    /// Asks with all origins of these parts, and again with those that the answerer wants named.
+    pub fn ask_with(
+        &mut self,
+        requester: &mut Replica,
+        responder: &mut Replica,
+        goal: SyncGoal,
+        entire: Vec<u8>,
+    ) {
+        // Each has told the other how the table is declared.
+        responder.adopt(requester.config_version);
+        let mut entire = entire;
+        for _ in 0..2 {
+            let (session, body) =
+                requester.table.request_sync(responder.id, goal, entire, Millis(0));
+            let SyncBody::Request(ask) = body else { panic!("a question is an Ask, not {body:?}") };
+            match responder.table.begin_response(requester.id, session, ask) {
+                SyncBody::NeedOrigins { parts } => entire = parts,
+                begin => return self.on_the_way.push_back((session, begin)),
+            }
+            self.asked_more += 1;
+        }
+        panic!("whoever names what the answerer wants named is answered");
+    }
+
+    /// The answerer does a piece. False if it has nothing to do.
+    pub fn begin_response(&mut self, requester: &Replica, responder: &mut Replica) -> bool {
+        match responder.table.response_step(requester.id) {
+            ResponseStep::Nothing => false,
+            ResponseStep::Walked => true,
+            ResponseStep::Send(session, body) => {
+                self.on_the_way.push_back((session, body));
+                true
+            }
+        }
+    }
+
+    /// The asker gets the next piece. False if none is on its way.
+    pub fn arrive(&mut self, requester: &mut Replica, responder: &Replica) -> bool {
+        let Some((session, body)) = self.on_the_way.pop_front() else { return false };
+        requester.adopt(responder.config_version);
+        let table = &mut requester.table;
+        let from = responder.id;
+        let now = Millis(0);
+        match body {
+            SyncBody::Request(_) | SyncBody::NeedOrigins { .. } => {
+                panic!("{body:?} was answered at once")
+            }
+            SyncBody::Offer | SyncBody::Cancel | SyncBody::OutOfMemory { .. } => {
+                panic!("{body:?} is no part of a response")
+            }
+            SyncBody::Begin(begin) => table.on_begin(from, session, &begin, now),
+            SyncBody::Chunk(chunk) => {
+                self.exclusive.extend(table.on_chunk(from, session, &chunk, now));
+            }
+            SyncBody::End(end) => {
+                table.on_done(from, session, end, now);
+            }
+        }
+        true
+    }
+
+    /// The asker applies a piece of the end. False if there is nothing to apply.
+    pub fn finish(&mut self, requester: &mut Replica, responder: &Replica) -> bool {
+        match requester.table.finish_step(responder.id) {
+            FinishStep::Waits => unreachable!("only an open table makes a response wait"),
+            FinishStep::Estimated(_) | FinishStep::Pruned => {
+                unreachable!("the memory has no limit")
+            }
+            FinishStep::Nothing => return false,
+            FinishStep::Walked | FinishStep::PartReceived(_) | FinishStep::Overridden => {}
+            FinishStep::Exclusive(exclusive) => self.exclusive.extend(exclusive),
+            FinishStep::Previewed(preview) => self.preview = Some(preview),
+            FinishStep::Complete(report) => self.report = Some(report),
+        }
+        true
+    }
+
+    /// All that is left of an exchange.
+    pub fn run(&mut self, requester: &mut Replica, responder: &mut Replica) {
+        while self.begin_response(requester, responder)
+            || self.arrive(requester, responder)
+            || self.finish(requester, responder)
+        {
+            requester.check_counts();
+        }
+        assert_eq!(requester.table.sync_activity(responder.id), None, "the exchange is complete");
+    }
+
+    /// Drops the messages that were on their way, as a broken link does.
+    pub fn clear(&mut self) {
+        self.on_the_way.clear();
+    }
+}
+
+/// One whole exchange.
+pub fn exchange(
+    requester: &mut Replica,
+    responder: &mut Replica,
+    goal: SyncGoal,
+) -> RecordedResponses {
+    let mut responses = RecordedResponses::default();
+    responses.start_sync(requester, responder, goal);
+    responses.run(requester, responder);
+    responses
+}
