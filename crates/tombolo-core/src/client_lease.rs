@@ -11,14 +11,18 @@
 //! This file has the formats. `replica/leases` has the index of a table's leases, and the rules by
 //! which their records are hidden and freed.
 
+use crate::causality::{Dot, VersionVector};
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
 use crate::time::Millis;
+use alloc::vec::Vec;
 use core::fmt;
 
 /// Number of the random bits of an id. The other bits of an owner tell it from a process.
 const BITS: u32 = 40;
+
 const OWNER: u64 = 0x1e_a5_e0;
+
 const KEEPER: u64 = 0x1e_a5_e1;
 
 /// The id of a client's lease. Its text is ten hexadecimal digits.
@@ -151,4 +155,31 @@ impl ClientLease {
     pub fn is_live(&self, now: Millis) -> bool {
         now < self.until
     }
+}
+
+// MERGED: The part of reclaiming client leases that cannot be derived from a table's records, and that
+// snapshots and sync responses therefore carry. `replica/leases/losses.rs` explains its use.
+
+/// The state of reclaiming leases that snapshots and sync responses carry.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct LeaseNotes {
+    /// The reclaimed records that may exist on no node, each with its lease. A dot whose origin is
+    /// the lease itself stands for any record of that lease.
+    pub losses: Vec<(LeaseId, Dot)>,
+    /// The forgotten members. A new process has had no contact with them, and could not tell which
+    /// leases they know, or for how long records have waited for them.
+    pub forgotten: Vec<ForgottenNode>,
+}
+
+/// A process that is no longer a member, but may be running on another side of a partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ForgottenNode {
+    /// The process that was forgotten.
+    pub process: Incarnation,
+    /// The process knows no lease that was granted after this time.
+    pub since: Millis,
+    /// The writes that the process is known to have.
+    pub confirmed: VersionVector,
+    /// True while the records that the process lacks are kept for it.
+    pub is_awaited: bool,
 }

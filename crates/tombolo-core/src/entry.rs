@@ -1,6 +1,6 @@
 //! Events: the values and tombstones that a key holds.
 
-use crate::clock::Dot;
+use crate::causality::Dot;
 use crate::id::{Incarnation, mix};
 use crate::time::{Millis, Timestamp};
 use alloc::sync::Arc;

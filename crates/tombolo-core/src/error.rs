@@ -1,9 +1,13 @@
 //! Errors of the core. Each error says what state it leaves.
 
-use crate::declaration::{Kind, TableConfig, TableConfigError};
+use crate::config::{Kind, TableConfig, TableConfigError};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
+
+/// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is sent
+/// on every new link.
+pub(crate) const MAX_DROPPED_NAMES: usize = 100_000;
 
 /// A table already exists with a different configuration, on this node or another. The requested
 /// configuration was not applied.
@@ -63,10 +67,6 @@ impl CreateTableError {
     /// Maximum number of tables that can be declared.
     pub const MAX_TABLES: usize = 16_384;
 }
-
-/// Maximum number of dropped table names. A full list takes about 10 MB on every node, and is sent
-/// on every new link.
-pub(crate) const MAX_DROPPED_NAMES: usize = 100_000;
 
 /// An error from an administrative operation. Nothing was changed, unless the variant says
 /// otherwise.

@@ -16,99 +16,86 @@
 
 extern crate alloc;
 
-mod atomic;
 mod budgets;
+mod causality;
 mod client_lease;
-mod clock;
-mod conflict;
+mod cluster_time;
+mod config;
 mod content;
-mod declaration;
-mod early;
 mod entry;
 mod error;
-mod executed;
-mod expiries;
 mod feed;
-mod foreign;
 pub mod glob;
 mod id;
-mod key_cursor;
-mod lease;
-mod lease_notes;
-mod list;
 mod liveness;
-mod members;
+mod membership;
 mod message;
 mod node;
-mod page;
-mod progress;
-mod radix_map;
-mod renewals;
+mod peers;
 mod replica;
+mod request;
 mod roster;
-mod route;
 mod stability;
 mod store;
 mod sync;
 mod table;
-mod table_name;
+mod text;
 mod time;
-mod visible_owners;
-mod word;
+mod timeouts;
 
 pub use budgets::{Budget, Overruns};
-pub use client_lease::{ClientLease, EntryLookup, LeaseId};
-pub use clock::{
-    ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, HybridClock, Origins, VersionVector,
-};
-pub use conflict::{Conflict, ConflictLog, Outcome, Resolution, ResolvableKey, Unresolved};
-pub use declaration::{
+pub use causality::{DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
+pub use client_lease::{ClientLease, EntryLookup, ForgottenNode, LeaseId, LeaseNotes};
+pub use cluster_time::ClusterClock;
+pub use config::{
     Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
     Policy, PolicyFacts, TableConfig, TableConfigError, Versioned,
+};
+pub use content::conflict::{
+    Conflict, ConflictLog, Outcome, Resolution, ResolvableKey, Unresolved,
 };
 pub use entry::{
     Change, Entry, EntryRef, MAX_RECORD, OriginalWrite, Rank, Recency, WriteMeta, fingerprint_of,
 };
 pub use error::{AdminError, CreateTableError, TableConfigMismatch};
 pub use feed::{BacklogReader, ChangeKind, KeyChange, ShrinkChange, TooOld};
-pub use id::{Incarnation, NodeId, TableId};
-pub use key_cursor::{KeyCursor, RecordKey};
-pub use lease::{LeaderRole, Relay, ServeResult};
-pub use list::some_of;
-pub use liveness::{
-    DownCause, Evidence, LinkFailure, LinkSample, Liveness, LivenessTimeouts, NodeLiveness,
-    NodeState, PeerState, TICK,
+pub use id::{
+    FIRST_STRICT_GENERATION, Incarnation, NodeId, TableId, full_name, is_full_name, is_table_name,
+    split_name,
 };
-pub use members::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_believed_start};
+pub use liveness::{
+    DownCause, Evidence, LinkFailure, LinkSample, Liveness, NodeLiveness, NodeState, PeerState,
+};
+pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_believed_start};
 pub use message::{
-    AtomicMessage, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef, OriginDigest,
-    SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest, part_of,
+    AtomicMessage, Chunk, ChunkKey, Dropped, Following, JoinState, LeaderPriority, LiveSet,
+    Message, OpRef, OriginDigest, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
+    part_of,
 };
 pub use node::{
     BlockedMergeView, BootstrapRule, DialResult, Effect, Event, LinkView, MemoryShortfall,
     NewTable, Node, Notice, ResponseProgress, Settings, SyncWindow, TableHost, TableView,
     UnreadyReason, UnsharedWrites,
 };
-pub use roster::Roster;
-
-pub use atomic::{
-    ExecutedReply, ExecutedRequest, MAX_REMEMBERED_PAYLOAD, NewRequest, Refused, Reply, Request,
-    RequestId, RequestRef,
-};
-pub use lease_notes::{ForgottenNode, LeaseNotes};
-pub use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
-pub use progress::PeerProgress;
+pub use peers::PeerProgress;
 pub use replica::{
     LeaseInfo, LeasePhase, LocalWrite, NeedsStaging, PrebuiltPages, ReclaimedDots, SweepScope,
 };
-pub use route::{Following, LeaderPriority, Route};
-pub use store::{BTreeStore, BatchKind, EntryVisitor, Replacement, Store, WalkCursor};
+pub use request::{
+    ExecutedReply, ExecutedRequest, LeaderRole, MAX_REMEMBERED_PAYLOAD, NewRequest, Refused, Relay,
+    Reply, Request, RequestId, RequestRef,
+};
+pub use roster::Roster;
+pub use store::page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
+pub use store::visible_owners::VisibleOwners;
+pub use store::{
+    BTreeStore, BatchKind, EntryVisitor, KeyCursor, RecordKey, Replacement, Store, WalkCursor,
+};
 pub use sync::{
     ExclusiveWrite, FinishStep, MAX_SMALL_KEY_ENTRIES, MemoryNeed, MemoryUse, Preview,
     ResponseStep, SyncGoal, SyncProgress, SyncReport, SyncStage,
 };
-pub use table::{InstalledDots, OpArrival, ReplayStep, Savepoint, Table, TableLimits};
-pub use table_name::{FIRST_STRICT_GENERATION, full_name, is_full_name, is_table_name, split_name};
-pub use time::{Millis, Timestamp};
-pub use visible_owners::VisibleOwners;
-pub use word::UnknownWord;
+pub use table::{InstalledDots, OpArrival, ReplayStep, Savepoint, ServeResult, Table, TableLimits};
+pub use text::{UnknownWord, some_of};
+pub use time::{HybridClock, Millis, Timestamp};
+pub use timeouts::{LivenessTimeouts, TICK};

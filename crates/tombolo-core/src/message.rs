@@ -17,24 +17,22 @@
 //! requests a sync. A response is `SyncBegin`, any number of `Chunk`s, `Done`. Each batch of ops is
 //! acknowledged by one cumulative sequence number.
 
-mod text;
-
-use crate::atomic::{ExecutedRequest, Reply, Request, RequestId, RequestRef};
-use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::declaration::{ConfigHistory, TableConfig};
+use crate::causality::{Dot, DotSet, Dots, VersionVector};
+use crate::client_lease::LeaseNotes;
+use crate::config::{ConfigHistory, TableConfig};
 use crate::entry::{Entry, EntryRef};
-use crate::id::{Incarnation, TableId, mix};
-use crate::lease_notes::LeaseNotes;
-use crate::members::NodeInfo;
-use crate::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
-use crate::route::Following;
+use crate::id::{Incarnation, NodeId, TableId, mix};
+use crate::membership::NodeInfo;
+use crate::request::{ExecutedRequest, Reply, Request, RequestId, RequestRef};
 use crate::store::Store;
+use crate::store::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
 use crate::time::{Millis, Timestamp};
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 
 /// One op, borrowed from the buffer that it was read from (rule 2). Ops come from their origin.
 /// Only those of a leader are passed on, to the nodes that have no link to it (rule 12).
@@ -478,5 +476,178 @@ impl ChunkKey {
     /// Returns true if the responder lists `dot` as live under this key.
     pub fn lists(&self, dot: Dot) -> bool {
         self.entries.iter().any(|entry| entry.dot == dot) || self.others.contains(&dot)
+    }
+}
+
+// MERGED: Routes to the leader of a table, as nodes announce them to their peers (rule 12).
+
+/// The fitness of a node to lead. The lowest standing leads, and among equals the lowest id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum LeaderPriority {
+    /// The node serves clients whose requests not every node can execute.
+    Preferred,
+    /// The standing of a node that has announced nothing else.
+    Ordinary,
+    /// The node has said goodbye, is stalled, or its work is overdue. It leads only while no other
+    /// can.
+    Leaving,
+}
+
+/// A chain of links from a leader to a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Route {
+    /// The leader.
+    pub leader: NodeId,
+    /// The leader's standing.
+    pub priority: LeaderPriority,
+    /// The leader's [`Following::serial`] when it began to lead. A lease for an earlier term is
+    /// void.
+    pub term: u64,
+    /// The nodes of the chain: the leader first, and last the node that has this route.
+    pub path: Vec<Incarnation>,
+    /// The number of links, in which a link that keeps breaking counts as many.
+    pub cost: u32,
+}
+
+impl Route {
+    /// Returns true if both routes lead to the same term of the same leader.
+    pub(crate) fn agrees(&self, other: &Route) -> bool {
+        self.term == other.term && self.path.first() == other.path.first()
+    }
+
+    /// The next node on the way to the leader; `None` for the leader's own route.
+    pub(crate) fn parent(&self) -> Option<Incarnation> {
+        self.path.iter().rev().nth(1).copied()
+    }
+}
+
+/// A node's choice of a leader for one table. Each announcement replaces the one before.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Following {
+    /// The route to the leader; `None` if the node knows no open copy of the table.
+    pub route: Option<Route>,
+    /// The number of times that the route has changed.
+    pub serial: u64,
+    /// True if the node grants its lease to the next node of the route. The leader's own lease
+    /// means that it executes requests.
+    pub lease: bool,
+}
+
+// MERGED: Messages in one line of text, for traces of the protocol.
+
+impl Message {
+    /// The table that the message is about; none if it is about the nodes.
+    pub fn table(&self) -> Option<TableId> {
+        match self {
+            Message::Declare { name, .. } => Some(TableId::of(name)),
+            Message::Attach { table, .. }
+            | Message::Ack { table, .. }
+            | Message::Sync { table, .. }
+            | Message::Report { table, .. }
+            | Message::MergeBlocked { table, .. }
+            | Message::Atomic { table, .. } => Some(*table),
+            Message::Dropped(_)
+            | Message::Join(_)
+            | Message::Released
+            | Message::Membership(_)
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => None,
+        }
+    }
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Message::Declare { name, config, .. } => {
+                write!(f, "declare {name}: {config}")
+            }
+            Message::Dropped(tables) => write!(f, "dropped {} tables", tables.len()),
+            Message::Attach { seq, .. } => write!(f, "attach: my ops follow after {seq}"),
+            Message::Ack { seq, .. } => write!(f, "acknowledge your ops up to {seq}"),
+            Message::Sync { session, body, .. } => write!(f, "sync {session}: {body}"),
+            Message::Report { seen, .. } => {
+                write!(f, "report: `seen` moved for {} origins", seen.iter().count())
+            }
+            Message::MergeBlocked { nodes, lowest, .. } => {
+                write!(f, "held apart by the island of {lowest}, {nodes} nodes")
+            }
+            Message::Atomic { body, .. } => write!(f, "atomic operations: {body}"),
+            Message::Join(state) => f.write_str(match state {
+                JoinState::Searching => "I look for a cluster",
+                JoinState::Joining => "I am joining",
+                JoinState::Joined => "I have joined",
+            }),
+            Message::Membership(nodes) => {
+                let names: alloc::vec::Vec<String> =
+                    nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
+                write!(f, "members: {}", names.join(", "))
+            }
+            Message::Released => f.write_str("my requests do not need you any more"),
+            Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
+            Message::ClockReply { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
+        }
+    }
+}
+
+impl fmt::Display for SyncBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SyncBody::Request(ask) => {
+                let origins = ask.seen.iter().count();
+                let purpose = match ask.purpose {
+                    SyncPurpose::Merge => "join",
+                    SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
+                    SyncPurpose::Preview => "preview",
+                };
+                write!(f, "request ({purpose}), `seen` names {origins} origins")
+            }
+            SyncBody::NeedOrigins { parts } => {
+                write!(f, "name more origins, {} parts", parts.len())
+            }
+            SyncBody::Begin(begin) => write!(f, "begin, you lack {} records", begin.lacking),
+            SyncBody::Chunk(chunk) => {
+                let entries = chunk.entries();
+                write!(f, "chunk of {} keys", chunk.keys.len())?;
+                if !chunk.pages.is_empty() {
+                    write!(f, " and {} pages", chunk.pages.len())?;
+                }
+                write!(f, " with {entries} records")
+            }
+            SyncBody::OutOfMemory { missing } => write!(f, "I lack {missing} bytes to merge"),
+            SyncBody::Cancel => f.write_str("stop the response"),
+            SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
+            SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
+                let ahead: u64 = pending_removals.values().map(|dots| dots.len()).sum();
+                write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
+            }
+        }
+    }
+}
+
+impl fmt::Display for AtomicMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AtomicMessage::Ready => f.write_str("my copy is open"),
+            AtomicMessage::Defer { defers: true } => f.write_str("I wait for our merge"),
+            AtomicMessage::Defer { defers: false } => f.write_str("I no longer wait for our merge"),
+            AtomicMessage::CaughtUp { .. } => f.write_str("my side has caught up"),
+            AtomicMessage::Following(following) => match &following.route {
+                Some(route) => {
+                    let lease = if following.lease { "with" } else { "without" };
+                    let links = route.path.len().saturating_sub(1);
+                    write!(f, "I follow {} over {links} links, {lease} my lease", route.leader.name)
+                }
+                None => f.write_str("I follow nobody"),
+            },
+            AtomicMessage::Probe { .. } => f.write_str("do you execute requests?"),
+            AtomicMessage::ProbeReply { serves: true, .. } => f.write_str("I execute requests"),
+            AtomicMessage::ProbeReply { serves: false, .. } => f.write_str("I execute no requests"),
+            AtomicMessage::Relayed { body, .. } => write!(f, "relayed: {body}"),
+            AtomicMessage::Request(request) => write!(f, "request {}", request.id.number),
+            AtomicMessage::Reply { id, attempt, .. } => {
+                write!(f, "reply to request {}, attempt {attempt}", id.number)
+            }
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Reports of other members, and the stability that follows from them (rule 6).
 
-use crate::clock::VersionVector;
+use crate::causality::VersionVector;
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::Store;

@@ -61,7 +61,7 @@ const BANS: [Ban; 7] = [
             "crates/tombolo-core/src/sync/",
             "crates/tombolo-core/src/table/",
         ],
-        words: &["members::"],
+        words: &["membership::"],
         remedy: "Let `node` translate between the members and a table",
     },
 ];
@@ -76,7 +76,7 @@ const ENCODING_TEST: &str = "crates/tombolo/src/insider/ops.rs";
 /// The one file of the core that may use a hash table. The order of a hash table must never reach
 /// an effect, because a seed must give the same run. This file computes its hashes itself, and only
 /// inserts and finds.
-const CORE_HASH_TABLE: &str = "renewals.rs";
+const CORE_HASH_TABLE: &str = "content/recent_deletes.rs";
 
 /// Checks that the core declares itself `no_std`.
 pub fn check_crate(files: &[File]) -> Option<Violation> {

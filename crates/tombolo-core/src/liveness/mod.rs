@@ -69,32 +69,25 @@
 //! Being down does not end a membership; [`MembershipList`](crate::MembershipList) keeps the list of members.
 //! The Raft group of the strict tables has its own election timer.
 
-mod flapping;
-mod sample;
-#[cfg(test)]
-mod tests;
-mod timeouts;
+mod link;
+
+pub(crate) use link::FlapDamping;
+pub use link::{LinkFailure, LinkSample};
 
 use crate::id::{Incarnation, NodeId};
-use crate::members::NodeInfo;
+use crate::membership::NodeInfo;
+use crate::text::words;
 use crate::time::Millis;
-use crate::word::words;
+use crate::timeouts::millis;
+use crate::timeouts::{LINK_REPORT_DELAY, LivenessTimeouts};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
-pub(crate) use flapping::FlapDamping;
-use flapping::LinkHistory;
-use sample::SkippedBacklog;
-pub use sample::{LinkFailure, LinkSample};
-use timeouts::millis;
-pub use timeouts::{LivenessTimeouts, TICK};
+use link::{LinkHistory, SkippedBacklog};
 
 /// Number of members that stay listed after their goodbye. The most recent ones are kept.
 const MAX_LEFT_LISTED: usize = 16;
-
-/// Milliseconds that a running peer may need to report the loss of one of its links.
-const LINK_REPORT_DELAY: u64 = 250;
 
 /// What this node knows about whether another process is alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -776,3 +769,6 @@ impl Liveness {
         gone.into_iter().map(|peer| peer.id.name.clone()).collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

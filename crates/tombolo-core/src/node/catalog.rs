@@ -1,15 +1,15 @@
 //! The tables that are declared on this node, and the names that were dropped (rule 14).
 
-use super::host::{NewTable, TableHost};
-use crate::declaration::{ConfigHistory, OwnerDown, TableConfig};
+use crate::config::{ConfigHistory, OwnerDown, TableConfig};
 use crate::error::{MAX_DROPPED_NAMES, TableConfigMismatch};
-use crate::id::{Incarnation, TableId};
+use crate::id::{FIRST_STRICT_GENERATION, Incarnation, TableId, full_name};
 use crate::liveness::Liveness;
-use crate::members::MembershipList;
+use crate::membership::MembershipList;
 use crate::message::{Dropped, Message};
 use crate::roster::Roster;
+use crate::store::Store;
+use crate::sync::MemoryUse;
 use crate::table::Table;
-use crate::table_name::{FIRST_STRICT_GENERATION, full_name};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -285,5 +285,101 @@ impl<T: TableHost> Catalog<T> {
         let id = self.id_of(name);
         self.dropped.insert(name.clone(), *generations);
         Some(id)
+    }
+}
+
+// MERGED: The tables as the driver holds them.
+
+/// The tables, each behind its lock, as the driver gives them to the node machine.
+pub trait TableHost {
+    /// The store of the tables' records.
+    type Store: Store;
+
+    /// Creates an empty table.
+    fn create(&mut self, new: NewTable<'_>);
+
+    /// Removes a table that was dropped, or that never opened.
+    fn remove(&mut self, id: TableId);
+
+    /// Returns true if a table that the node machine does not know has this id.
+    fn is_taken(&self, _: TableId) -> bool {
+        false
+    }
+
+    /// Returns the memory of the node as it is now. `None` if it has no limit.
+    fn memory(&self) -> Option<MemoryUse> {
+        None
+    }
+
+    /// Returns the bytes that the eviction policy of a table can free at most.
+    fn evictable(&self, _: TableId) -> u64 {
+        0
+    }
+
+    /// Returns the tables for which [`Table::take_dirty`] was true since the last call. The host
+    /// must call that method after every step on a table.
+    fn take_dirty(&mut self) -> Vec<TableId>;
+
+    /// Runs a short step on a table that was created.
+    fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
+}
+
+/// The description of a table to create.
+#[derive(Clone, Copy, Debug)]
+pub struct NewTable<'a> {
+    /// The id of the table on the wire.
+    pub id: TableId,
+    /// The name of the table.
+    pub name: &'a str,
+    /// Number of tables of this name that were dropped before this one.
+    pub generation: u32,
+    /// The declaration of the table.
+    pub config: &'a TableConfig,
+    /// The earlier declarations of the table.
+    pub history: &'a ConfigHistory,
+}
+
+// MERGED: The names that strict tables have, and the peers' declarations that have given way to them.
+
+/// The latest declaration of each table, by its linked peer and its full name.
+type PostponedConfigs = BTreeMap<(Incarnation, String), (TableConfig, ConfigHistory)>;
+
+/// The node machine's knowledge of the log (rule 17).
+#[derive(Default, Debug)]
+pub(super) struct StrictNames {
+    names: BTreeSet<String>,
+    postponed: PostponedConfigs,
+}
+
+impl StrictNames {
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
+    /// Replaces the names, and returns the new ones.
+    pub(super) fn set_names(&mut self, names: BTreeSet<String>) -> Vec<String> {
+        let new = names.difference(&self.names).cloned().collect();
+        self.names = names;
+        new
+    }
+
+    /// Keeps a declaration until the names change. A peer sends it only once on a link.
+    pub(super) fn postpone(
+        &mut self,
+        peer: Incarnation,
+        name: &str,
+        config: &TableConfig,
+        history: &ConfigHistory,
+    ) {
+        self.postponed.insert((peer, name.into()), (config.clone(), history.clone()));
+    }
+
+    pub(super) fn take_postponed(&mut self) -> PostponedConfigs {
+        core::mem::take(&mut self.postponed)
+    }
+
+    /// Forgets the declarations of a peer whose link is gone.
+    pub(super) fn forget(&mut self, peer: Incarnation) {
+        self.postponed.retain(|(from, _), _| *from != peer);
     }
 }

@@ -11,7 +11,7 @@
 use super::event::{Effects, Notice};
 use super::links::Links;
 use super::settings::Settings;
-use crate::clock::ClusterClock;
+use crate::cluster_time::ClusterClock;
 use crate::id::{Incarnation, NodeId};
 use crate::message::Message;
 use crate::time::Millis;

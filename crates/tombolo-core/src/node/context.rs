@@ -1,23 +1,25 @@
 //! The parts that most steps of the node need, and the steps that must change several of them.
 
-use super::attention::ActiveTables;
-use super::catalog::Catalog;
+use super::bootstrap::JoinProgress;
+use super::catalog::{Catalog, TableHost};
 use super::clocks::ClockMonitor;
 use super::event::{Effect, Effects, Notice};
-use super::host::TableHost;
-use super::join::JoinProgress;
 use super::links::{Link, Links};
 use super::settings::Settings;
-use crate::declaration::{ConfigHistory, TableConfig};
+use crate::config::{ConfigHistory, TableConfig};
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::{FlapDamping, LinkSample, Liveness, NodeState};
-use crate::members::MembershipList;
+use crate::membership::MembershipList;
 use crate::message::Message;
 use crate::sync::SyncGoal;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+
+/// Most tables that one tick looks at. A new link wakes all tables. If each tick looked at
+/// thousands of them, no time would be left for their syncs.
+const MAX_TABLES_PER_TICK: usize = 512;
 
 /// The lower parts of a node. The higher parts get it as an argument.
 pub(super) struct Context<T> {
@@ -223,5 +225,144 @@ impl<T: TableHost> Context<T> {
         if let Some((session, body)) = request {
             self.effects.send(peer, Message::Sync { table, session, body });
         }
+    }
+}
+
+// MERGED: The choice between this node's declaration of a table and that of a peer.
+
+/// The result of comparing two declarations of a table.
+pub(super) enum Agreement {
+    /// The winning declaration was adopted here, or will be adopted by the peer.
+    Reached,
+    /// The table was never in use here, and the cluster declares it as another kind. It must be
+    /// created anew, which loses nothing.
+    Replace,
+    /// The declarations are incompatible.
+    Mismatch,
+}
+
+/// Compares the declaration that the peer `from` has of the table `name` with this node's.
+pub(super) fn agree(
+    cx: &mut Context<impl TableHost>,
+    from: Incarnation,
+    name: &str,
+    config: &TableConfig,
+    history: &ConfigHistory,
+) -> Agreement {
+    let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
+    let known = &cx.catalog[id];
+    let fits = known.config.can_become(config);
+    if !history.wins_over(config, &known.history, &known.config) {
+        let may_give_way = fits || !history.is_settled();
+        if known.history.is_settled() && known.config != *config && may_give_way {
+            // Declare again: the peer may have received our declaration before it was in use, and
+            // so believe that its own declaration wins.
+            cx.effects.send(from, known.declare());
+        }
+        return if fits { Agreement::Reached } else { Agreement::Mismatch };
+    }
+    // The table was in use here, and its records do not fit the peer's declaration.
+    if !fits && known.history.is_settled() {
+        return Agreement::Mismatch;
+    }
+    if known.config == *config && known.history.past() == history.past() {
+        // The declarations are equal. The only new fact is that the declaration is in use.
+        cx.catalog.settle(id);
+        return Agreement::Reached;
+    }
+    if !history.contains_config(&known.config) {
+        cx.effects.notify(Notice::Overruled(known.mismatch(cx.links.name(from), config)));
+    }
+    if !fits {
+        return Agreement::Replace;
+    }
+    cx.adopt(id, config, history);
+    Agreement::Reached
+}
+
+// MERGED: The tables that need attention. A node can have thousands of tables at rest, which must cost
+// next to nothing.
+//
+// A table is *awake* from any event that concerns it, until time alone can no longer change
+// anything in it. A tick looks only at tables that are awake. Any other event looks only at the
+// tables that it concerns.
+
+/// The tables that need attention.
+#[derive(Debug)]
+pub(super) struct ActiveTables {
+    /// The tables that ticks look at.
+    awake: BTreeSet<TableId>,
+    /// The tables that something happened to since the node last took steps that follow from it.
+    concerned: BTreeSet<TableId>,
+    /// The id from which on tables have their turn, if more are awake than a tick looks at.
+    turn: u64,
+    /// Time of the last round: a tick that also sends reports, and lets tables rest.
+    last_round: Millis,
+}
+
+impl ActiveTables {
+    pub(super) fn new(now: Millis) -> ActiveTables {
+        ActiveTables {
+            awake: BTreeSet::new(),
+            concerned: BTreeSet::new(),
+            turn: 0,
+            last_round: now,
+        }
+    }
+
+    /// Notes that something happened to a table.
+    pub(super) fn wake(&mut self, id: TableId) {
+        self.awake.insert(id);
+        self.concerned.insert(id);
+    }
+
+    /// Notes that something happened that concerns `all` tables.
+    pub(super) fn wake_all(&mut self, all: impl Iterator<Item = TableId>) {
+        self.awake = all.collect();
+        self.concerned.clone_from(&self.awake);
+    }
+
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.awake.remove(&id);
+        self.concerned.remove(&id);
+    }
+
+    pub(super) fn awake(&self) -> &BTreeSet<TableId> {
+        &self.awake
+    }
+
+    /// Returns the tables that are awake and have their turn, for a tick.
+    pub(super) fn attend(&mut self) -> Vec<TableId> {
+        let first = TableId(if self.awake.len() > MAX_TABLES_PER_TICK { self.turn } else { 0 });
+        let in_turn = self.awake.range(first..).chain(self.awake.range(..first));
+        let attended: Vec<TableId> = in_turn.take(MAX_TABLES_PER_TICK).copied().collect();
+        self.concerned.extend(&attended);
+        attended
+    }
+
+    /// Takes the tables that something happened to since the last call.
+    pub(super) fn take_concerned(&mut self) -> Vec<TableId> {
+        core::mem::take(&mut self.concerned).into_iter().collect()
+    }
+
+    /// Begins a round if the last one is `interval` milliseconds old. Returns true if it did.
+    pub(super) fn begin_round(&mut self, now: Millis, interval: u64) -> bool {
+        let is_due = now.since(self.last_round) >= interval;
+        if is_due {
+            self.last_round = now;
+        }
+        is_due
+    }
+
+    pub(super) fn last_round(&self) -> Millis {
+        self.last_round
+    }
+
+    /// Ends the turn of a table. It `rests` if a tick has nothing left to do for it.
+    pub(super) fn end_turn(&mut self, id: TableId, rests: bool) {
+        if rests {
+            self.awake.remove(&id);
+        }
+        self.turn = id.0.wrapping_add(1);
     }
 }

@@ -1,7 +1,7 @@
 //! The settings of a node.
 
 use crate::id::NodeId;
-use crate::liveness::LivenessTimeouts;
+use crate::timeouts::LivenessTimeouts;
 use alloc::string::String;
 
 /// Identity of a node, and its intervals and time limits in milliseconds.

@@ -5,56 +5,45 @@
 //! the store. Each change of a key goes through `key_writer.rs`, and leaves a [`Delta`], from which
 //! the ledger and the feed learn of the change.
 
-mod basis;
-mod deferral;
+mod catch_up;
 mod delta;
 mod expiry;
 mod hidden_keys;
-mod horizon;
-mod key_groups;
-mod key_writer;
+mod last_writer_wins;
 mod leases;
 mod owners;
-mod paged_writes;
 mod pending;
-mod precedence;
-mod reclaimed;
+mod reclaimed_dots;
 mod reclaiming;
-mod tombstones;
 mod write;
 
-use basis::LeaderDependencies;
-use deferral::Deferral;
-use delta::RemovedVersion;
 pub use delta::{Delta, Discarded};
-use expiry::EarliestExpiry;
 pub use expiry::{SweepCause, SweepScope};
-use horizon::HighWaterMark;
-use key_groups::KeyGroups;
 pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
-pub use paged_writes::PrebuiltPages;
 pub use pending::NeedsStaging;
-use pending::PendingWrites;
-pub use reclaimed::ReclaimedDots;
+pub use reclaimed_dots::ReclaimedDots;
 pub use reclaiming::Reclaimer;
-pub use write::LocalWrite;
+pub use write::{LocalWrite, PrebuiltPages};
 
+use crate::causality::{Dot, Origins, VersionVector};
 use crate::client_lease::LeaseId;
-use crate::clock::{Dot, HybridClock, Origins, VersionVector};
-use crate::declaration::{ConfigHistory, Kind, OwnerDown, TableConfig};
+use crate::config::{ConfigHistory, Kind, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
-use crate::key_cursor::RecordKey;
-use crate::page::{ChunkPage, PageRecords};
-use crate::store::{BatchKind, NO_KEYS, Store};
+use crate::store::page::{ChunkPage, PageRecords};
+use crate::store::{BatchKind, NO_KEYS, RecordKey, Store};
+use crate::time::HybridClock;
 use crate::time::{Millis, Timestamp};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
-use owners::Owners;
-use precedence::Precedence;
-use tombstones::Tombstones;
+use catch_up::{HighWaterMark, LeaderDependencies};
+use delta::RemovedVersion;
+use expiry::{Deferral, EarliestExpiry};
+use last_writer_wins::{Precedence, Tombstones};
+use owners::{KeyGroups, Owners};
+use pending::PendingWrites;
 
 /// The records of one table, and the counters and sets that are derived from them.
 pub struct Replica<S> {
@@ -494,8 +483,8 @@ impl<S: Store> Replica<S> {
             false
         };
         match is_plain && (put.is_some() || !replaces.is_empty()) {
-            true => key_writer::open(store, delta, record).take(should_remove, put),
-            false => key_writer::open(store, delta, record).choose(should_remove),
+            true => delta::open(store, delta, record).take(should_remove, put),
+            false => delta::open(store, delta, record).choose(should_remove),
         }
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
@@ -531,7 +520,7 @@ impl<S: Store> Replica<S> {
         };
         let may_adopt =
             self.has_collections && records.iter().all(is_new) && records.has_distinct_dots();
-        if !may_adopt || !key_writer::adopt(&mut self.store, page, records) {
+        if !may_adopt || !delta::adopt(&mut self.store, page, records) {
             return false;
         }
         self.delta.clear();
@@ -545,7 +534,7 @@ impl<S: Store> Replica<S> {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
         }
-        key_writer::open(&mut self.store, &mut self.delta, record).replace(new);
+        delta::open(&mut self.store, &mut self.delta, record).replace(new);
         self.count(record.encoded, kept, new);
     }
 

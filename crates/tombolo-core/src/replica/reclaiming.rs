@@ -1,8 +1,8 @@
 //! The decision between a record that one node holds and another has reclaimed (rule 18).
 
 use super::{LeasePhase, ReclaimedDots, Replica};
+use crate::causality::{Dot, Dots, Origins, VersionVector};
 use crate::client_lease::LeaseId;
-use crate::clock::{Dot, Dots, Origins, VersionVector};
 use crate::entry::{EntryRef, OriginalWrite};
 use crate::message::SyncEnd;
 use crate::store::Store;

@@ -4,20 +4,18 @@
 //! the response: [`join`] merges it, [`preview`] only counts what a join would change, [`estimate`]
 //! measures its memory, and [`overriding`] collects the writes that the other island made alone.
 
-mod damage;
-mod join;
+mod estimate;
+mod merge;
 mod overriding;
 mod preview;
 mod removals;
-mod request;
-mod response;
-mod small_keys;
-mod survey;
+mod requester;
+mod responder;
 
-pub use join::SyncReport;
+pub use estimate::{MemoryNeed, MemoryUse};
+pub use merge::SyncReport;
 pub use overriding::ExclusiveWrite;
 pub use preview::Preview;
-pub use request::{FinishStep, SyncGoal, SyncProgress, SyncStage, Syncs};
-pub use response::{ResponseStep, Responses};
-pub use small_keys::MAX_SMALL_KEY_ENTRIES;
-pub use survey::{MemoryNeed, MemoryUse};
+pub use removals::MAX_SMALL_KEY_ENTRIES;
+pub use requester::{FinishStep, SyncGoal, SyncProgress, SyncStage, Syncs};
+pub use responder::{ResponseStep, Responses};

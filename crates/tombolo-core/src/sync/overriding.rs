@@ -1,10 +1,10 @@
 //! The sink of a sync that finds exclusive writes: those that only the other island made. This
 //! island then overrides them (rule 8).
 
+use crate::causality::Dot;
 use crate::client_lease::LeaseId;
-use crate::clock::Dot;
-use crate::conflict::Resolution;
 use crate::content::TableContent;
+use crate::content::conflict::Resolution;
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::message::{Chunk, ChunkKey};

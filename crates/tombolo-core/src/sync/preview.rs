@@ -1,7 +1,7 @@
 //! The sink that counts what a join would change, and changes nothing.
 
 use super::removals::DeadVersion;
-use crate::clock::{Dot, VersionVector};
+use crate::causality::{Dot, VersionVector};
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
 use crate::store::Store;

@@ -14,15 +14,14 @@
 //! Invariant: unless `changed` lists a lease, the lease has exactly one item in `queues`. A lease
 //! is in `visible` if and only if its phase is `Live`.
 
-use super::progress::LeaseReclaiming;
-use crate::client_lease::{ClientLease, LeaseId};
-use crate::clock::Dot;
+use crate::causality::{Dot, VersionVector};
+use crate::client_lease::{ClientLease, ForgottenNode, LeaseId};
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
+use crate::store::visible_owners::VisibleOwners;
 use crate::time::Millis;
-use crate::visible_owners::VisibleOwners;
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 /// The state of a lease on one node. Only a live lease shows its records and can be renewed.
@@ -60,7 +59,7 @@ pub struct LeaseInfo {
 
 /// All leases of one table.
 #[derive(Default, Debug)]
-pub(in crate::replica) struct LeaseIndex {
+pub(crate) struct LeaseIndex {
     pub(super) leases: BTreeMap<LeaseId, LeaseState>,
     /// The queues of all phases. Invariant: unless `changed` lists a lease, the lease has exactly
     /// one item, with its `phase` and its `order`.
@@ -74,7 +73,7 @@ pub(in crate::replica) struct LeaseIndex {
     /// The leases that may have unsettled keys, each with the first key that was not visited.
     pub(super) unsettled: BTreeMap<LeaseId, Box<[u8]>>,
     /// Invariant: a lease is visible if and only if its phase is `Live`.
-    pub(in crate::replica) visible: VisibleOwners,
+    pub(crate) visible: VisibleOwners,
     /// Number of the records, grants and terms of all leases.
     pub(super) entries: usize,
     /// Number of the records of the leases that are not live.
@@ -176,7 +175,7 @@ impl LeaseIndex {
 
     /// Makes all waiting leases due for a pass. This must follow the death of a reclaimed grant,
     /// because such a revocation changes no stored entry of its lease.
-    pub(in crate::replica) fn revisit_waiting(&mut self) {
+    pub(crate) fn revisit_waiting(&mut self) {
         self.reclaiming.begin_generation();
     }
 
@@ -235,12 +234,12 @@ impl LeaseIndex {
     }
 
     /// Number of the records of the leases that are not live.
-    pub(in crate::replica) fn hidden_values(&self) -> usize {
+    pub(crate) fn hidden_values(&self) -> usize {
         self.hidden_values
     }
 
     /// The leases that are not live, as owners. Takes time in proportion to all leases.
-    pub(in crate::replica) fn hidden_owners(&self) -> impl Iterator<Item = Incarnation> + '_ {
+    pub(crate) fn hidden_owners(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.leases.iter().filter(|(_, it)| it.phase != LeasePhase::Live).map(|(id, _)| id.owner())
     }
 }
@@ -250,4 +249,61 @@ pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
     // Only a faulty peer gives a keeper another key. The index could never free such an entry.
     let is_bookkeeping = |id: &LeaseId| id.records().iter().any(|record| record == key);
     LeaseId::of_owner(owner).or_else(|| LeaseId::of_keeper(owner).filter(is_bookkeeping))
+}
+
+// MERGED: The state of reclaiming that belongs to no single lease: the absent members, the pass under way,
+// and the notes of records that may be lost. `reclaiming.rs` and `losses.rs` have the rules that
+// use this state.
+
+/// The progress of reclaiming, and the members that it has to consider.
+#[derive(Default, Debug)]
+pub(super) struct LeaseReclaiming {
+    /// No absent member knows a lease that was granted after this time.
+    pub(super) absent_since: Option<Millis>,
+    /// The stable writes. Empty if no member is absent.
+    pub(super) stable: VersionVector,
+    /// Number of the changes of `absent_since`, `stable` and `forgotten`, and of the possible
+    /// revocations of reclaimed grants. Each makes all waiting leases due.
+    pub(super) generation: u64,
+    pub(super) forgotten: Vec<ForgottenNode>,
+    /// The last time at which a member was absent or forgotten.
+    pub(super) last_absence: Millis,
+    /// The lease whose records are being visited, and the next key.
+    pub(super) pass: Option<(LeaseId, Box<[u8]>)>,
+    /// Number of the entries of leases that were reclaimed so far.
+    pub(super) reclaims: u64,
+    /// The highest `last_reclaim` of the leases that the index has dropped.
+    pub(super) forgotten_reclaims: u64,
+    /// The latest time of writing among the records that were reclaimed before their grant arrived.
+    /// A record follows its grant, so no lease that was granted later has lost such a record.
+    pub(super) latest_record_without_grant: Millis,
+    /// The loss notes: records that were reclaimed although another side may lack them.
+    pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
+    /// The live leases that have a loss note, each with the time since which that is known.
+    pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
+    /// Number of the records that may be lost, and that were not counted as an overrun yet.
+    pub(super) dropped_count: u64,
+}
+
+/// Decides when a loss note is dropped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum NoteAge {
+    /// No absent member was known to need the note when it was made.
+    Provisional,
+    /// An absent or forgotten member may need the note.
+    Kept,
+    /// All members have been present since before this time.
+    AgingSince(Millis),
+}
+
+impl LeaseReclaiming {
+    /// Makes all waiting leases due, also the one whose pass is under way.
+    pub(super) fn begin_generation(&mut self) {
+        self.generation += 1;
+        self.pass = None;
+    }
+
+    pub(super) fn cancel_pass(&mut self, id: LeaseId) {
+        self.pass.take_if(|(visited, _)| *visited == id);
+    }
 }

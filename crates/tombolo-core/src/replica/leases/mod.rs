@@ -20,24 +20,27 @@
 //! readers and watchers learn that a lease has ended, and `reclaiming.rs` how its records are
 //! freed. `losses.rs` ends a lease that returns without one of its records.
 
-mod check;
 mod index;
-mod losses;
-mod progress;
 mod reclaiming;
-mod visibility;
 
 pub(super) use index::LeaseIndex;
 pub use index::{LeaseInfo, LeasePhase};
-pub use visibility::TurnedLeases;
 
+use super::hidden_keys::{is_counted, is_process};
 use super::{RemovedVersion, Replica};
 use crate::client_lease::{ClientLease, LeaseId};
 use crate::entry::EntryRef;
+use crate::id::Incarnation;
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt::Debug;
 use core::ops::Bound::{Excluded, Unbounded};
+use index::lease_of;
 
 impl LeaseIndex {
     /// Updates the index after the store has replaced the events `removed` of `key` by `new`.
@@ -193,5 +196,179 @@ impl<S: Store> Replica<S> {
             self.owners.leases.by_user.range((from, Unbounded)).next().map(|(user, _)| *user)
         };
         core::iter::successors(next(after), |user| next(Some(*user))).take(limit).collect()
+    }
+}
+
+// MERGED: Tells readers and watchers that a lease has *turned*: it has ended, or has become live again.
+//
+// Readers see a turn at once, because the store gets a new [`VisibleOwners`] snapshot. Watchers
+// need one event for each key, and `DBSIZE` needs the number of hidden keys. A lease may have a
+// million keys, so these follow key by key, in short steps. A key for which that has happened is
+// *settled*.
+//
+// Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
+// must get `expired` and then `set`, although the steps may not have reached `k`. So every change
+// of a key settles that key first.
+//
+// Invariant: a key is settled if `IndexedKey::settled_turns` equals `LeaseState::turns` for each
+// lease that has a value under the key. All keys of a lease are settled, unless
+// `LeaseIndex::unsettled` lists the lease.
+//
+// [`VisibleOwners`]: crate::VisibleOwners
+
+/// The leases that have turned since a key was last settled, as owners. Each has true if it was
+/// live then.
+pub type TurnedLeases = BTreeMap<Incarnation, bool>;
+
+impl LeaseIndex {
+    /// Returns true if `owner` is a lease that is not live.
+    pub(super) fn is_hidden_lease(&self, owner: Incarnation) -> bool {
+        LeaseId::of_owner(owner).is_some() && !self.visible.contains(owner)
+    }
+}
+
+impl<S: Store> Replica<S> {
+    /// Publishes the visible owners after `leases` have turned.
+    fn show_turned_leases(&mut self, leases: &[LeaseId]) {
+        if !leases.is_empty() && self.owners.are_watched() {
+            let turned: Vec<Incarnation> = leases.iter().map(|id| id.owner()).collect();
+            self.show_owners(&turned);
+        }
+    }
+
+    /// Publishes the number of hidden keys, or that it is not known at present.
+    pub fn show_hidden_keys(&mut self) {
+        let index = &self.owners.leases;
+        let count = match self.owners.are_watched() {
+            true => index.unsettled.is_empty().then_some(self.key_groups.hidden()),
+            false => Some(0),
+        };
+        self.store.show_hidden_keys(count);
+    }
+
+    /// Returns true if a key may be unsettled.
+    #[inline]
+    pub fn has_unsettled_keys(&self) -> bool {
+        !self.owners.leases.unsettled.is_empty()
+    }
+
+    /// Returns false if `owner` is a lease that has turned since `key` was last settled.
+    pub fn is_key_settled(&self, key: &[u8], owner: Incarnation) -> bool {
+        let index = &self.owners.leases;
+        let id = LeaseId::of_owner(owner).filter(|id| index.unsettled.contains_key(id));
+        let found = id.and_then(|id| index.keys.get(&(id, key.into())).zip(index.leases.get(&id)));
+        found.is_none_or(|(indexed, state)| indexed.settled_turns == state.turns)
+    }
+
+    /// Returns the next key of `lease`, or of any lease, that may be unsettled. The caller must
+    /// settle the key, and call [`Replica::show_hidden_keys`] after the last one.
+    pub fn take_unsettled_key(&mut self, lease: Option<LeaseId>) -> Option<Box<[u8]>> {
+        let index = &mut self.owners.leases;
+        loop {
+            let (id, from) = match lease {
+                Some(id) => index.unsettled.remove_entry(&id)?,
+                None => index.unsettled.pop_first()?,
+            };
+            let mut keys: Vec<Box<[u8]>> = index.keys_of(id, from).take(2).map(Box::from).collect();
+            if keys.len() == 2 {
+                index.unsettled.extend(keys.pop().map(|next| (id, next)));
+            }
+            if let Some(key) = keys.pop() {
+                return Some(key);
+            }
+        }
+    }
+
+    /// Settles `key`, and returns the leases that the caller must report to the feed.
+    pub fn settle_key(&mut self, key: &[u8]) -> TurnedLeases {
+        let mut owners = Vec::new();
+        self.store.entries(key, &mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
+        let index = &mut self.owners.leases;
+        let mut turned = TurnedLeases::new();
+        for id in owners.iter().copied().filter_map(LeaseId::of_owner) {
+            let found = index.keys.get_mut(&(id, key.into())).zip(index.leases.get(&id));
+            if let Some((indexed, state)) = found
+                && indexed.settled_turns != state.turns
+            {
+                turned.insert(id.owner(), indexed.settled_turns % 2 == 1);
+                indexed.settled_turns = state.turns;
+            }
+        }
+        if !turned.is_empty() && is_counted(key) {
+            self.count_in_group(&owners, &turned, -1);
+            self.count_in_group(&owners, &TurnedLeases::new(), 1);
+        }
+        turned
+    }
+}
+
+// MERGED: Compares the index of leases with the records, for tests and simulators.
+
+fn compare<T: PartialEq + Debug>(what: &str, indexed: T, stored: T) -> Result<(), String> {
+    if indexed == stored {
+        return Ok(());
+    }
+    Err(format!("{what}: the index of leases has {indexed:?}, and the store {stored:?}"))
+}
+
+impl<S: Store> Replica<S> {
+    /// See [`Table::check_leases`](crate::Table::check_leases).
+    pub fn check_leases(&self) -> Result<(), String> {
+        let index = &self.owners.leases;
+        let mut keys: BTreeMap<(LeaseId, Box<[u8]>), u32> = BTreeMap::new();
+        // For each lease: its records, and its grants and terms.
+        let mut counts: BTreeMap<LeaseId, [usize; 2]> = BTreeMap::new();
+        let mut is_key_hidden: BTreeMap<Box<[u8]>, bool> = BTreeMap::new();
+        let mut hidden_values = 0;
+        self.store.walk_all(&mut |key, entry| {
+            if entry.value.is_none() {
+                return;
+            }
+            let is_hidden = index.is_hidden_lease(entry.owner());
+            hidden_values += usize::from(is_hidden);
+            let is_down = is_process(entry.owner()) && self.hides(entry.owner());
+            *is_key_hidden.entry(key.into()).or_insert(true) &=
+                is_counted(key) && (is_hidden || is_down);
+            let Some(id) = lease_of(key, entry.owner()) else { return };
+            let is_record = entry.owner() == id.owner();
+            counts.entry(id).or_default()[usize::from(!is_record)] += 1;
+            if is_record {
+                *keys.entry((id, key.into())).or_default() += 1;
+            }
+        });
+        let indexed_keys = index.keys.iter().map(|(position, it)| (position.clone(), it.values));
+        compare("keys", indexed_keys.collect(), keys)?;
+        compare("entries", index.entries, counts.values().flatten().sum())?;
+        let stored = index.leases.iter().filter(|(_, it)| it.phase != LeasePhase::Freed);
+        let indexed_counts = stored.map(|(id, it)| (*id, [it.records, it.bookkeeping]));
+        compare("counts", indexed_counts.collect(), counts)?;
+        compare("hidden values", index.hidden_values, hidden_values)?;
+        if index.unsettled.is_empty() {
+            let hidden_keys = is_key_hidden.values().filter(|is_hidden| **is_hidden).count();
+            compare("hidden keys", self.key_groups.hidden(), hidden_keys)?;
+        }
+        self.check_phases()
+    }
+
+    fn check_phases(&self) -> Result<(), String> {
+        let index = &self.owners.leases;
+        let queued = index.leases.iter().map(|(id, it)| (it.phase, it.order, *id));
+        compare("queues", &index.queues, &queued.collect())?;
+        let waiting = index.leases.values().filter(|it| it.phase == LeasePhase::Waiting);
+        compare("waiting values", index.waiting_values, waiting.map(|it| it.records).sum())?;
+        let mut by_user = BTreeSet::new();
+        for (&id, state) in &index.leases {
+            compare("grant and term", (state.granted, state.until), self.read_lease(id))?;
+            let is_live = state.phase == LeasePhase::Live;
+            compare("visibility", (id, index.visible.contains(id.owner())), (id, is_live))?;
+            compare("odd turns", (id, state.turns % 2 == 1), (id, is_live))?;
+            by_user.extend(state.granted.map(|it| (it.user, id)));
+        }
+        for ((id, _), indexed) in &index.keys {
+            let is_settled = index.leases[id].turns == indexed.settled_turns;
+            let is_listed = index.unsettled.contains_key(id);
+            compare("settled or listed", (id, is_settled || is_listed), (id, true))?;
+        }
+        compare("users", &index.by_user, &by_user)
     }
 }

@@ -1,0 +1,378 @@
+//! The causal context, by origin: the dots that were seen, those that are live, and those that were
+//! removed ahead.
+
+use super::live_dots::LiveDots;
+use super::{Dot, DotSet, VersionVector};
+use crate::id::{Incarnation, mix};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// Number of parts in the digest, the checksums over the origins that a sync request omits.
+pub const DIGEST_PARTS: usize = 256;
+
+/// Sets of dots of several origins.
+pub type Dots = BTreeMap<Incarnation, DotSet>;
+
+/// Adds the dots `more` to `dots`.
+pub(crate) fn unite(dots: &mut Dots, more: &Dots) {
+    more.iter().for_each(|(origin, more)| *dots.entry(*origin).or_default() |= more);
+}
+
+impl Dot {
+    /// The highest sequence number that a peer may send. The margin keeps sums from overflowing.
+    pub const MAX_SEQ: u64 = u64::MAX >> 3;
+
+    /// Returns each of `dots`, in order.
+    pub fn each(dots: &Dots) -> impl Iterator<Item = Dot> + '_ {
+        dots.iter().flat_map(|(&origin, seqs)| seqs.iter().map(move |seq| Dot { origin, seq }))
+    }
+
+    /// Returns true if the dot is one of `dots`.
+    pub fn is_in(self, dots: &Dots) -> bool {
+        dots.get(&self.origin).is_some_and(|of_origin| of_origin.contains(self.seq))
+    }
+}
+
+/// The causal state of an origin that is not settled (stored compactly).
+#[derive(Default, Debug)]
+struct OriginState {
+    /// Sequence number up to which all dots of the origin were taken in: its component of `seen`.
+    seen: u64,
+    /// The live dots of the origin, tombstones included.
+    live: LiveDots,
+    /// Sum of [`fingerprint_of`](crate::fingerprint_of) over the live values of the origin.
+    checksum: u64,
+    /// Dots of the origin above `seen` that were superseded before they arrived.
+    pending_removals: DotSet,
+    /// True if `seen` moved since the last report.
+    is_unreported: bool,
+}
+
+/// `seen`, the live dots, their sums and `pending_removals` of one table, by origin.
+///
+/// A dot covered by `seen` and not live is dead, for ever, unless it is reclaimed (rule 18).
+#[derive(Default, Debug)]
+pub struct Origins {
+    /// The origins that are not settled, sorted. Each op needs several lookups here, and most
+    /// clusters have few origins: a binary search in a vector takes half as long as a tree lookup.
+    active: Vec<(Incarnation, OriginState)>,
+    /// A guess at the position in `active` that the next lookup wants: that of the last change.
+    latest: usize,
+    /// The components of `seen` for origins that are gone, and that have nothing live or removed
+    /// ahead. A table keeps thousands of them for ever (rule 5), so each takes as little memory as
+    /// possible.
+    inactive: BTreeMap<Incarnation, u64>,
+    pending_removals: usize,
+}
+
+/// The part of the digest that an origin belongs to.
+pub fn digest_part(origin: Incarnation) -> usize {
+    (mix(origin.0) % DIGEST_PARTS as u64) as usize
+}
+
+impl Origins {
+    /// The sequence number up to which the dots of `origin` were taken in without a gap.
+    #[inline]
+    pub fn seen(&self, origin: Incarnation) -> u64 {
+        match self.active_state(origin) {
+            Some(active) => active.seen,
+            None => self.seen_of_inactive(origin),
+        }
+    }
+
+    #[cold]
+    fn seen_of_inactive(&self, origin: Incarnation) -> u64 {
+        self.inactive.get(&origin).copied().unwrap_or(0)
+    }
+
+    #[inline]
+    fn active_state(&self, origin: Incarnation) -> Option<&OriginState> {
+        let at = self.position(origin).ok()?;
+        self.active.get(at).map(|(_, active)| active)
+    }
+
+    /// Position of `origin` in the sorted list of origins that are not settled, or the position
+    /// where it would be inserted.
+    #[inline]
+    fn position(&self, origin: Incarnation) -> Result<usize, usize> {
+        match self.active.get(self.latest) {
+            Some((active, _)) if *active == origin => Ok(self.latest),
+            _ => self.search(origin),
+        }
+    }
+
+    #[inline(never)]
+    fn search(&self, origin: Incarnation) -> Result<usize, usize> {
+        self.active.binary_search_by_key(&origin, |(active, _)| *active)
+    }
+
+    /// The complete version vector `seen`.
+    pub fn seen_vector(&self) -> VersionVector {
+        let active = self.active.iter().map(|(origin, active)| (*origin, active.seen));
+        active.chain(self.inactive.iter().map(|(origin, seq)| (*origin, *seq))).collect()
+    }
+
+    /// Returns the components of `seen` that moved since the last call.
+    pub fn take_news(&mut self) -> VersionVector {
+        let moved = self.active.iter_mut().filter(|(_, active)| active.is_unreported);
+        let is_unreported = moved.map(|(origin, active)| {
+            active.is_unreported = false;
+            (*origin, active.seen)
+        });
+        is_unreported.collect()
+    }
+
+    /// Returns true if `predicate` is true for every component of `seen`. Origins that change often are
+    /// tested first.
+    pub fn all_seen(&self, mut predicate: impl FnMut(Incarnation, u64) -> bool) -> bool {
+        self.active
+            .iter()
+            .all(|(origin, active)| active.seen == 0 || predicate(*origin, active.seen))
+            && self.inactive.iter().all(|(origin, seen)| predicate(*origin, *seen))
+    }
+
+    /// Returns true if `seen` includes all of `vector`.
+    pub fn covers_all(&self, vector: &VersionVector) -> bool {
+        vector.iter().all(|(origin, seq)| seq <= self.seen(origin))
+    }
+
+    /// Returns true if an event with this `dot` must be refused: the dot is covered, live, or was
+    /// removed ahead.
+    #[inline]
+    pub fn refuses(&self, dot: Dot) -> bool {
+        match self.active_state(dot.origin) {
+            Some(active) => {
+                dot.seq <= active.seen
+                    || active.live.contains(dot.seq)
+                    || active.pending_removals.contains(dot.seq)
+            }
+            None => dot.seq <= self.seen(dot.origin),
+        }
+    }
+
+    /// Returns the mutable state of `origin`, which is no longer settled afterwards.
+    #[inline]
+    fn activate(&mut self, origin: Incarnation) -> &mut OriginState {
+        let at = self.position(origin).unwrap_or_else(|at| self.add_at(at, origin));
+        self.latest = at;
+        &mut self.active[at].1
+    }
+
+    /// Makes `origin` the one with the position `at` among those that are not settled.
+    #[cold]
+    fn add_at(&mut self, at: usize, origin: Incarnation) -> usize {
+        // The entry moves, because an origin is in one of the two maps only.
+        let seen = self.inactive.remove(&origin).unwrap_or(0);
+        self.active.insert(at, (origin, OriginState { seen, ..OriginState::default() }));
+        at
+    }
+
+    /// Stores those origins compactly that are not in `present` and have no live or removed-ahead
+    /// dots.
+    pub fn deactivate(&mut self, present: &BTreeSet<Incarnation>) {
+        let inactive = &mut self.inactive;
+        self.active.retain_mut(|(origin, active)| {
+            // An origin whose `seen` moved must stay until `take_news` reports it, which only reads
+            // `active`.
+            let inert = active.live.is_empty()
+                && active.pending_removals.is_empty()
+                && !active.is_unreported;
+            let goes = inert && !present.contains(origin);
+            if goes && active.seen > 0 {
+                inactive.insert(*origin, active.seen);
+            }
+            !goes
+        });
+        debug_assert!(self.is_consistent());
+    }
+
+    /// Frees the memory that removed dots have left. It copies the sets that this halves.
+    pub fn shrink(&mut self) {
+        self.active.iter_mut().for_each(|(_, active)| active.live.shrink());
+    }
+
+    /// Returns true if each origin is kept once, and its removed-ahead dots lie above `seen` and
+    /// are counted.
+    fn is_consistent(&self) -> bool {
+        let ahead: u64 = self.active.iter().map(|(_, active)| active.pending_removals.len()).sum();
+        ahead == self.pending_removals as u64
+            && self.active.is_sorted_by(|(one, _), (next, _)| one < next)
+            && self.active.iter().all(|(origin, active)| {
+                !self.inactive.contains_key(origin)
+                    && active.pending_removals.min().is_none_or(|first| first > active.seen)
+            })
+    }
+
+    /// Number of origins that are not settled.
+    pub fn active_count(&self) -> usize {
+        self.active.len()
+    }
+
+    /// Adds the live `dot`. Its value adds `fingerprint` to the fingerprint; a tombstone has none.
+    #[inline]
+    pub fn insert(&mut self, dot: Dot, fingerprint: Option<u64>) {
+        let active = self.activate(dot.origin);
+        active.live.insert(dot.seq);
+        // A sum does not depend on the order, and a value can be taken out of it again.
+        active.checksum = active.checksum.wrapping_add(fingerprint.unwrap_or(0));
+    }
+
+    /// Takes the expired value `dot`, whose share is `fingerprint`, out of the fingerprint. The dot stays
+    /// live as a tombstone.
+    pub fn expire(&mut self, dot: Dot, fingerprint: u64) {
+        let active = self.activate(dot.origin);
+        active.checksum = active.checksum.wrapping_sub(fingerprint);
+    }
+
+    /// Removes the live `dot`: a value whose share of the fingerprint is `fingerprint`, or a tombstone.
+    #[inline]
+    pub fn remove(&mut self, dot: Dot, fingerprint: Option<u64>) {
+        let active = self.activate(dot.origin);
+        active.live.remove(dot.seq);
+        active.checksum = active.checksum.wrapping_sub(fingerprint.unwrap_or(0));
+        // Above `seen`, only the removed-ahead set marks a dot as dead. Without it, a sync could
+        // restore the dot.
+        if dot.seq > active.seen {
+            self.remember_removed(dot);
+        }
+    }
+
+    /// Adds to the causal context that `dot`, which has no value here, was removed.
+    pub fn remember_removed(&mut self, dot: Dot) {
+        // A dot that `seen` covers needs no entry: it is dead because it is not live.
+        if dot.seq > self.seen(dot.origin)
+            && self.activate(dot.origin).pending_removals.insert(dot.seq)
+        {
+            self.pending_removals += 1;
+        }
+    }
+
+    /// Takes back that `dot` was removed ahead, because it is restored (rule 18).
+    pub fn forget_removed(&mut self, dot: Dot) {
+        self.pending_removals -=
+            usize::from(self.activate(dot.origin).pending_removals.remove(dot.seq));
+    }
+
+    /// Forgets which dots of `origin` are dead. Only a strict table may: see rule 17.
+    pub fn rewind(&mut self, origin: Incarnation) {
+        let active = self.activate(origin);
+        active.seen = 0;
+        self.pending_removals -= core::mem::take(&mut active.pending_removals).len() as usize;
+    }
+
+    /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
+    /// a covered dot that is not live is dead anyway.
+    #[inline]
+    pub fn advance(&mut self, origin: Incarnation, seq: u64) {
+        // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
+        if seq <= self.seen(origin) {
+            return;
+        }
+        let active = self.activate(origin);
+        active.seen = seq;
+        active.is_unreported = true;
+        // The set is usually empty, and the check saves a search for each op.
+        if !active.pending_removals.is_empty() {
+            self.pending_removals -= active.pending_removals.remove_range(..=seq) as usize;
+        }
+    }
+
+    /// The live dots of `origin`. This copies the set, so use it once for a sync, not for an op.
+    pub fn live(&self, origin: Incarnation) -> Option<DotSet> {
+        self.active_state(origin).map(|active| active.live.to_set())
+    }
+
+    /// The live dots of `origin` above `seq`. This copies nothing if there are none.
+    pub fn live_above(&self, origin: Incarnation, seq: u64) -> DotSet {
+        self.active_state(origin).map(|active| active.live.above(seq)).unwrap_or_default()
+    }
+
+    /// Returns true if a dot is live above the `seen_seq` of its origin.
+    pub fn has_live_above(&self, seq_of: impl Fn(Incarnation) -> u64) -> bool {
+        self.active.iter().any(|(origin, active)| !active.live.above(seq_of(*origin)).is_empty())
+    }
+
+    /// A copy of the live dots of all origins.
+    pub fn all_live(&self) -> Dots {
+        let all = self.active.iter().map(|(origin, it)| (*origin, it.live.to_set()));
+        all.filter(|(_, live)| !live.is_empty()).collect()
+    }
+
+    /// Number of live dots of `origin`.
+    pub fn live_count(&self, origin: Incarnation) -> u64 {
+        self.active_state(origin).map_or(0, |active| active.live.len())
+    }
+
+    /// Returns true if `dot` is live.
+    #[inline]
+    pub fn is_live(&self, dot: Dot) -> bool {
+        self.active_state(dot.origin).is_some_and(|active| active.live.contains(dot.seq))
+    }
+
+    /// The checksum of the live values of `origin`.
+    pub fn checksum(&self, origin: Incarnation) -> u64 {
+        self.active_state(origin).map_or(0, |active| active.checksum)
+    }
+
+    /// The checksums of all origins that have live values.
+    pub fn checksums(&self) -> BTreeMap<Incarnation, u64> {
+        let checksums = self.active.iter().map(|(origin, active)| (*origin, active.checksum));
+        checksums.filter(|(_, checksum)| *checksum != 0).collect()
+    }
+
+    /// Checksums over the origins that are not `named`, one for each part of the digest. Equal
+    /// checksums mean that these origins have equal `seen` and equal live values.
+    pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
+        let mut parts = alloc::vec![0u64; DIGEST_PARTS];
+        let mut add = |origin: Incarnation, seen: u64, checksum: u64| {
+            // An origin without events must not count, because one of the two nodes may not know
+            // it.
+            if (seen > 0 || checksum != 0) && !named(origin) {
+                let part = &mut parts[digest_part(origin)];
+                *part = part.wrapping_add(mix(origin.0 ^ mix(seen ^ mix(checksum))));
+            }
+        };
+        self.active.iter().for_each(|(origin, active)| add(*origin, active.seen, active.checksum));
+        self.inactive.iter().for_each(|(origin, seen)| add(*origin, *seen, 0));
+        parts
+    }
+
+    /// Number of origins that the table has ever known.
+    pub fn len(&self) -> usize {
+        self.active.len() + self.inactive.len()
+    }
+
+    /// Returns true if the table has never known any origin.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The live dots that `seen` does not cover.
+    pub fn live_beyond_seen(&self) -> Dots {
+        let beyond = self.active.iter().map(|(origin, it)| (*origin, it.live.above(it.seen)));
+        beyond.filter(|(_, live)| !live.is_empty()).collect()
+    }
+
+    /// Every dot that was removed ahead.
+    pub fn pending_removals(&self) -> Dots {
+        let some = self.active.iter().filter(|(_, active)| !active.pending_removals.is_empty());
+        some.map(|(origin, active)| (*origin, active.pending_removals.clone())).collect()
+    }
+
+    /// Number of dots that were removed ahead.
+    pub fn pending_removals_len(&self) -> usize {
+        self.pending_removals
+    }
+
+    /// Every origin that the table has ever known.
+    pub fn iter(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.active.iter().map(|(origin, _)| *origin).chain(self.inactive.keys().copied())
+    }
+
+    /// The checksum of all live values: equal `seen` and equal fingerprint mean equal tables.
+    pub fn fingerprint(&self) -> u64 {
+        self.active
+            .iter()
+            .fold(0u64, |checksum, (_, active)| checksum.wrapping_add(active.checksum))
+    }
+}

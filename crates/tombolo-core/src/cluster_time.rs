@@ -1,0 +1,430 @@
+//! Cluster time: the time that all nodes follow, even if the clock of one machine is wrong.
+//!
+//! A node's time is its steady clock plus an offset. Only a wall clock can be set or jump, so each
+//! node measures the wall clocks of its peers beside its own, and chooses the offset by these
+//! rules:
+//!
+//! 1. Clocks agree if they lie within `max_drift` of each other. If more than half of the known
+//!    clocks agree, they are right: a node whose own clock is among them follows its own clock, any
+//!    other node follows their median.
+//! 2. If that majority differs from the time in use, somebody set the clocks, or a fault moved
+//!    them. The time in use continues for [`CLOCK_MAJORITY_DELAY`] while the clock of any linked node still
+//!    agrees with it, and is given up at once if none does. So two machines that jump together do
+//!    not move the others, and a cluster whose machines are all set follows within a second.
+//! 3. Without such a majority (two nodes, one of which jumped) the time in use continues.
+//! 4. A node that has joined and has no link also counts the times of the processes that refuse to
+//!    link because their time differs. So a node that started alone with a wrong clock corrects its
+//!    time as soon as two others agree, and does not keep them from joining.
+//!
+//! After a peer's link is gone, the last measurement of its clock still counts, until the member is
+//! forgotten: a node that is cut off keeps the right time although its own clock jumps. If the
+//! peer's clock was wrong, and no majority has left the cluster time, that time counts instead. A
+//! node that never met another one has only its own clock to follow.
+
+use crate::id::Incarnation;
+use crate::time::Millis;
+use crate::timeouts::{CLOCK_MAJORITY_DELAY, CLOCK_REFUSAL_LIFETIME};
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// The wall clock of a peer.
+#[derive(Clone, Copy, Debug)]
+struct PeerClock {
+    /// Offset of the peer's wall clock from this node's steady clock, in milliseconds.
+    ahead: i64,
+    linked: bool,
+}
+
+/// The time that a node follows, and the measurements of other clocks from which it is derived.
+#[derive(Debug)]
+pub struct ClusterClock {
+    /// Tolerated difference between two correct clocks, in milliseconds.
+    max_drift: u64,
+    /// Offset of the cluster time from the steady clock, in milliseconds.
+    ahead: i64,
+    /// Offset of this node's wall clock from the steady clock, in milliseconds.
+    own: i64,
+    peers: BTreeMap<Incarnation, PeerClock>,
+    /// The times of the processes that refused to link, by address: the offset from the steady
+    /// clock, and the time of the refusal.
+    refusals: BTreeMap<String, (i64, Millis)>,
+    /// The time since which a majority of the clocks has disagreed with the cluster time.
+    outvoted_since: Option<Millis>,
+}
+
+impl ClusterClock {
+    /// Creates the clock of a node that knows no other node. Wall clock and cluster time both start
+    /// equal to the steady clock.
+    pub fn new(max_drift: u64) -> ClusterClock {
+        ClusterClock {
+            max_drift,
+            ahead: 0,
+            own: 0,
+            peers: BTreeMap::new(),
+            refusals: BTreeMap::new(),
+            outvoted_since: None,
+        }
+    }
+
+    /// The cluster time, when the steady clock shows `monotonic`.
+    pub fn time(&self, monotonic: Millis) -> Millis {
+        shifted(monotonic, self.ahead)
+    }
+
+    /// This node's wall clock, assuming that nobody has set the clock since the last tick.
+    pub fn wall(&self, monotonic: Millis) -> Millis {
+        shifted(monotonic, self.own)
+    }
+
+    /// Offset of the cluster time from the steady clock, in milliseconds.
+    pub fn ahead(&self) -> i64 {
+        self.ahead
+    }
+
+    /// Records that this node's wall clock shows `wall`, and chooses the cluster time again.
+    pub fn tick(&mut self, monotonic: Millis, wall: Millis) {
+        self.own = offset_between(wall, monotonic);
+        self.choose(monotonic);
+    }
+
+    /// Forgets the clocks of processes that are neither linked nor among `nodes`.
+    pub fn retain_nodes(&mut self, nodes: &BTreeSet<Incarnation>) {
+        self.peers.retain(|peer, reading| reading.linked || nodes.contains(peer));
+    }
+
+    /// Records a measurement of the clock of `peer`: the request left at `sent_at`, the peer's wall
+    /// clock showed `wall`, and the reply arrived at `monotonic`. The error may be half of the round
+    /// trip, so a slow measurement is dropped.
+    pub fn measured(
+        &mut self,
+        peer: Incarnation,
+        sent_at: Millis,
+        monotonic: Millis,
+        wall: Millis,
+    ) {
+        let round_trip = monotonic.since(sent_at);
+        if 2 * round_trip <= self.max_drift {
+            // The peer read its clock during the round trip. The midpoint is off by at most half of
+            // the round trip.
+            let ahead = offset_between(wall, sent_at.plus(round_trip / 2));
+            self.peers.insert(peer, PeerClock { ahead, linked: true });
+            self.choose(monotonic);
+        }
+    }
+
+    /// Notes that another node refused to link, because its time is `ahead` milliseconds ahead of
+    /// this node's.
+    ///
+    /// If this node has no link, and its wall clock agrees with the other node, the cluster time
+    /// here is wrong. That happens after a machine was suspended: its steady clock stood still, so
+    /// all earlier measurements are off by that span. Returns true if the time was corrected.
+    pub fn refused(&mut self, ahead: i64) -> bool {
+        let is_wrong = !self.is_linked() && self.own_error().abs_diff(ahead) <= self.max_drift;
+        if is_wrong {
+            // The readings are relative to a steady clock that stood still, and would outvote this
+            // node's wall clock.
+            self.peers.clear();
+            self.refusals.clear();
+            self.ahead = self.own;
+        }
+        is_wrong
+    }
+
+    /// Counts the time of the process at the address `by`, which refused to link because it is
+    /// `ahead` milliseconds ahead of this node's.
+    pub fn count_refusal(&mut self, by: &str, ahead: i64, monotonic: Millis) {
+        self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
+        // The refusal compares with the time in use. All clocks are kept relative to the steady
+        // clock.
+        self.refusals.insert(by.to_owned(), (self.ahead.saturating_add(ahead), monotonic));
+        self.choose(monotonic);
+    }
+
+    fn is_linked(&self) -> bool {
+        self.peers.values().any(|reading| reading.linked)
+    }
+
+    /// Notes that a link to `peer` is up. The handshake has found that both nodes have the same
+    /// time. The handshake counts as a measurement until there is a better one, so that a jump of
+    /// the peer's clock is noticed from the start.
+    pub fn linked(&mut self, peer: Incarnation) {
+        let agreed = PeerClock { ahead: self.ahead, linked: true };
+        self.peers.entry(peer).or_insert(agreed).linked = true;
+    }
+
+    /// Notes that the link to `peer` is gone.
+    pub fn unlinked(&mut self, peer: Incarnation) {
+        if let Some(reading) = self.peers.get_mut(&peer) {
+            reading.linked = false;
+            // Nobody would see a wrong clock being set right. It could form a majority with
+            // another that jumps much later. A clock of the present majority may be right.
+            if self.outvoted_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift
+            {
+                reading.ahead = self.ahead;
+            }
+        }
+    }
+
+    /// True if the clock of any other node is known.
+    pub fn is_compared(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// Offset of this node's wall clock from the cluster time, in milliseconds.
+    pub fn own_error(&self) -> i64 {
+        self.own.saturating_sub(self.ahead)
+    }
+
+    /// Offset of each linked peer's wall clock from the cluster time, in milliseconds.
+    pub fn errors(&self) -> impl Iterator<Item = (Incarnation, i64)> + '_ {
+        let linked = self.peers.iter().filter(|(_, reading)| reading.linked);
+        linked.map(|(peer, reading)| (*peer, reading.ahead.saturating_sub(self.ahead)))
+    }
+
+    /// True if a clock that is off by `error` milliseconds exceeds the tolerated drift.
+    pub fn is_wrong(&self, error: i64) -> bool {
+        error.unsigned_abs() > self.max_drift
+    }
+
+    fn choose(&mut self, monotonic: Millis) {
+        // Two nodes that never met, and refuse each other, would otherwise keep two wrong times.
+        let Some(middle) = self.majority(monotonic).or(self.peers.is_empty().then_some(self.own))
+        else {
+            // The wait of `CLOCK_MAJORITY_DELAY` restarts whenever there is no majority.
+            self.outvoted_since = None;
+            return;
+        };
+        let own = self.own.abs_diff(middle) <= self.max_drift;
+        // This node's clock is read exactly, a peer's clock only to within half of a round trip.
+        let chosen = if own { self.own } else { middle };
+        let off = chosen.abs_diff(self.ahead);
+        // Rule 2 above: delay a large step while a linked clock still shows the old time.
+        if off > 2 * self.max_drift && self.has_clock_on_cluster_time() {
+            let since = *self.outvoted_since.get_or_insert(monotonic);
+            if monotonic.since(since) < CLOCK_MAJORITY_DELAY {
+                return;
+            }
+        }
+        self.outvoted_since = None;
+        // Ignore measurement noise, so that the time does not jitter. Two local readings may differ
+        // by a millisecond, and a peer's clock is measured less exactly.
+        let noise = if own { 1 } else { self.max_drift / 4 };
+        if off > noise {
+            self.ahead = chosen;
+        }
+    }
+
+    /// The median of the clocks that agree, if they are the majority.
+    fn majority(&self, monotonic: Millis) -> Option<i64> {
+        let mut clocks: Vec<i64> = self.peers.values().map(|reading| reading.ahead).collect();
+        clocks.push(self.own);
+        // Refusals count only without links: new processes with wrong clocks must not outvote
+        // measured peers.
+        if !self.is_linked() {
+            let fresh = self
+                .refusals
+                .values()
+                .filter(|(_, at)| monotonic.since(*at) < CLOCK_REFUSAL_LIFETIME);
+            clocks.extend(fresh.map(|(ahead, _)| ahead));
+        }
+        clocks.sort_unstable();
+        // The clocks are sorted, so those that agree with a clock follow it directly.
+        let agreeing = |from: usize| {
+            let within = |clock: &i64| clock.abs_diff(clocks[from]) <= self.max_drift;
+            clocks[from..].partition_point(within)
+        };
+        let (count, from) = (0..clocks.len()).map(|from| (agreeing(from), from)).max()?;
+        (2 * count > clocks.len()).then(|| clocks[from + count / 2])
+    }
+
+    /// True if this node has a link, and its own or a linked clock still agrees with the cluster
+    /// time. A node without links has no peers to stay in step with.
+    fn has_clock_on_cluster_time(&self) -> bool {
+        let linked = self.peers.values().filter(|reading| reading.linked);
+        let mut clocks = linked.map(|reading| reading.ahead).chain([self.own]);
+        self.is_linked() && clocks.any(|clock| clock.abs_diff(self.ahead) <= self.max_drift)
+    }
+}
+
+/// Milliseconds by which `one` is ahead of `other`.
+fn offset_between(one: Millis, other: Millis) -> i64 {
+    let span = i64::try_from(one.0.abs_diff(other.0)).unwrap_or(i64::MAX);
+    if one < other { -span } else { span }
+}
+
+/// The moment that lies `by` milliseconds after `at`, or before it.
+fn shifted(at: Millis, by: i64) -> Millis {
+    Millis(at.0.saturating_add_signed(by))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+    const DRIFT: u64 = 1_000;
+
+    /// Clocks that are set at will, as one node measures them.
+    struct TestClocks {
+        clock: ClusterClock,
+        monotonic: Millis,
+        own: i64,
+        peers: BTreeMap<Incarnation, i64>,
+    }
+
+    impl TestClocks {
+        fn new(peers: u64) -> TestClocks {
+            let peers = (1..=peers).map(|peer| (Incarnation(peer), 0)).collect();
+            let monotonic = Millis(1_000 * HOUR);
+            let mut bench =
+                TestClocks { clock: ClusterClock::new(DRIFT), monotonic, own: 0, peers };
+            bench.pass(DRIFT);
+            bench
+        }
+
+        /// Every second each clock is read.
+        fn pass(&mut self, span: u64) {
+            for _ in 0..span.div_ceil(1_000) {
+                self.monotonic = self.monotonic.plus(1_000);
+                self.clock.tick(self.monotonic, shifted(self.monotonic, self.own));
+                for (peer, ahead) in &self.peers {
+                    let sent_at = Millis(self.monotonic.0 - 20);
+                    let wall = shifted(self.monotonic, *ahead - 10);
+                    self.clock.measured(*peer, sent_at, self.monotonic, wall);
+                }
+            }
+        }
+
+        fn ahead(&self) -> i64 {
+            self.clock.ahead()
+        }
+    }
+
+    #[test]
+    fn one_clock_that_jumps_moves_nobody_and_is_named() {
+        for jump in [3_000, -3_000, HOUR as i64, -(HOUR as i64), 240 * HOUR as i64] {
+            for peers in [1, 2, 4] {
+                let mut mine = TestClocks::new(peers);
+                mine.own = jump;
+                mine.pass(2 * HOUR);
+                assert!(mine.ahead().abs() <= 250, "the node whose clock jumped");
+                assert!(mine.clock.is_wrong(mine.clock.own_error()));
+                assert!(mine.clock.errors().all(|(_, error)| !mine.clock.is_wrong(error)));
+
+                let mut healthy = TestClocks::new(peers);
+                healthy.peers.insert(Incarnation(1), jump);
+                healthy.pass(2 * HOUR);
+                assert!(healthy.ahead().abs() <= 250, "a node beside it");
+                let wrong = healthy.clock.errors().filter(|(_, off)| healthy.clock.is_wrong(*off));
+                assert_eq!(wrong.map(|(peer, _)| peer).collect::<Vec<_>>(), [Incarnation(1)]);
+            }
+        }
+    }
+
+    #[test]
+    fn two_of_three_that_jump_together_are_not_followed_for_a_while() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
+        bench.pass(CLOCK_MAJORITY_DELAY - 10_000);
+        assert_eq!(bench.ahead(), 0);
+        bench.pass(20_000);
+        assert_eq!(bench.ahead(), HOUR as i64);
+    }
+
+    #[test]
+    fn the_delay_begins_anew_with_each_majority() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
+        bench.pass(10_000);
+        bench.peers.insert(Incarnation(1), 2 * HOUR as i64);
+        bench.pass(CLOCK_MAJORITY_DELAY);
+        bench.peers.insert(Incarnation(1), HOUR as i64);
+        bench.pass(10_000);
+        assert_eq!(bench.ahead(), 0);
+    }
+
+    #[test]
+    fn all_that_are_set_one_after_the_other_are_followed_at_once() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.insert(Incarnation(1), -5_000_000);
+        bench.pass(3_000);
+        bench.own = -5_000_000;
+        bench.pass(3_000);
+        assert_eq!(bench.ahead(), 0, "one of three keeps to it");
+        bench.peers.insert(Incarnation(2), -5_000_000);
+        bench.pass(1_000);
+        assert_eq!(bench.ahead(), -5_000_000);
+    }
+
+    #[test]
+    fn a_node_that_is_cut_off_goes_by_what_it_measured_last() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
+        let later = bench.monotonic.plus(HOUR);
+        bench.clock.tick(later, later.plus(HOUR));
+        assert_eq!(bench.ahead(), 0);
+        // Once the others are forgotten there is nothing but the own clock.
+        bench.clock.retain_nodes(&BTreeSet::new());
+        bench.clock.tick(later, later.plus(HOUR));
+        assert_eq!(bench.ahead(), HOUR as i64);
+    }
+
+    #[test]
+    fn a_machine_that_was_suspended_finds_back() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
+        // Its steady clock stood still for an hour, so that all other clocks moved on.
+        let resumed = bench.monotonic.plus(HOUR);
+        bench.clock.tick(bench.monotonic, resumed);
+        assert_eq!(bench.ahead(), 0);
+        bench.clock.refused(-5_000);
+        assert_eq!(bench.ahead(), 0, "the other's time is not what the wall clock shows");
+        bench.clock.refused(HOUR as i64);
+        bench.clock.tick(bench.monotonic, resumed);
+        assert_eq!(bench.ahead(), HOUR as i64);
+    }
+
+    #[test]
+    fn a_node_that_began_with_a_wrong_clock_gives_way_to_two_others() {
+        let mut bench = TestClocks::new(0);
+        bench.own = HOUR as i64;
+        bench.pass(1_000);
+        assert_eq!(bench.ahead(), HOUR as i64, "it knows no other clock");
+        bench.clock.count_refusal("a:1", -(HOUR as i64), bench.monotonic);
+        assert_eq!(bench.ahead(), HOUR as i64, "one against one");
+        bench.clock.count_refusal("b:1", -(HOUR as i64), bench.monotonic);
+        assert_eq!(bench.ahead(), 0);
+        assert!(bench.clock.is_wrong(bench.clock.own_error()));
+    }
+
+    #[test]
+    fn a_lone_node_follows_its_corrected_clock_although_another_refuses_it() {
+        let mut bench = TestClocks::new(0);
+        bench.own = HOUR as i64;
+        bench.pass(1_000);
+        bench.clock.count_refusal("a:1", -2 * HOUR as i64, bench.monotonic);
+        bench.own = 0;
+        bench.pass(1_000);
+        assert_eq!(bench.ahead(), 0);
+    }
+
+    #[test]
+    fn a_survivor_does_not_follow_new_processes_with_wrong_clocks() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
+        for address in ["a:1", "b:1", "a:1"] {
+            bench.clock.count_refusal(address, HOUR as i64, bench.monotonic);
+        }
+        assert_eq!(bench.ahead(), 0);
+    }
+
+    #[test]
+    fn a_slow_reply_tells_nothing() {
+        let mut bench = TestClocks::new(1);
+        let late = bench.monotonic.plus(DRIFT + 1);
+        bench.clock.measured(Incarnation(1), bench.monotonic, late, bench.monotonic);
+        assert!(bench.clock.errors().all(|(_, error)| error == 0));
+    }
+}

@@ -1,0 +1,589 @@
+//! The declaration of a table, on which every node of a cluster must agree.
+
+mod policy;
+
+pub use policy::{Arguments, Policy, PolicyFacts, Versioned};
+
+use crate::id::mix;
+use crate::text::words;
+use alloc::string::ToString;
+use alloc::vec::Vec;
+use core::fmt;
+use core::time::Duration;
+
+/// The configuration of a table, which is the same on all nodes. If two nodes create a table with
+/// different configurations at the same time, the same one wins everywhere.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct TableConfig {
+    /// How the table stores its keys: unsorted, sorted, or as a bag. Default: [`Kind::Set`].
+    pub kind: Kind,
+    /// The conflict policy, which decides between concurrent writes of one key. Default:
+    /// [`Policy::Newest`].
+    pub policy: Policy,
+    /// Whether records stay visible while the node that wrote them is down. Default:
+    /// [`OwnerDown::Keep`].
+    pub owner_down: OwnerDown,
+    /// Whether the sides of a network partition merge automatically. Default: [`Merge::Auto`].
+    pub merge: Merge,
+    /// The TTL of records that are written without their own, in whole milliseconds. With `None`,
+    /// the default, they do not expire.
+    pub ttl: Option<Duration>,
+
+    /// The consistency mode, which decides which node executes a write. Default:
+    /// [`Consistency::Eventual`].
+    pub consistency: Consistency,
+    /// The memory limit for the table's records on each node, in bytes. At the limit, writes are
+    /// refused, or keys are evicted as `evict` specifies. Default: no limit.
+    pub max_memory: Option<u64>,
+    /// The eviction policy, which applies when the table or the node reaches its memory limit.
+    /// Default: [`Evict::NoEviction`].
+    pub evict: Evict,
+    /// The format of keys and values. It cannot be altered. `Node::open` sets it automatically.
+    pub encoding: Encoding,
+}
+
+impl Default for TableConfig {
+    /// The default: a `set` with the policy `newest`, whose records stay when their owner is down.
+    fn default() -> TableConfig {
+        TableConfig {
+            kind: Kind::default(),
+            policy: Policy::default(),
+            owner_down: OwnerDown::default(),
+            merge: Merge::default(),
+            ttl: None,
+            consistency: Consistency::default(),
+            max_memory: None,
+            evict: Evict::default(),
+            encoding: Encoding::default(),
+        }
+    }
+}
+
+/// How a table stores its keys: unsorted, sorted, or with several values for each key. Despite
+/// their names, these kinds are unrelated to the sets and sorted sets of Redis.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Kind {
+    /// One value for each key. The keys are not sorted. This is the default.
+    #[default]
+    Set,
+    /// One value for each key. The keys are sorted by their bytes, which allows range and prefix
+    /// reads. This is unrelated to [`Consistency::Ordered`].
+    OrderedSet,
+    /// Any number of distinct values per key: a set of key-value pairs.
+    Bag,
+}
+
+/// The format of a table's keys and values.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Encoding {
+    /// Arbitrary bytes, as Redis clients and the type `Database` write them.
+    #[default]
+    Bytes,
+    /// Serialized Rust values. The command line and the HTTP API show and accept them as JSON.
+    /// Other bytes are refused.
+    Typed,
+}
+
+/// Whether records stay visible while their owner is down.
+///
+/// The owner of a record is the node on which its value was last written. For example, if node B
+/// calls `update`, and the leader A executes it, B owns the record.
+///
+/// A TTL update does not change the owner. If you resolve or undo a conflict by picking one of its
+/// values, that value keeps its owner, provided that the owner is up. A restore skips the records
+/// of a table with [`OwnerDown::Hide`], because a backup does not record their owners.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum OwnerDown {
+    /// Records stay visible while their owner is down. This is the default.
+    #[default]
+    Keep,
+    /// Records are hidden while their owner is down, and are removed when it restarts. Use this for
+    /// data that is valid only while its node runs, such as presence.
+    Hide,
+}
+
+/// Whether the sides of a network partition merge a table automatically when the partition heals.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Merge {
+    /// The sides merge as soon as they reconnect. This is the default.
+    #[default]
+    Auto,
+    /// If both sides wrote to the table, the merge is blocked until an operator approves it.
+    /// Meanwhile each side keeps serving its own data.
+    Manual,
+}
+
+/// The consistency mode of a table: which node executes a write, and what happens in a network
+/// partition.
+///
+/// In all modes except `Strict`, every side of a partition keeps accepting writes, and the sides
+/// are merged afterwards by the table's conflict [`Policy`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Consistency {
+    /// Each node executes its own writes, and concurrent writes are merged. Only atomic operations
+    /// and transactions are forwarded to the leader.
+    #[default]
+    Eventual,
+    /// One leader executes all writes, so they have one order, as on a single Redis server. Other
+    /// nodes forward their writes to the leader. In a partition, each side has its own leader.
+    Ordered,
+    /// Like `Ordered`, but with one leader in each site, which is usually a region or a data
+    /// centre. Writes wait only for the nodes of their own site, and the sites merge each other's
+    /// writes continuously. With only one site, this is the same as `Ordered`.
+    Zonal,
+    /// A write succeeds once a majority of the voters has it on disk, using Raft. Writes are
+    /// linearizable. In a partition, only the side with a majority accepts writes. Requires data
+    /// directories, and the feature `strict` of the crate `tombolo`.
+    Strict,
+}
+
+/// The eviction policy: selects the records to delete when a node's memory is full. The names are
+/// those of Redis's `maxmemory-policy`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+#[non_exhaustive]
+pub enum Evict {
+    /// Evicts nothing: writes that need more memory are refused. This is the default.
+    #[default]
+    NoEviction,
+    /// Evicts the least recently used records.
+    AllKeysLru,
+    /// Evicts the least frequently used records.
+    AllKeysLfu,
+    /// Evicts random records.
+    AllKeysRandom,
+    /// Evicts the least recently used records among those with an expiry.
+    VolatileLru,
+    /// Evicts the least frequently used records among those with an expiry.
+    VolatileLfu,
+    /// Evicts random records among those with an expiry.
+    VolatileRandom,
+    /// Evicts the records that expire soonest.
+    VolatileTtl,
+}
+
+impl Evict {
+    /// Returns true if the policy needs to track accesses to records (LRU or LFU).
+    #[inline]
+    pub fn goes_by_use(self) -> bool {
+        use Evict::{AllKeysLfu, AllKeysLru, VolatileLfu, VolatileLru};
+        matches!(self, AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu)
+    }
+
+    /// Returns true if only records with an expiry are evicted.
+    pub fn only_expiring(self) -> bool {
+        use Evict::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
+        matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
+    }
+}
+
+/// The reason why a table configuration is invalid. No table was created or altered.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TableConfigError {
+    /// `last_writer_wins` cannot be combined with `owner_down=hide`. A newer record would overwrite
+    /// another node's record, and then disappear when its own owner goes down.
+    #[error(
+        "policy=last_writer_wins cannot be combined with owner_down=hide: an overwritten record \
+         would be lost when the node that overwrote it goes down; use policy=newest, which \
+         returns the same values"
+    )]
+    LastWriterWinsHides,
+    /// `ignore` and `larger_side_wins` cannot be combined with `owner_down=hide`. The winning side
+    /// would rewrite the records of other nodes, and so become their owner.
+    #[error(
+        "policy={0} cannot be combined with owner_down=hide: choosing a side rewrites records, so \
+         they would get another owner; use policy=newest or owner_down=keep"
+    )]
+    SideHides(Policy),
+    /// The conflict policy has the argument `per` (a [secondary key](crate::Versioned::per)), which
+    /// only bags support.
+    #[error("policy={0} names a secondary key, which only kind=bag has; leave `per` out")]
+    PerWithoutBag(Policy),
+    /// A name in the policy is empty, is longer than 200 bytes, or contains spaces, commas,
+    /// brackets or `=`.
+    #[error(
+        "policy={0}: the names in a policy must have 1 to 200 bytes, without spaces, commas, \
+         brackets or ="
+    )]
+    Words(Policy),
+    /// The TTL is 0, so no record would ever be visible.
+    #[error(
+        "a ttl of 0 would expire every key immediately; leave the ttl out for keys that do not \
+         expire"
+    )]
+    NoTime,
+    /// The TTL is not a whole number of milliseconds, the unit in which nodes exchange it.
+    #[error("a ttl must be a whole number of milliseconds, not {0:?}")]
+    Ttl(Duration),
+    /// A bag must be `eventual`, because its writes cannot be forwarded to a leader.
+    #[error(
+        "kind=bag cannot be combined with consistency={0}: a bag is always written by the node \
+         that receives the request; use consistency=eventual"
+    )]
+    BagOrdered(Consistency),
+    /// A bag cannot have a conflict function. The values of both sides are always kept, so the
+    /// function would never be called.
+    #[error(
+        "kind=bag cannot be combined with policy={0}: a merge keeps the values of both sides, and \
+         calls no conflict function; use policy=newest or last_version(FIELD,per=FIELD), or store \
+         all values of a key as one value in a table with kind=set"
+    )]
+    BagResolves(Policy),
+
+    /// A zonal table cannot have `merge=manual`, or the policy `ignore` or `larger_side_wins`. Each
+    /// site always has writes that the others lack, so the merge would be blocked whenever the
+    /// sites connect.
+    #[error(
+        "consistency=zonal cannot be combined with merge=manual, policy=ignore or \
+         policy=larger_side_wins: the merge would be blocked whenever the sites link; use \
+         merge=auto and another policy"
+    )]
+    ZonalManualMerge,
+    /// A strict table cannot have the named setting, because it has no conflicts and never discards
+    /// records.
+    #[error(
+        "consistency=strict cannot be combined with {0}: a strict table has one order of writes \
+         and no conflicts, and never loses a record; leave {0} out"
+    )]
+    Strict(&'static str),
+    /// The memory limit is 0, so no record would fit.
+    #[error("a max_memory of 0 would not allow any record; leave it out for no limit")]
+    NoMemory,
+    /// A bag cannot have an eviction policy, because a key would lose some of its values and keep
+    /// the others.
+    #[error(
+        "kind=bag cannot be combined with evict={0}: eviction would remove only some of a key's \
+         values"
+    )]
+    BagEvicts(Evict),
+
+    /// A peer has more tables than a cluster allows.
+    #[error("a cluster can have at most {most} tables")]
+    TooManyTables {
+        /// Maximum number of tables.
+        most: usize,
+    },
+}
+
+impl TableConfig {
+    /// Returns the configuration of a new database, which is a table that [accepts
+    /// collections](TableConfig::takes_collections).
+    pub fn database(consistency: Consistency) -> TableConfig {
+        TableConfig { consistency, ..TableConfig::default() }
+    }
+
+    /// Returns the default configuration, but with the policy [`Policy::LastWriterWins`].
+    pub fn last_writer_wins() -> TableConfig {
+        TableConfig { policy: Policy::LastWriterWins, ..TableConfig::default() }
+    }
+
+    /// Returns true if Redis collections, such as hashes, sets and lists, and counters can be
+    /// created in the table.
+    pub fn takes_collections(&self) -> bool {
+        self.kind == Kind::Set
+            && self.encoding == Encoding::Bytes
+            // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
+            // seen.
+            && (self.policy == Policy::Newest || self.is_strict())
+            && self.owner_down == OwnerDown::Keep
+            && self.ttl.is_none()
+    }
+
+    /// Returns true for `consistency=strict`.
+    pub fn is_strict(&self) -> bool {
+        self.consistency == Consistency::Strict
+    }
+
+    /// Returns true for `consistency=zonal`.
+    pub fn is_zonal(&self) -> bool {
+        self.consistency == Consistency::Zonal
+    }
+
+    /// Returns true if the table is `ordered` or `zonal`, the two modes in which a leader executes
+    /// all writes without Raft. This is unrelated to the leases that applications create.
+    pub fn is_leased(&self) -> bool {
+        matches!(self.consistency, Consistency::Ordered | Consistency::Zonal)
+    }
+
+    /// Returns the first setting that a strict table cannot have.
+    fn unfit_for_log(&self) -> Option<&'static str> {
+        let settings = [
+            (self.kind == Kind::Bag, "kind=bag"),
+            (!matches!(self.policy, Policy::LastWriterWins | Policy::Newest), "this policy"),
+            (self.owner_down == OwnerDown::Hide, "owner_down=hide"),
+            (self.merge == Merge::Manual, "merge=manual"),
+            (self.evict != Evict::NoEviction, "evict"),
+        ];
+        settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
+    }
+
+    /// Checks that the configuration is valid.
+    pub fn check(&self) -> Result<(), TableConfigError> {
+        if let Some(setting) = self.unfit_for_log().filter(|_| self.is_strict()) {
+            return Err(TableConfigError::Strict(setting));
+        }
+        if self.owner_down == OwnerDown::Hide {
+            match self.policy {
+                Policy::LastWriterWins => return Err(TableConfigError::LastWriterWinsHides),
+                Policy::LargerSideWins | Policy::Ignore => {
+                    return Err(TableConfigError::SideHides(self.policy.clone()));
+                }
+                _ => {}
+            }
+        }
+        // A name with a comma or a bracket would be read back as another policy.
+        if self.policy.to_string().parse::<Policy>().as_ref() != Ok(&self.policy) {
+            return Err(TableConfigError::Words(self.policy.clone()));
+        }
+        match self.ttl {
+            Some(Duration::ZERO) => return Err(TableConfigError::NoTime),
+            // This check also rejects a duration whose milliseconds overflow 64 bits.
+            Some(ttl) if Duration::from_millis(ttl.as_millis() as u64) != ttl => {
+                return Err(TableConfigError::Ttl(ttl));
+            }
+            _ => {}
+        }
+        if self.is_leased() && self.kind == Kind::Bag {
+            return Err(TableConfigError::BagOrdered(self.consistency));
+        }
+        if self.is_zonal() && self.holds() {
+            return Err(TableConfigError::ZonalManualMerge);
+        }
+        if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
+            return Err(TableConfigError::BagResolves(self.policy.clone()));
+        }
+        if self.max_memory == Some(0) {
+            return Err(TableConfigError::NoMemory);
+        }
+        if self.policy.per().is_some() && self.kind != Kind::Bag {
+            return Err(TableConfigError::PerWithoutBag(self.policy.clone()));
+        }
+        if self.evict != Evict::NoEviction && self.kind == Kind::Bag {
+            return Err(TableConfigError::BagEvicts(self.evict));
+        }
+        Ok(())
+    }
+
+    /// Returns true if a table with this configuration can be altered to `other`. The kind, the
+    /// encoding and the secondary key must stay the same, and both must be strict or neither.
+    pub fn can_become(&self, other: &TableConfig) -> bool {
+        self.kind == other.kind
+            && self.is_strict() == other.is_strict()
+            && self.encoding == other.encoding
+            && self.policy.per() == other.policy.per()
+    }
+
+    /// Returns the TTL in milliseconds.
+    pub fn ttl_millis(&self) -> Option<u64> {
+        self.ttl.map(|ttl| ttl.as_millis() as u64)
+    }
+
+    /// Returns true if the table is not merged at once after both sides of a network partition
+    /// wrote to it. With [`Merge::Manual`] and [`Policy::Ignore`], an operator decides. With
+    /// [`Policy::LargerSideWins`], the nodes decide automatically.
+    pub fn holds(&self) -> bool {
+        self.merge == Merge::Manual
+            || matches!(self.policy, Policy::Ignore | Policy::LargerSideWins)
+    }
+}
+
+impl fmt::Display for TableConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "kind={} policy={} owner_down={}", self.kind, self.policy, self.owner_down)?;
+        if self.merge != Merge::Auto {
+            write!(f, " merge={}", self.merge)?;
+        }
+        if let Some(ttl) = self.ttl_millis() {
+            write!(f, " ttl={ttl}ms")?;
+        }
+        if self.consistency != Consistency::Eventual {
+            write!(f, " consistency={}", self.consistency)?;
+        }
+        if let Some(bytes) = self.max_memory {
+            write!(f, " max_memory={bytes}")?;
+        }
+        if self.evict != Evict::NoEviction {
+            write!(f, " evict={}", self.evict)?;
+        }
+        if self.encoding != Encoding::Bytes {
+            write!(f, " encoding={}", self.encoding)?;
+        }
+        Ok(())
+    }
+}
+
+words!(Kind, "kind",
+    Kind::Set => "set", Kind::OrderedSet => "ordered_set", Kind::Bag => "bag");
+words!(Encoding, "value for encoding", Encoding::Bytes => "bytes", Encoding::Typed => "typed");
+words!(OwnerDown, "value for owner_down",
+    OwnerDown::Keep => "keep", OwnerDown::Hide => "hide");
+words!(Merge, "value for merge", Merge::Auto => "auto", Merge::Manual => "manual" | "hold");
+words!(Consistency, "consistency",
+    Consistency::Eventual => "eventual", Consistency::Ordered => "ordered",
+    Consistency::Zonal => "zonal", Consistency::Strict => "strict");
+words!(Evict, "eviction policy",
+    Evict::NoEviction => "noeviction", Evict::AllKeysLru => "allkeys-lru",
+    Evict::AllKeysLfu => "allkeys-lfu", Evict::AllKeysRandom => "allkeys-random",
+    Evict::VolatileLru => "volatile-lru", Evict::VolatileLfu => "volatile-lfu",
+    Evict::VolatileRandom => "volatile-random", Evict::VolatileTtl => "volatile-ttl");
+
+// MERGED: The alterations of a table, and its earlier declarations.
+
+/// The history of a table's declaration, epoch by epoch.
+///
+/// Every event carries the epoch it was written in, and the rules of that epoch judge it: so all
+/// nodes switch at the same place in the history, although they hear of an alteration at different
+/// times.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ConfigHistory {
+    past: Vec<PastConfig>,
+    /// True once a program has been told that this declaration is in effect.
+    settled: bool,
+}
+
+/// An earlier declaration of a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PastConfig {
+    /// A hash of the declaration.
+    pub config: u64,
+    /// True if the policy of that declaration was `last_writer_wins`.
+    pub last_writer_wins: bool,
+}
+
+impl ConfigHistory {
+    /// Maximum number of alterations of one table.
+    pub const MAX_ALTERATIONS: usize = 255;
+
+    /// Builds the history from earlier declarations, oldest first. Returns `None` if there are too
+    /// many. For `settled`, see [`ConfigHistory::is_settled`].
+    pub fn from_past(past: Vec<PastConfig>, settled: bool) -> Option<ConfigHistory> {
+        (past.len() <= ConfigHistory::MAX_ALTERATIONS).then_some(ConfigHistory { past, settled })
+    }
+
+    /// True if the table has been open for writes under this declaration on some node. A
+    /// declaration that was never in use loses against one that was.
+    pub fn is_settled(&self) -> bool {
+        self.settled
+    }
+
+    /// Marks the declaration as in use.
+    pub(crate) fn settle(&mut self) {
+        self.settled = true;
+    }
+
+    /// The earlier declarations, oldest first.
+    pub fn past(&self) -> &[PastConfig] {
+        &self.past
+    }
+
+    /// The number of the current epoch.
+    #[inline]
+    pub fn current(&self) -> u8 {
+        // `from_past` accepts at most 255 declarations, so the number fits.
+        self.past.len() as u8
+    }
+
+    /// The history after the declaration `old` is altered; `None` if the limit of alterations is
+    /// reached.
+    pub fn after(&self, old: &TableConfig) -> Option<ConfigHistory> {
+        let mut past = self.past.clone();
+        past.push(PastConfig {
+            config: hash_of(old),
+            last_writer_wins: old.policy.is_last_writer_wins(),
+        });
+        // The new declaration is settled at once, because the program that alters the table gets a
+        // confirmation and will rely on it.
+        ConfigHistory::from_past(past, true)
+    }
+
+    /// Returns true if the table had this declaration in an earlier epoch.
+    pub fn contains_config(&self, config: &TableConfig) -> bool {
+        let hash = hash_of(config);
+        self.past.iter().any(|past| past.config == hash)
+    }
+
+    /// Returns true if the last writer won in any epoch from `first` to `last`. `now` gives the
+    /// answer for the current epoch. Epochs that this node does not know yet count as keeping
+    /// siblings.
+    ///
+    /// If the last writer won in one of these epochs, an event removes the older events of the
+    /// range. That holds also if the event's own epoch keeps siblings: the write that it replaced
+    /// would have removed them, and is no longer there to do so.
+    pub fn last_writer_won(&self, first: u8, last: u8, now: bool) -> bool {
+        (usize::from(first)..=usize::from(last)).any(|config_version| {
+            match self.past.get(config_version) {
+                Some(past) => past.last_writer_wins,
+                None => config_version == self.past.len() && now,
+            }
+        })
+    }
+
+    /// Returns true if the declaration `mine` wins over `theirs`. A declaration in use beats one
+    /// that was never used. Then the number of alterations decides. Then a time to live beats none,
+    /// and a longer one a shorter. Last comes a hash. So all nodes pick the same one.
+    pub fn wins_over(
+        &self,
+        mine: &TableConfig,
+        other: &ConfigHistory,
+        theirs: &TableConfig,
+    ) -> bool {
+        let rank = |history: &ConfigHistory, config: &TableConfig| {
+            (history.settled, history.past.len(), config.ttl, hash_of(config))
+        };
+        rank(self, mine) > rank(other, theirs)
+    }
+}
+
+/// A hash of the text of a declaration, the same on every node.
+fn hash_of(config: &TableConfig) -> u64 {
+    let text = config.to_string();
+    text.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Policy;
+
+    fn declared(policy: Policy) -> TableConfig {
+        TableConfig { policy, ..TableConfig::default() }
+    }
+
+    #[test]
+    fn of_two_configs_one_wins_everywhere() {
+        let lww = declared(Policy::LastWriterWins);
+        let newest = declared(Policy::Newest);
+        let fresh = ConfigHistory::default();
+        let one = fresh.wins_over(&lww, &fresh, &newest);
+        assert_ne!(one, fresh.wins_over(&newest, &fresh, &lww));
+        assert!(!fresh.wins_over(&lww, &fresh, &lww));
+        let mut used = ConfigHistory::default();
+        used.settle();
+        for (mine, theirs) in [(&lww, &newest), (&newest, &lww)] {
+            assert!(used.wins_over(mine, &fresh, theirs) && !fresh.wins_over(theirs, &used, mine));
+            let altered = used.after(theirs).unwrap();
+            assert!(altered.wins_over(mine, &used, theirs), "altered later");
+        }
+    }
+
+    #[test]
+    fn a_time_to_live_beats_none_and_every_shorter_one() {
+        let fresh = ConfigHistory::default();
+        let lasting = |ttl| TableConfig { ttl, ..TableConfig::last_writer_wins() };
+        let mut shorter = lasting(None);
+        for seconds in 1..20 {
+            let longer = lasting(Some(core::time::Duration::from_secs(seconds)));
+            assert!(fresh.wins_over(&longer, &fresh, &shorter));
+            shorter = longer;
+        }
+    }
+
+    #[test]
+    fn a_config_version_in_between_counts() {
+        let once = ConfigHistory::default().after(&declared(Policy::Newest)).unwrap();
+        let twice = once.after(&declared(Policy::LastWriterWins)).unwrap();
+        assert!(twice.last_writer_won(0, 2, false) && twice.last_writer_won(1, 1, false));
+        assert!(!twice.last_writer_won(0, 0, false) && !twice.last_writer_won(2, 2, false));
+        assert!(!twice.last_writer_won(3, 3, true), "not heard of yet");
+    }
+}

@@ -1,0 +1,598 @@
+//! Conflicts: keys with several values, and the ledger of the events that merges discarded (rule
+//! 8).
+
+use crate::causality::Dot;
+use crate::config::TableConfig;
+use crate::entry::Entry;
+use crate::id::mix;
+use crate::message::OpRef;
+use crate::replica::{Discarded, Replica};
+use crate::store::Store;
+use crate::text::words;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::string::ToString;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Bound;
+
+/// Bytes of copied values after which [`Siblings::resolvable`] examines no further key.
+const MAX_COPIED_BYTES: usize = 1 << 20;
+
+/// The conflicts of one table.
+#[derive(Debug)]
+pub struct Conflicts {
+    siblings: Siblings,
+    conflict_log: ConflictLog,
+    /// The table's policy as text, for ledger entries.
+    policy: Arc<str>,
+}
+
+impl Conflicts {
+    /// Creates an empty record of conflicts, whose ledger keeps at most `conflict_log_bytes`.
+    pub fn new(conflict_log_bytes: usize, config: &TableConfig) -> Conflicts {
+        Conflicts {
+            siblings: Siblings::default(),
+            conflict_log: ConflictLog::new(conflict_log_bytes),
+            policy: config.policy.to_string().into(),
+        }
+    }
+
+    /// Applies an altered declaration at `time`. A new policy clears all alarms, because it may
+    /// decide conflicts that the old policy left unresolved.
+    pub fn adopt(&mut self, config: &TableConfig, time: Millis) {
+        let policy = config.policy.to_string();
+        if *policy == *self.policy {
+            return;
+        }
+        self.policy = policy.into();
+        self.end_alarms(time);
+    }
+
+    /// Ends all alarms, so that the policy judges their keys again.
+    pub fn end_alarms(&mut self, time: Millis) {
+        for key in self.siblings.end_alarms() {
+            self.conflict_log.settle(&key, time);
+        }
+    }
+
+    /// The conflict ledger.
+    pub fn conflict_log(&self) -> &ConflictLog {
+        &self.conflict_log
+    }
+
+    /// The keys that hold more than one value.
+    pub fn siblings(&self) -> &Siblings {
+        &self.siblings
+    }
+
+    /// Returns the next keys whose siblings can be resolved. See [`Siblings::resolvable`].
+    pub fn resolvable<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
+        now: Millis,
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
+        self.siblings.resolvable(replica, is_stable, now, limit)
+    }
+
+    /// Updates the sibling index and the ledger after the replica has changed `key`.
+    #[inline]
+    pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &mut Replica<S>) {
+        let time = replica.time();
+        for discarded in replica.delta_mut().take_discarded() {
+            self.note_discarded(key, discarded, time);
+        }
+        // Most changes concern a key with one value, and need no lookup in the sibling index.
+        let delta = replica.delta();
+        if delta.touches_siblings() && self.siblings.count(key, delta.values_after()) {
+            self.conflict_log.settle(key, time);
+        }
+    }
+
+    /// Updates the ledger for a peer's op: retracts events that its writer had seen, and records an
+    /// overridden delete. Call this before the op is merged.
+    pub fn on_op<S: Store>(&mut self, op: &OpRef<'_>, replica: &Replica<S>) {
+        if overrides_delete(op, replica) {
+            let kept = Some(op.entry.to_entry());
+            self.note(op.key, Outcome::Overruled, kept, Vec::new(), replica.time());
+        }
+        // Most ledgers are empty, and looking up each dot would slow every op down.
+        if !self.conflict_log.is_empty() {
+            op.replaces.iter().for_each(|dot| self.conflict_log.retract(*dot));
+        }
+    }
+
+    /// Records in the ledger the events that were discarded at `time`.
+    pub fn note_discarded(&mut self, key: &[u8], discarded: Discarded, time: Millis) {
+        let Discarded { kept, lost, by_resolution } = discarded;
+        let outcome = if by_resolution { Outcome::Collapsed } else { Outcome::Discarded };
+        self.note(key, outcome, kept, lost, time);
+    }
+
+    /// Raises an alarm, because the policy leaves the siblings of a key to a person. Returns false
+    /// if the key does not hold these siblings any more.
+    pub fn alarm<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        resolvable: &ResolvableKey,
+        now: Millis,
+        cause: &str,
+    ) -> bool {
+        // The policy was asked without the lock, and the key may have changed meanwhile.
+        if replica.visible(&resolvable.key, now) != resolvable.siblings {
+            return false;
+        }
+        let Some(is_new) = self.siblings.raise(&resolvable.key, now, cause) else { return false };
+        if is_new {
+            let siblings = resolvable.siblings.clone();
+            self.note(&resolvable.key, Outcome::Unresolved, None, siblings, replica.time());
+        }
+        true
+    }
+
+    fn note(
+        &mut self,
+        key: &[u8],
+        outcome: Outcome,
+        kept: Option<Entry>,
+        lost: Vec<Entry>,
+        time: Millis,
+    ) {
+        self.conflict_log.note(Conflict {
+            // `ConflictLog::note` computes the id.
+            id: 0,
+            at: time,
+            key: key.into(),
+            policy: Arc::clone(&self.policy),
+            outcome,
+            kept,
+            lost,
+            settled: None,
+        });
+    }
+}
+
+/// Returns true if `op` is an outcome by which another island restores a value that was deleted
+/// here.
+fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
+    let origins = replica.origins();
+    let is_dead = |dot: &Dot| dot.seq <= origins.seen(dot.origin) && !origins.is_live(*dot);
+    // The key was deleted here if it is empty, and every dot that the outcome replaces is dead.
+    op.entry.meta.is_resolution
+        && op.entry.value.is_some()
+        && !origins.refuses(op.entry.dot)
+        && !op.replaces.is_empty()
+        && op.replaces.iter().all(is_dead)
+        && replica.values(op.key).is_empty()
+}
+
+// MERGED: Index of the keys that hold siblings, with the alarms of unresolved conflicts.
+
+/// The keys that hold more than one value.
+#[derive(Default, Debug)]
+pub struct Siblings {
+    keys: BTreeMap<Box<[u8]>, Alarm>,
+    /// The last key that [`Siblings::resolvable`] examined; `None` to start from the first key.
+    cursor: Option<Box<[u8]>>,
+    alarms: usize,
+}
+
+/// The start time and the cause of a key's alarm; `None` if the key has no alarm.
+type Alarm = Option<(Millis, Box<str>)>;
+
+/// A key whose siblings are all stable, so that its conflict may be resolved.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ResolvableKey {
+    /// The key that holds the siblings.
+    pub key: Box<[u8]>,
+    /// The visible values of the key, the newest last.
+    pub siblings: Vec<Entry>,
+}
+
+impl ResolvableKey {
+    /// Returns true if all siblings have the same value: there is no conflict, and any of them can
+    /// take the place of all.
+    pub fn agree(&self) -> bool {
+        self.siblings.windows(2).all(|pair| pair[0].value == pair[1].value)
+    }
+}
+
+/// A key that waits for a decision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Unresolved {
+    /// The key that holds the siblings.
+    pub key: Box<[u8]>,
+    /// The time since which the key has been waiting for a decision.
+    pub since: Millis,
+    /// The reason why the policy did not decide.
+    pub cause: Box<str>,
+}
+
+/// The outcome of a conflict, which takes the place of siblings.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resolution<'a> {
+    /// Replaces the siblings with a value.
+    Value {
+        /// The value that replaces the siblings.
+        value: &'a [u8],
+        /// Expiry time of the value.
+        expires: Option<Millis>,
+    },
+    /// Replaces the siblings with a value that counts as a renewal of one of them (rule 9).
+    Amend {
+        /// The value that replaces the siblings.
+        value: &'a [u8],
+        /// The sibling whose original and expiry the value gets.
+        sibling: &'a Entry,
+    },
+    /// Deletes all siblings.
+    Delete,
+    /// Keeps this sibling as it is. The others are deleted.
+    Keep(&'a Entry),
+}
+
+impl<'a> Resolution<'a> {
+    /// The value to write and its expiry; none if nothing is written.
+    pub(crate) fn value(self) -> (Option<&'a [u8]>, Option<Millis>) {
+        match self {
+            Resolution::Value { value, expires } => (Some(value), expires),
+            Resolution::Amend { value, sibling } => (Some(value), sibling.expires),
+            Resolution::Delete | Resolution::Keep(_) => (None, None),
+        }
+    }
+}
+
+impl Siblings {
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub fn keys(&self) -> Vec<Box<[u8]>> {
+        self.keys.keys().cloned().collect()
+    }
+
+    /// Number of keys that wait for a decision.
+    pub fn alarms(&self) -> usize {
+        self.alarms
+    }
+
+    /// Notes that `key` now holds `values` values. Returns true if this change ends an alarm.
+    fn count(&mut self, key: &[u8], values: usize) -> bool {
+        let before = if values > 1 {
+            // A changed set of siblings is a new conflict, so the old alarm ends here too.
+            self.keys.insert(key.into(), None)
+        } else {
+            self.keys.remove(key)
+        };
+        let is_over = before.flatten().is_some();
+        self.alarms -= usize::from(is_over);
+        debug_assert!(self.alarms <= self.keys.len(), "only a key with siblings has an alarm");
+        is_over
+    }
+
+    /// Ends all alarms. Returns their keys.
+    fn end_alarms(&mut self) -> Vec<Box<[u8]>> {
+        self.alarms = 0;
+        let keys = self.keys.iter_mut();
+        keys.filter_map(|(key, alarm)| alarm.take().map(|_| key.clone())).collect()
+    }
+
+    /// Raises the alarm of `key`. Returns true if it is new, and `None` if the key has no siblings.
+    fn raise(&mut self, key: &[u8], now: Millis, cause: &str) -> Option<bool> {
+        let alarm = self.keys.get_mut(key)?;
+        let is_new = alarm.is_none();
+        if is_new {
+            *alarm = Some((now, cause.into()));
+            self.alarms += 1;
+        }
+        Some(is_new)
+    }
+
+    /// At most `limit` keys that wait for a decision, starting at the key `from`.
+    pub fn unresolved(&self, from: &[u8], limit: usize) -> Vec<Unresolved> {
+        let range = (Bound::Included(from), Bound::Unbounded);
+        let found = self.keys.range::<[u8], _>(range).filter_map(|(key, alarm)| {
+            let (since, cause) = alarm.clone()?;
+            Some(Unresolved { key: key.clone(), since, cause })
+        });
+        found.take(limit).collect()
+    }
+
+    /// Returns the alarm of `key`, if the key waits for a decision.
+    pub fn unresolved_key(&self, key: &[u8]) -> Option<Unresolved> {
+        let (since, cause) = self.keys.get(key)?.clone()?;
+        Some(Unresolved { key: key.into(), since, cause })
+    }
+
+    /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
+    /// and raise no alarm. Examines at most `limit` keys, and fewer if their values are large.
+    fn resolvable<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        mut is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
+        now: Millis,
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
+        let from = self.cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let range = (from.as_ref().map(|key| &**key), Bound::Unbounded);
+        let next: Vec<(&Box<[u8]>, &Alarm)> =
+            self.keys.range::<[u8], _>(range).take(limit).collect();
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
+            // A hidden or expired value is not part of a conflict.
+            let siblings = replica.visible(key, now);
+            // An event that is not stable may still turn out to be overwritten.
+            let all_stable = siblings.iter().all(|entry| is_stable(replica, entry.dot));
+            // Two leaders may both have written an outcome. If outcomes were resolved again, the
+            // leaders would overwrite each other for ever (rule 8).
+            let settled = siblings.iter().all(|entry| entry.meta.is_resolution);
+            if siblings.len() > 1 && all_stable && !settled {
+                let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
+                bytes += values.map(<[u8]>::len).sum::<usize>();
+                found.push(ResolvableKey { key: (*key).clone(), siblings });
+            }
+            if bytes >= MAX_COPIED_BYTES {
+                self.cursor = Some((*key).clone());
+                return found;
+            }
+        }
+        // Fewer than `limit` keys means that the scan is complete, and the next call starts over.
+        let last = next.last().filter(|_| next.len() == limit).map(|(key, _)| (*key).clone());
+        self.cursor = last;
+        found
+    }
+}
+
+// MERGED: The conflict ledger: a log of the events that merges discarded, and of unresolved conflicts.
+
+/// The way in which a conflict ended.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Outcome {
+    /// The later of two concurrent writes won, and the other was discarded.
+    Discarded,
+    /// The policy's result, or the value of the winning side, replaced the conflicting values.
+    Collapsed,
+    /// The policy did not pick a value, so all conflicting values are kept.
+    Unresolved,
+    /// The winning side of a partition overrode a delete, and so restored the value.
+    Overruled,
+}
+
+words!(Outcome, "outcome of a conflict",
+    Outcome::Discarded => "discarded", Outcome::Collapsed => "collapsed",
+    Outcome::Unresolved => "unresolved", Outcome::Overruled => "overruled");
+
+/// A ledger entry: one merge that discarded events, or left a conflict unresolved.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Conflict {
+    /// Id of the entry, the same on every node that records this merge.
+    pub id: u64,
+    /// Cluster time at which this node recorded the merge.
+    pub at: Millis,
+    /// The key that had the conflict.
+    pub key: Box<[u8]>,
+    /// The table's policy at the time of the merge.
+    pub policy: Arc<str>,
+    /// Result of the merge.
+    pub outcome: Outcome,
+    /// The event that won the merge. `None` for a delete, and while the conflict is unresolved.
+    pub kept: Option<Entry>,
+    /// The events that the key no longer holds. While the conflict is unresolved, all its siblings.
+    pub lost: Vec<Entry>,
+    /// The time at which an unresolved conflict was decided.
+    pub settled: Option<Millis>,
+}
+
+impl Conflict {
+    fn compute_id(&self) -> u64 {
+        let dots = self.kept.iter().chain(&self.lost).map(|entry| entry.dot);
+        // The id is a sum, so it is the same in whatever order a node met the events.
+        dots.fold(self.outcome as u64, |id, dot| id.wrapping_add(mix(dot.origin.0 ^ mix(dot.seq))))
+    }
+
+    fn bytes(&self) -> usize {
+        let values = self.kept.iter().chain(&self.lost).map(|entry| entry.value.as_deref());
+        128 + self.key.len() + values.map(|value| 64 + value.map_or(0, <[u8]>::len)).sum::<usize>()
+    }
+}
+
+/// The newest conflicts of one table, up to a memory limit.
+#[derive(Default, Debug)]
+pub struct ConflictLog {
+    limit: usize,
+    bytes: usize,
+    /// Number of conflicts ever noted, and so the position of the next one.
+    noted: u64,
+    dropped: u64,
+    retracted: u64,
+    entries: BTreeMap<u64, Conflict>,
+    /// The ledger entry of each discarded event. If an op arrives whose writer had seen the event,
+    /// there was no conflict, and the entry is corrected.
+    discarded: BTreeMap<Dot, u64>,
+}
+
+impl ConflictLog {
+    pub(crate) fn new(limit: usize) -> ConflictLog {
+        ConflictLog { limit, ..ConflictLog::default() }
+    }
+
+    /// The conflicts, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Conflict> {
+        self.entries.values()
+    }
+
+    /// The newest conflict with this id.
+    pub fn find(&self, id: u64) -> Option<&Conflict> {
+        self.iter().rev().find(|conflict| conflict.id == id)
+    }
+
+    /// Number of conflicts that are kept.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns true if no conflict is kept.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Number of conflicts ever noted, retracted ones included.
+    pub fn noted(&self) -> u64 {
+        self.noted
+    }
+
+    /// Number of conflicts that were evicted to make room for newer ones.
+    pub fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// Number of conflicts that were retracted: a writer turned out to have seen the discarded
+    /// events.
+    pub fn retracted(&self) -> u64 {
+        self.retracted
+    }
+
+    /// Memory used by the ledger, and its limit, in bytes.
+    pub fn bytes(&self) -> (usize, usize) {
+        (self.bytes, self.limit)
+    }
+
+    pub(crate) fn note(&mut self, mut conflict: Conflict) {
+        conflict.id = conflict.compute_id();
+        self.bytes += conflict.bytes();
+        // Only discards can be retracted later. An outcome replaced its siblings on purpose.
+        if conflict.outcome == Outcome::Discarded {
+            self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.noted)));
+        }
+        self.entries.insert(self.noted, conflict);
+        self.noted += 1;
+        // The newest conflicts are of most use to an operator.
+        while self.bytes > self.limit {
+            let Some(oldest) = self.entries.keys().next().copied() else { break };
+            self.remove(oldest);
+            self.dropped += 1;
+        }
+    }
+
+    /// Removes the event `dot` from its ledger entry, because a writer turned out to have seen the
+    /// event: it was overwritten, not discarded.
+    pub(crate) fn retract(&mut self, dot: Dot) {
+        let Some(at) = self.discarded.remove(&dot) else { return };
+        let Some(conflict) = self.entries.get_mut(&at) else { return };
+        self.bytes -= conflict.bytes();
+        conflict.lost.retain(|lost| lost.dot != dot);
+        // The id is a sum over the events. Recompute it to match nodes that never recorded the
+        // retracted event.
+        conflict.id = conflict.compute_id();
+        self.bytes += conflict.bytes();
+        if conflict.lost.is_empty() {
+            self.remove(at);
+            self.retracted += 1;
+        }
+    }
+
+    /// Notes that the unresolved conflict of `key` was decided.
+    pub(crate) fn settle(&mut self, key: &[u8], now: Millis) {
+        let open = |conflict: &&mut Conflict| {
+            conflict.outcome == Outcome::Unresolved && conflict.settled.is_none()
+        };
+        let same = self.entries.values_mut().rev().filter(open).find(|open| *open.key == *key);
+        if let Some(conflict) = same {
+            conflict.settled = Some(now);
+        }
+    }
+
+    fn remove(&mut self, at: u64) {
+        if let Some(conflict) = self.entries.remove(&at) {
+            self.bytes -= conflict.bytes();
+            for lost in &conflict.lost {
+                // A newer ledger entry may contain the same event. The index then points to that
+                // entry, and must stay.
+                if self.discarded.get(&lost.dot) == Some(&at) {
+                    self.discarded.remove(&lost.dot);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::WriteMeta;
+    use crate::id::Incarnation;
+    use crate::time::Timestamp;
+    use alloc::vec;
+
+    fn entry(seq: u64, size: usize) -> Entry {
+        Entry {
+            dot: Dot { origin: Incarnation(1), seq },
+            timestamp: Timestamp(seq),
+            meta: WriteMeta::default(),
+            expires: None,
+            value: Some(vec![7; size].into()),
+        }
+    }
+
+    fn conflict(kept: u64, lost: u64, size: usize) -> Conflict {
+        Conflict {
+            id: 0,
+            at: Millis(1),
+            key: b"k".as_slice().into(),
+            policy: "newest".into(),
+            outcome: Outcome::Discarded,
+            kept: Some(entry(kept, size)),
+            lost: vec![entry(lost, size)],
+            settled: None,
+        }
+    }
+
+    #[test]
+    fn older_conflicts_are_evicted_and_are_counted() {
+        let mut conflict_log = ConflictLog::new(5_000);
+        for at in 0..20 {
+            conflict_log.note(conflict(2 * at + 1, 2 * at, 500));
+        }
+        assert!(conflict_log.bytes().0 <= 5_000 && conflict_log.len() >= 3);
+        assert_eq!(conflict_log.noted(), 20);
+        assert_eq!(conflict_log.dropped() as usize, 20 - conflict_log.len());
+        assert_eq!(conflict_log.discarded.len(), conflict_log.len());
+        conflict_log.note(conflict(100, 99, 10_000));
+        assert!(
+            conflict_log.is_empty() && conflict_log.bytes().0 == 0,
+            "larger than all there is room for"
+        );
+    }
+
+    #[test]
+    fn retracting_the_only_losing_value_removes_the_conflict() {
+        let mut conflict_log = ConflictLog::new(5_000);
+        conflict_log.note(conflict(2, 1, 10));
+        conflict_log.retract(entry(2, 10).dot);
+        assert_eq!(conflict_log.len(), 1);
+        conflict_log.retract(entry(1, 10).dot);
+        assert!(
+            conflict_log.is_empty() && conflict_log.dropped() == 0 && conflict_log.bytes().0 == 0
+        );
+    }
+
+    #[test]
+    fn retracting_one_losing_value_keeps_the_others() {
+        let mut conflict_log = ConflictLog::new(5_000);
+        let mut two = conflict(3, 1, 10);
+        two.lost.push(entry(2, 10));
+        conflict_log.note(two);
+        conflict_log.retract(entry(2, 10).dot);
+        let left: Vec<u64> =
+            conflict_log.iter().flat_map(|c| &c.lost).map(|lost| lost.dot.seq).collect();
+        assert_eq!((left, conflict_log.noted()), (vec![1], 1));
+        let mut alone = ConflictLog::new(5_000);
+        alone.note(conflict(3, 1, 10));
+        assert_eq!(conflict_log.iter().next(), alone.iter().next());
+        assert_eq!(conflict_log.bytes(), alone.bytes());
+    }
+}

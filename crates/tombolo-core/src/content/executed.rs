@@ -1,0 +1,220 @@
+//! The atomic operations that are known to be executed (rule 12).
+//!
+//! Each node remembers executed requests. So the next leader does not repeat a request whose reply
+//! was lost. The requests travel with the ops that they caused, and in the responses of syncs.
+
+use crate::causality::Dot;
+use crate::id::Incarnation;
+use crate::message::OpRef;
+use crate::request::{ExecutedRequest, RequestId, RequestRef};
+use crate::time::Millis;
+use crate::timeouts::REQUEST_MEMORY_SPAN;
+use alloc::collections::btree_map::{BTreeMap, Entry};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+/// Number of span changes after which a request is forgotten. Two changes can come at once: one
+/// because a table learns the time only at its next tick, and one at the end of a span. A
+/// request that a peer sends as `old` counts as having seen one change already.
+const REMEMBERED_SPANS: u64 = 4;
+
+/// The executed requests of one table.
+#[derive(Default, Debug)]
+pub struct ExecutedRequests {
+    requesters: BTreeMap<Incarnation, RequesterState>,
+    /// Position of the next request, in the order in which this node learns of them.
+    next: u64,
+    /// Number of the current span of [`REQUEST_MEMORY_SPAN`] milliseconds, by the clock.
+    period: u64,
+    /// Number of spans in which there was a tick.
+    span: u64,
+}
+
+/// The requests of one process.
+#[derive(Default, Debug)]
+struct RequesterState {
+    /// The asker has the replies to all requests below this number.
+    floor: u64,
+    executions: BTreeMap<u64, Execution>,
+}
+
+/// The execution of one request.
+#[derive(Debug)]
+pub struct Execution {
+    /// The write that executed the request.
+    pub dot: Dot,
+    /// The result to return to the asker.
+    pub payload: Option<Arc<[u8]>>,
+    /// True if the result was too large to be remembered.
+    pub is_payload_lost: bool,
+    learned: u64,
+    span: u64,
+}
+
+impl ExecutedRequests {
+    /// The number below which `requester` has the replies to all its requests.
+    pub fn floor(&self, requester: Incarnation) -> u64 {
+        self.requesters.get(&requester).map_or(0, |requester| requester.floor)
+    }
+
+    /// The execution of a request, if it is remembered.
+    pub fn find(&self, id: RequestId) -> Option<&Execution> {
+        self.requesters.get(&id.origin)?.executions.get(&id.number)
+    }
+
+    /// Number of requests that this node has learned of since it started.
+    pub fn learned(&self) -> u64 {
+        self.next
+    }
+
+    /// Records the request that a peer's op executed, if there is one.
+    pub fn on_op(&mut self, op: &OpRef<'_>) {
+        if let Some(RequestRef { id, floor, payload, is_payload_lost }) = op.request {
+            let payload = payload.map(Arc::from);
+            self.learn(ExecutedRequest {
+                id,
+                floor,
+                dot: op.entry.dot,
+                payload,
+                is_payload_lost,
+                old: false,
+            });
+        }
+    }
+
+    /// Records executed requests that a peer has sent.
+    pub fn learn_all(&mut self, requests: &[ExecutedRequest]) {
+        requests.iter().for_each(|request| self.learn(request.clone()));
+    }
+
+    /// Records an executed request.
+    pub fn learn(&mut self, remembered: ExecutedRequest) {
+        let ExecutedRequest { id, floor, dot, payload, is_payload_lost, old } = remembered;
+        let requester = self.requesters.entry(id.origin).or_default();
+        requester.floor = requester.floor.max(floor);
+        // This loop is short: most often one request is answered for each new one.
+        while let Some(over) = requester
+            .executions
+            .first_entry()
+            .filter(|executions| *executions.key() < requester.floor)
+        {
+            over.remove();
+        }
+        if id.number >= requester.floor
+            && let Entry::Vacant(slot) = requester.executions.entry(id.number)
+        {
+            // Keep an old request old. Otherwise two nodes could refresh each other's copy with
+            // every sync.
+            let span = self.span.saturating_sub(old.into());
+            slot.insert(Execution { dot, payload, is_payload_lost, learned: self.next, span });
+            self.next += 1;
+        }
+    }
+
+    /// Forgets the requests that were recorded [`REMEMBERED_SPANS`] spans ago.
+    pub fn tick(&mut self, now: Millis) {
+        let period = now.0 / REQUEST_MEMORY_SPAN;
+        if period == self.period {
+            return;
+        }
+        self.period = period;
+        // Spans are counted, not read from the clock. Otherwise the first tick of a new table would
+        // forget all earlier requests.
+        self.span += 1;
+        self.requesters.retain(|_, requester| {
+            debug_assert!(requester.executions.keys().all(|number| *number >= requester.floor));
+            requester
+                .executions
+                .retain(|_, execution| execution.span + REMEMBERED_SPANS > self.span);
+            !requester.executions.is_empty()
+        });
+    }
+
+    /// Returns the remembered requests starting at position `after`, up to about `limit` bytes, and
+    /// the position at which to continue.
+    pub fn after(&self, after: u64, limit: usize) -> (Vec<ExecutedRequest>, u64) {
+        assert!(after <= self.next, "a response continues where it was told to");
+        let mut later = Vec::new();
+        for (&origin, requester) in &self.requesters {
+            for (&number, execution) in
+                requester.executions.iter().filter(|(_, it)| it.learned >= after)
+            {
+                later.push((RequestId { origin, number }, requester.floor, execution));
+            }
+        }
+        // Requests are sent in their order of arrival, so that those recorded during a sync are
+        // still sent. Sorting here is cheaper than a second map that every request would change.
+        later.sort_by_key(|(_, _, execution)| execution.learned);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        for (id, floor, Execution { dot, payload, is_payload_lost, learned, span }) in later {
+            if bytes >= limit {
+                return (found, *learned);
+            }
+            bytes += 64 + payload.as_deref().map_or(0, <[u8]>::len);
+            let old = *span < self.span;
+            found.push(ExecutedRequest {
+                id,
+                floor,
+                dot: *dot,
+                payload: payload.clone(),
+                is_payload_lost: *is_payload_lost,
+                old,
+            });
+        }
+        (found, self.next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_gets_each_request_once_also_those_that_arrive_meanwhile() {
+        let request = |origin, number| {
+            let id = RequestId { origin: Incarnation(origin), number };
+            let dot = Dot { origin: Incarnation(9), seq: 10 * origin + number };
+            ExecutedRequest { id, floor: 0, dot, payload: None, is_payload_lost: false, old: false }
+        };
+        let all = [request(3, 2), request(2, 5), request(3, 1), request(1, 1)];
+        let mut executed = ExecutedRequests::default();
+        executed.learn_all(&all[..3]);
+        let (first, next) = executed.after(0, 1);
+        executed.learn_all(&all);
+        let (rest, end) = executed.after(next, 1_000);
+        assert_eq!((&first[..], &rest[..]), all.split_at(1));
+        assert_eq!(end, executed.learned());
+    }
+
+    #[test]
+    fn a_request_after_a_long_rest_is_remembered_for_its_time() {
+        let mut executed = ExecutedRequests::default();
+        let origin = Incarnation(1);
+        let dot = Dot { origin, seq: 1 };
+        let mut now = Millis(0);
+        for number in 0..20 {
+            // The worst moment is just before a span ends.
+            now = Millis((now.0 / REQUEST_MEMORY_SPAN + 10 + number) * REQUEST_MEMORY_SPAN - 1);
+            let id = RequestId { origin, number };
+            // A peer whose table has just left its rest may mark even a fresh request as `old`.
+            let old = number % 2 == 1;
+            executed.learn(ExecutedRequest {
+                id,
+                floor: 0,
+                dot,
+                payload: None,
+                is_payload_lost: false,
+                old,
+            });
+            for later in [0, 1, 2, REQUEST_MEMORY_SPAN / 2, REQUEST_MEMORY_SPAN] {
+                executed.tick(now.plus(later));
+                assert!(executed.find(id).is_some(), "{number} after {later} ms");
+            }
+            (1..=3).for_each(|spans| executed.tick(now.plus((spans + 1) * REQUEST_MEMORY_SPAN)));
+            assert!(executed.find(id).is_none());
+            now = now.plus(5 * REQUEST_MEMORY_SPAN);
+        }
+        assert!(executed.requesters.is_empty());
+    }
+}

@@ -1,0 +1,716 @@
+//! The content of a table: its replica, and all state that must change together with the replica.
+//!
+//! Every change of a key goes through this type. So no change can miss the conflict ledger or the
+//! change feed.
+
+pub(crate) mod conflict;
+pub(crate) mod executed;
+pub(crate) mod recent_deletes;
+pub(crate) mod remote_writes;
+
+use crate::causality::{Dot, VersionVector};
+use crate::client_lease::LeaseId;
+use crate::config::{ConfigHistory, TableConfig};
+use crate::entry::{Change, EntryRef, WriteMeta};
+use crate::feed::Feed;
+use crate::id::Incarnation;
+use crate::message::{OpRef, SyncEnd};
+use crate::replica::{
+    Discarded, LeasePhase, LocalWrite, NeedsStaging, PrebuiltPages, Reclaimer, Replica, SweepCause,
+    SweepScope,
+};
+use crate::request::{ExecutedRequest, MAX_REMEMBERED_PAYLOAD, RequestId};
+use crate::store::page::{ChunkPage, PageRecords};
+use crate::store::{BatchKind, RecordKey, Store, WalkCursor};
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use conflict::{Conflicts, Resolution, ResolvableKey};
+use executed::ExecutedRequests;
+use recent_deletes::{RecentDeletes, StaleTtlUpdates};
+use remote_writes::RemoteWrites;
+
+/// Number of a lease's keys whose events the write that ends the lease publishes itself. So the
+/// invalidations of a small lease are in the feed before `REVOKE` replies.
+const INLINE_KEYS: usize = 16;
+
+/// Bytes of events after which that write leaves the other keys to later steps.
+const INLINE_BYTES: usize = 32 << 10;
+
+/// The replica of a table, with its conflicts, change feed, renewals and executed requests.
+pub struct TableContent<S> {
+    replica: Replica<S>,
+    conflicts: Conflicts,
+    feed: Feed,
+    recent_deletes: RecentDeletes,
+    executed: ExecutedRequests,
+    /// `None` unless this node leads an ordered table.
+    remote_writes: Option<RemoteWrites>,
+    restore_syncs: RestoreSyncs,
+}
+
+/// The syncs that are due because this replica has kept what another has reclaimed (rule 18).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum RestoreSyncs {
+    /// None.
+    #[default]
+    Nothing,
+    /// The peers should ask this node.
+    Offer,
+    /// This node should also ask them, because it cannot tell alone if a record is alive: it has
+    /// kept it against an op, or has reclaimed it without having seen it.
+    OfferAndRequest,
+}
+
+impl<S: Store> TableContent<S> {
+    /// Composes the content of an empty table.
+    pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> TableContent<S> {
+        let recent_deletes = RecentDeletes::default();
+        let executed = ExecutedRequests::default();
+        TableContent {
+            replica,
+            conflicts,
+            feed,
+            recent_deletes,
+            executed,
+            remote_writes: None,
+            restore_syncs: RestoreSyncs::Nothing,
+        }
+    }
+
+    /// Read access to the replica.
+    pub fn replica(&self) -> &Replica<S> {
+        &self.replica
+    }
+
+    /// The replica, for steps that change no key: clocks, batches and the causal context.
+    pub fn replica_mut(&mut self) -> &mut Replica<S> {
+        &mut self.replica
+    }
+
+    /// The table's conflicts and their ledger.
+    pub fn conflicts(&self) -> &Conflicts {
+        &self.conflicts
+    }
+
+    /// The change feed.
+    pub fn feed(&self) -> &Feed {
+        &self.feed
+    }
+
+    /// Mutable access to the change feed.
+    pub fn feed_mut(&mut self) -> &mut Feed {
+        &mut self.feed
+    }
+
+    /// Forgets stable deletes. `stable` returns the sequence number up to which the dots of an
+    /// origin are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
+        self.recent_deletes.forget_stable(|origin| stable(origin, &self.replica));
+    }
+
+    /// The recent deletes that renewals are checked against.
+    pub fn recent_deletes(&self) -> &RecentDeletes {
+        &self.recent_deletes
+    }
+
+    /// Mutable access to the recent deletes that renewals are checked against.
+    pub fn recent_deletes_mut(&mut self) -> &mut RecentDeletes {
+        &mut self.recent_deletes
+    }
+
+    /// The executed atomic operations.
+    pub fn executed(&self) -> &ExecutedRequests {
+        &self.executed
+    }
+
+    /// Mutable access to the executed atomic operations.
+    pub fn executed_mut(&mut self) -> &mut ExecutedRequests {
+        &mut self.executed
+    }
+
+    /// The keys that other nodes have added to, if they are noted.
+    pub fn remote_writes(&self) -> Option<&RemoteWrites> {
+        self.remote_writes.as_ref()
+    }
+
+    /// Begins to note those keys, or ends that.
+    pub fn track_remote_writes(&mut self, notes: bool) {
+        let begin = || {
+            let mut before = self.replica.origins().seen_vector();
+            before.join(&self.replica.ahead());
+            RemoteWrites::after(before)
+        };
+        self.remote_writes = notes.then(|| self.remote_writes.take().unwrap_or_else(begin));
+    }
+
+    #[inline]
+    fn note_remote_write(&mut self, key: &[u8], entry: &EntryRef<'_>) {
+        if let (Some(remote_writes), Some(value)) = (&mut self.remote_writes, entry.value)
+            && let Some(key) = self.replica.store().key_gaining_from(key, value)
+        {
+            remote_writes.note(key, entry.dot);
+        }
+    }
+
+    /// Starts recording changes for watchers. Returns the number of the latest change.
+    pub fn watch(&mut self) -> u64 {
+        self.feed.watch(&mut self.replica)
+    }
+
+    /// Publishes the values that have expired. See [`Feed::publish_expiries`].
+    pub fn publish_expiries(&mut self, bracket: &'static [u8]) -> bool {
+        self.feed.publish_expiries(bracket, &self.replica)
+    }
+
+    /// Tells of an expired collection before a write at `time` begins its key anew.
+    #[inline]
+    pub fn publish_expiry_of(&mut self, key: &[u8], time: Millis) {
+        if self.feed.publishes_expiries()
+            && let Some(ttl_record) = self.replica.store().ttl_record_replaced_by(key)
+        {
+            self.note_expiry(&ttl_record, time);
+        }
+    }
+
+    /// Publishes changes of records whose owners went up or down. See [`Feed::publish_owner_changes`].
+    pub fn publish_owner_changes(&mut self, limit: usize) -> bool {
+        self.feed.publish_owner_changes(&self.replica, limit)
+    }
+
+    /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
+    pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) {
+        let turned = self.replica.set_owners(up);
+        // The records of an owner that is back may be reclaimed here, although no link has broken.
+        if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
+        {
+            self.request_reclaimed();
+        }
+        self.feed.on_owners(turned);
+    }
+
+    /// Returns the next keys whose siblings can be resolved. See [`Conflicts::resolvable`].
+    pub fn resolvable(
+        &mut self,
+        is_stable: impl FnMut(&Replica<S>, Dot) -> bool,
+        now: Millis,
+        limit: usize,
+    ) -> Vec<ResolvableKey> {
+        self.conflicts.resolvable(&self.replica, is_stable, now, limit)
+    }
+
+    /// Raises the alarm of a key. See [`Conflicts::alarm`].
+    pub fn alarm(&mut self, resolvable: &ResolvableKey, now: Millis, cause: &str) -> bool {
+        self.conflicts.alarm(&self.replica, resolvable, now, cause)
+    }
+
+    /// See [`Conflicts::end_alarms`].
+    pub fn end_alarms(&mut self) {
+        self.conflicts.end_alarms(self.replica.time());
+    }
+
+    /// Adds events that were overridden to the ledger.
+    pub fn note_discarded(&mut self, now: Millis, key: &[u8], discarded: Discarded) {
+        self.replica.set_time(now);
+        self.conflicts.note_discarded(key, discarded, now);
+    }
+
+    /// Applies an altered declaration. Siblings that lose under the new policy stay until
+    /// [`TableContent::reapply_policy`].
+    pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
+        self.replica.adopt(config, history);
+        self.conflicts.adopt(config, self.replica.time());
+    }
+
+    /// Removes the siblings that lose under the current policy.
+    pub fn reapply_policy(&mut self) {
+        for key in self.conflicts.siblings().keys() {
+            self.settle_before_change(&key);
+            self.replica.reapply_policy(&key);
+            self.follow(&key);
+        }
+    }
+
+    /// Publishes each key that has siblings, because an altered policy may show another one of
+    /// them.
+    pub fn publish_siblings(&mut self) {
+        self.feed.on_new_policy(&self.conflicts.siblings().keys(), &self.replica);
+    }
+
+    /// Writes `record` (rule 2). See [`Replica::write`].
+    #[inline]
+    pub fn write(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<Option<LocalWrite<'_>>, NeedsStaging> {
+        match self.replica.is_direct() {
+            true => self.write_pending(now, record, change).map(|()| None),
+            false => Ok(self.write_at_once(now, record, change)),
+        }
+    }
+
+    /// Does [`TableContent::write`] in a direct transaction. The table has neither watchers nor leases
+    /// then, so only the replica has work to do before the commit.
+    #[inline(never)]
+    fn write_pending(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Result<(), NeedsStaging> {
+        debug_assert!(!self.replica.has_unsettled_keys() && !self.feed.publishes_expiries());
+        match change {
+            // These changes begin by freeing other events, which cannot be undone.
+            Change::Reclaim { .. } => Err(NeedsStaging),
+            Change::UpdateTtl { .. } if !self.replica.cleared(record.encoded).is_empty() => {
+                Err(NeedsStaging)
+            }
+            _ => self.replica.write_pending(now, record, change),
+        }
+    }
+
+    /// Does [`TableContent::write`] outside of a direct transaction.
+    #[inline(never)]
+    fn write_at_once(
+        &mut self,
+        now: Millis,
+        record: &RecordKey<'_>,
+        change: Change<'_>,
+    ) -> Option<LocalWrite<'_>> {
+        let key = record.encoded;
+        match change {
+            Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
+            // A renewal names the newest value of the key as its original.
+            Change::UpdateTtl { .. } if self.replica.cleared(key).is_empty() => {}
+            Change::UpdateTtl { .. } => self.free(key),
+            Change::Put { .. }
+            | Change::Delete
+            | Change::DeleteOwned { .. }
+            | Change::WeakDelete => {}
+        }
+        self.replica.begin_change(now);
+        self.settle_before_change(key);
+        self.publish_expiry_of(key, now);
+        self.feed.before_change(key, now, &self.replica);
+        let version = self.replica.write(now, record, change);
+        if let Some(version) = &version {
+            self.follow_version(key, version);
+        }
+        self.replica.end_change();
+        version.map(|version| self.replica.written(&version))
+    }
+
+    /// See [`Replica::write_pages`]. That refuses a table with watchers or leases, and new records
+    /// have no siblings and renew nothing. So no other part has to follow these writes.
+    pub fn write_pages<'r>(
+        &mut self,
+        now: Millis,
+        built: (PrebuiltPages, Incarnation),
+        records: impl Iterator<Item = (&'r [u8], &'r [u8])>,
+        wrote: impl FnMut(&OpRef<'_>),
+    ) -> usize {
+        self.replica.write_pages(now, built, records, wrote)
+    }
+
+    /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.
+    #[inline]
+    pub fn commit(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
+        let TableContent { replica, recent_deletes, .. } = self;
+        replica.commit();
+        // No pending write concerns siblings, watchers or leases, so only the renewals follow it.
+        replica.count_pending(|replica, op| {
+            recent_deletes.on_version(op.key, &op.entry, replica);
+            wrote(op);
+        });
+    }
+
+    /// Calls `change`, which changes a few `records`, so that readers see all of that at once.
+    pub(crate) fn in_one_step(&mut self, records: usize, change: impl FnOnce(&mut Self)) {
+        if records <= 1 || self.replica.is_in_batch() {
+            return change(self);
+        }
+        self.replica.begin(BatchKind::Short);
+        change(self);
+        self.replica.commit();
+    }
+
+    /// Remembers that the write `dot` executed the request `id`, with the result `payload`.
+    pub fn executed_by(
+        &mut self,
+        dot: Dot,
+        (id, floor): (RequestId, u64),
+        payload: Option<Arc<[u8]>>,
+    ) {
+        let is_payload_lost =
+            payload.as_ref().is_some_and(|payload| payload.len() > MAX_REMEMBERED_PAYLOAD);
+        let payload = payload.filter(|_| !is_payload_lost);
+        self.executed.learn(ExecutedRequest {
+            id,
+            floor,
+            dot,
+            payload,
+            is_payload_lost,
+            old: false,
+        });
+    }
+
+    /// Merges an op from a peer, with the exact causal context of its writer (rule 3).
+    #[inline]
+    pub fn merge_op(&mut self, op: &OpRef<'_>) {
+        // The request counts as executed even if the write is overwritten already.
+        self.executed.on_op(op);
+        if let (None, Some(deadline)) = (op.entry.value, op.entry.expires)
+            && self.replica.reclaims()
+        {
+            let time = self.replica.expiry_time().max(deadline);
+            return op
+                .replaces
+                .iter()
+                .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
+        }
+        let written = self.replica.time_proved_by(op);
+        self.replica.begin_change(written);
+        self.settle_before_change(op.key);
+        self.publish_expiry_of(op.key, written);
+        self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
+        self.note_remote_write(op.key, &op.entry);
+        self.conflicts.on_op(op, &self.replica);
+        let late_lease = self.replica.lease_of_late_grant(op.key, &op.entry);
+        self.replica.merge(op.key, op.replaces, Some(op.entry), true);
+        match late_lease.filter(|_| self.replica.origins().is_live(op.entry.dot)) {
+            Some(id) => self.reclaim_late_grant(id, op.key, op.entry.dot),
+            None => self.follow_version(op.key, &op.entry),
+        }
+        self.replica.end_change();
+    }
+
+    /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
+    pub fn merge(&mut self, key: &[u8], dots: &[Dot], new: Option<EntryRef<'_>>) {
+        // Without its marker, an event that is not freed yet would be back.
+        if !dots.is_empty() && self.replica.range_tombstones().contains(key) {
+            while self.free_next() {}
+        }
+        self.settle_before_change(key);
+        self.feed.before_change(key, self.replica.expiry_time(), &self.replica);
+        if let Some(entry) = &new {
+            self.replica.note_unproved_expiry(key, entry);
+            self.note_remote_write(key, entry);
+        }
+        self.replica.merge(key, dots, new, false);
+        match &new {
+            Some(version) => self.follow_version(key, version),
+            None => self.follow(key),
+        }
+    }
+
+    /// Does [`TableContent::merge`] for all `records` of `page` at once. Returns false, and changes
+    /// nothing, if they must be merged one by one.
+    pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        // Watchers get the values before and after each change.
+        let is_followed = self.replica.delta().is_recording() || self.replica.has_unsettled_keys();
+        if is_followed || !self.replica.adopt_page(page, records) {
+            return false;
+        }
+        for (key, entry) in records.iter() {
+            self.note_remote_write(key, &entry);
+            self.recent_deletes.on_version(key, &entry, &self.replica);
+        }
+        true
+    }
+
+    /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
+    pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
+        if let Some(id) = self.replica.lease_of_version(key, dot) {
+            return self.follow_lease_reclaim(id, key, dot);
+        }
+        self.settle_before_change(key);
+        self.prepare_reclaim(key, time);
+        let keeps = self.replica.keeps_held(key, dot, time, by);
+        match keeps {
+            Some(true) if matches!(by, Reclaimer::Unknown) => {
+                self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest)
+            }
+            Some(true) => self.schedule_restore_syncs(RestoreSyncs::Offer),
+            None if self.replica.origins().refuses(dot) => {}
+            Some(false) | None => {
+                self.replica.reclaim(key, dot);
+                self.follow(key);
+                if keeps.is_none() {
+                    self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
+                }
+            }
+        }
+    }
+
+    /// Reclaims the value `dot` of `key`, whose owner is a hidden process.
+    pub fn reclaim_hidden(&mut self, key: &[u8], dot: Dot) {
+        self.settle_before_change(key);
+        self.replica.reclaim(key, dot);
+        // The owner has no link, and still has the value.
+        self.replica.reclaimed_mut().note_possibly_shared();
+        self.follow(key);
+    }
+
+    /// Takes in the end of a response. See [`Replica::adopt_removals`].
+    pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
+        if self.replica.adopt_removals(seen, end) {
+            self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
+        }
+    }
+
+    /// Does what must precede the reclaiming of `key`, whose collection has expired by `time`.
+    pub fn prepare_reclaim(&mut self, key: &[u8], time: Millis) {
+        // An event that a clear marker has deleted is dead.
+        self.free(key);
+        if let Some(ttl_record) = self.replica.store().ttl_record_of(key) {
+            self.note_expiry(&ttl_record, time);
+        }
+    }
+
+    /// Tells the store and the watchers if the collection of the record `ttl_record` has expired.
+    pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
+        if self.replica.store_mut().note_expiry(ttl_record, time) {
+            self.feed.on_expiry(ttl_record, &self.replica);
+        }
+    }
+
+    /// Takes back the reclaimed `entry` of `key`, if it is alive here, and returns true then.
+    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
+        // A lifetime comes before its members, so it hides none yet.
+        let is_ttl_record = self.replica.store().may_hide_others(key);
+        let time = self.replica.time();
+        let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
+        if is_alive {
+            self.settle_before_change(key);
+            self.replica.restore(key, entry);
+            self.follow_version(key, &entry);
+            self.schedule_restore_syncs(RestoreSyncs::Offer);
+        }
+        is_alive
+    }
+
+    fn schedule_restore_syncs(&mut self, restore_syncs: RestoreSyncs) {
+        self.restore_syncs = self.restore_syncs.max(restore_syncs);
+        self.replica.mark_dirty();
+    }
+
+    /// Returns the syncs that have become due since the last call.
+    pub fn take_restore_syncs(&mut self) -> RestoreSyncs {
+        core::mem::take(&mut self.restore_syncs)
+    }
+
+    /// Removes the events of `key` that a clear marker deletes (rule 15).
+    pub fn free(&mut self, key: &[u8]) {
+        let dots = self.replica.cleared(key);
+        if !dots.is_empty() {
+            self.replica.merge(key, &dots, None, false);
+            self.conflicts.on_change(key, &mut self.replica);
+            self.feed.on_cleared(key, &self.replica);
+        }
+    }
+
+    /// Frees the next key that may hold a cleared event. Returns false if there is none.
+    pub fn free_next(&mut self) -> bool {
+        self.replica.store_mut().take_cleared().inspect(|key| self.free(key)).is_some()
+    }
+
+    /// Removes the value `dot` of `key`, which has expired.
+    pub fn expire(&mut self, key: &[u8], dot: Dot) {
+        self.settle_before_change(key);
+        self.feed.before_change(key, self.replica.time(), &self.replica);
+        self.replica.expire(key, dot);
+        self.follow(key);
+    }
+
+    /// Removes expired values and records of superseded owners, in one step of a sweep that begins
+    /// at `from`. Returns the start of the next step (`None` at the end of the store), and the
+    /// number of records examined.
+    pub fn sweep(
+        &mut self,
+        from: &WalkCursor,
+        time: Millis,
+        max_drift: u64,
+        which: SweepScope,
+    ) -> (Option<WalkCursor>, usize) {
+        let swept = self.replica.sweep(from, time, max_drift, which);
+        for (key, dot, end) in &swept.found {
+            match end {
+                SweepCause::Expired => self.expire(key, *dot),
+                SweepCause::Purged => self.merge(key, &[*dot], None),
+            }
+        }
+        self.replica.forget_purged();
+        (swept.next, swept.examined)
+    }
+
+    /// Replaces damaged content of an event. See [`Replica::repair`].
+    pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
+        self.settle_before_change(key);
+        self.replica.repair(key, theirs);
+        self.follow(key);
+    }
+
+    /// Writes an outcome that replaces `dots`, which `key` holds or another island wrote.
+    pub fn write_resolution(
+        &mut self,
+        now: Millis,
+        key: &[u8],
+        dots: Vec<Dot>,
+        resolved: Resolution<'_>,
+        owner: Option<Incarnation>,
+    ) -> LocalWrite<'_> {
+        let (value, expires) = resolved.value();
+        let (config_version, original) = match resolved {
+            Resolution::Amend { sibling, .. } => {
+                (sibling.meta.config_version, Some(sibling.as_ref().original()))
+            }
+            // In a later epoch the delete might leave a tombstone, which would remove this one too.
+            Resolution::Keep(sibling) => (sibling.meta.config_version, None),
+            Resolution::Value { .. } | Resolution::Delete => (self.replica.config_version(), None),
+        };
+        let meta = WriteMeta { config_version, owner, original, ..WriteMeta::default() };
+        self.settle_before_change(key);
+        let version = self.replica.write_resolution(now, key, dots, value, expires, meta);
+        self.follow(key);
+        self.replica.written(&version)
+    }
+
+    /// Deletes the next renewals whose value was deleted, and returns their key.
+    pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
+        let StaleTtlUpdates { key, original, config_version, dots } =
+            self.recent_deletes.take_stale_ttl_updates(&self.replica)?;
+        // The renewal may have been renewed in turn, so this delete is remembered as well.
+        let meta = WriteMeta { config_version, original: Some(original), ..WriteMeta::default() };
+        self.settle_before_change(&key);
+        let version = self.replica.write_resolution(now, &key, dots, None, None, meta);
+        self.follow_version(&key, &version);
+        Some((key, self.replica.written(&version)))
+    }
+
+    /// Passes the replica's last change, caused by `version`, to the conflicts, the feed and the
+    /// renewals.
+    #[inline]
+    fn follow_version(&mut self, key: &[u8], version: &EntryRef<'_>) {
+        self.follow(key);
+        self.recent_deletes.on_version(key, version, &self.replica);
+    }
+
+    /// Passes the replica's last change to the conflicts and the feed.
+    #[inline]
+    fn follow(&mut self, key: &[u8]) {
+        self.conflicts.on_change(key, &mut self.replica);
+        self.feed.on_change(key, &self.replica);
+        if self.replica.has_changed_leases() {
+            self.follow_leases();
+        }
+    }
+}
+
+// MERGED: The changes of a table's content that client leases cause: events for their keys, and the
+// reclaiming and restoring of their entries. `replica/leases` explains the rules.
+
+impl<S: Store> TableContent<S> {
+    /// Publishes what readers have already seen of `key`: the end or the return of its leases.
+    /// This must precede every change of the key.
+    #[inline]
+    fn settle_before_change(&mut self, key: &[u8]) {
+        if self.replica.has_unsettled_keys() {
+            self.settle_key(key);
+        }
+    }
+
+    /// Settles `key`, and returns the bytes of its events.
+    #[inline(never)]
+    fn settle_key(&mut self, key: &[u8]) -> usize {
+        let turned = self.replica.settle_key(key);
+        self.feed.on_turned_leases(key, &turned, &self.replica)
+    }
+
+    /// Settles the next `max_keys` keys of `lease`, or of any leases, and fewer once their events
+    /// have `max_bytes`. Returns false if there was nothing to do.
+    pub fn settle_keys(
+        &mut self,
+        lease: Option<LeaseId>,
+        max_keys: usize,
+        max_bytes: usize,
+    ) -> bool {
+        if !self.replica.has_unsettled_keys() {
+            return false;
+        }
+        let mut bytes = 0;
+        for _ in 0..max_keys {
+            let Some(key) = self.replica.take_unsettled_key(lease) else { break };
+            bytes += self.settle_key(&key);
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        self.replica.show_hidden_keys();
+        true
+    }
+
+    /// Moves the leases that the last change concerned to their phases.
+    #[inline(never)]
+    fn follow_leases(&mut self) {
+        for id in self.replica.refresh_leases() {
+            self.settle_keys(Some(id), INLINE_KEYS, INLINE_BYTES);
+        }
+    }
+
+    /// Reclaims the entry `dot` of `key`, which belongs to the lease `id`.
+    /// `is_stable` is true if the caller knows that every member has the entry.
+    pub fn reclaim_lease_entry(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
+        self.settle_before_change(key);
+        self.replica.note_lease_reclaim(id, key, dot, is_stable);
+        self.replica.reclaim(key, dot);
+        self.follow(key);
+    }
+
+    /// Reclaims the grant `dot` that an op has just stored, before the lease `id` can become live.
+    ///
+    /// Suppose that node A grants a lease, and its op to node C is late. C gets `ada` from node B,
+    /// finds no grant, and reclaims `ada`. With the grant, C would show the lease without `ada`.
+    /// So C treats the lease like any that it has freed: a sync restores it, the grant last.
+    #[cold]
+    fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+        self.reclaim_lease_entry(id, key, dot, false);
+        // The lease may be live on the other nodes, so the dot must not die of age here.
+        self.replica.reclaimed_mut().note_possibly_shared();
+        self.request_reclaimed();
+    }
+
+    /// Decides about an entry of the lease `id` that a peer has reclaimed.
+    fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+        match self.replica.lease(id).map(|lease| lease.phase) {
+            Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
+            // Without an offer, because two such nodes would offer each other syncs for ever. This
+            // node frees the lease by itself, unless a renewal arrives.
+            Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
+            _ => self.reclaim_lease_entry(id, key, dot, false),
+        }
+    }
+
+    /// Puts back the reclaimed `entry` of `key`, unless its lease `id` is revoked.
+    pub fn restore_lease_entry(&mut self, id: LeaseId, key: &[u8], entry: EntryRef<'_>) {
+        if self.replica.is_lease_revoked(id) {
+            return;
+        }
+        self.settle_before_change(key);
+        self.replica.restore(key, entry);
+        self.follow_version(key, &entry);
+        // Other peers may have reclaimed the lease too, and may have no other source.
+        if self.replica.lease(id).is_some_and(|lease| lease.phase == LeasePhase::Live) {
+            self.schedule_restore_syncs(RestoreSyncs::Offer);
+        }
+    }
+
+    /// Makes the table ask all peers for a sync, because one of them may have live records that
+    /// this node has reclaimed.
+    pub fn request_reclaimed(&mut self) {
+        self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
+    }
+}

@@ -1,0 +1,251 @@
+//! Renewals that are concurrent with the delete of their value (rule 9).
+//!
+//! A renewal is a new event, which a concurrent delete has not seen. In a table without tombstones
+//! it would bring the deleted value back. So each replica remembers which values were deleted,
+//! until every member has the deletes. A renewal of such a value is *overtaken*, and the replica
+//! deletes it by a write of its own. Forgetting a delete early loses no data: the renewal stays.
+//!
+//! A delete names the original of only one value, but in a bag it may remove many. For example, the
+//! leases A and B each have a copy of `ada`, and `SREM` removes both. A replica therefore also
+//! remembers each copy that it removes when it writes or applies the delete.
+
+use crate::causality::{Dot, VersionVector};
+use crate::entry::{EntryRef, OriginalWrite};
+use crate::id::{Incarnation, mix};
+use crate::replica::Replica;
+use crate::store::Store;
+use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::mem;
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Minimum number of recent deletes that are remembered. Each takes about 15 bytes.
+const MIN_REMEMBERED_DELETES: usize = 100_000;
+
+/// Number of deletes that are remembered even under memory pressure.
+const REMEMBERED_UNDER_PRESSURE: usize = 10_000;
+
+/// The recently deleted values, and the renewals of those values that the table holds.
+#[derive(Default, Debug)]
+pub struct RecentDeletes {
+    newer: DeleteGeneration,
+    older: DeleteGeneration,
+    /// The keys that may hold an overtaken renewal, each with the deleted value.
+    overtaken: BTreeSet<(Box<[u8]>, OriginalWrite)>,
+    /// True while the table is held apart from an island.
+    is_merge_blocked: bool,
+    /// Number of deletes that did not fit, since the table last asked.
+    dropped_count: u64,
+}
+
+/// One generation of remembered deletes, which is forgotten as a whole.
+#[derive(Default, Debug)]
+struct DeleteGeneration {
+    /// A hash of the key and the original of each deleted value.
+    values: HashTable<u64>,
+    /// The last delete of each origin.
+    last: VersionVector,
+}
+
+impl DeleteGeneration {
+    fn contains(&self, value: u64) -> bool {
+        self.values.find(value, |known| *known == value).is_some()
+    }
+}
+
+/// Renewals of a value that was deleted.
+#[derive(Debug)]
+pub struct StaleTtlUpdates {
+    /// The key that holds the renewals.
+    pub key: Box<[u8]>,
+    /// The write that made the value.
+    pub original: OriginalWrite,
+    /// The epoch of the renewals, which their delete takes too.
+    pub config_version: u8,
+    /// The dots of the renewals.
+    pub dots: Vec<Dot>,
+}
+
+/// Returns the hash under which a deleted value of `key` is remembered.
+fn hash_of_value(key: &[u8], original: OriginalWrite) -> u64 {
+    // Without `mix`, similar short keys with similar stamps would collide.
+    xxh3_64_with_seed(key, mix(original.origin.0 ^ mix(original.timestamp.0)))
+}
+
+impl RecentDeletes {
+    /// Notes an event of `key` that the replica has written or merged.
+    #[inline]
+    pub fn on_version<S: Store>(
+        &mut self,
+        key: &[u8],
+        version: &EntryRef<'_>,
+        replica: &Replica<S>,
+    ) {
+        let Some(original) = version.meta.original.filter(|_| !self.is_merge_blocked) else {
+            return;
+        };
+        self.on_version_with_original(key, version, original, replica);
+    }
+
+    /// Notes a renewal or a delete of the value that the write `original` has made.
+    #[inline(never)]
+    fn on_version_with_original<S: Store>(
+        &mut self,
+        key: &[u8],
+        version: &EntryRef<'_>,
+        original: OriginalWrite,
+        replica: &Replica<S>,
+    ) {
+        // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
+        if replica.store().may_hide_others(key) {
+            return;
+        }
+        if version.value.is_none() {
+            return self.on_delete(key, version, original, replica);
+        }
+        let value = hash_of_value(key, original);
+        if self.newer.contains(value) || self.older.contains(value) {
+            self.overtaken.insert((key.into(), original));
+        }
+    }
+
+    /// Remembers the values that `delete` has removed, and notes their renewals that `key` still
+    /// has. `delete` must be the replica's last change, and `named` is the original in its mark.
+    fn on_delete<S: Store>(
+        &mut self,
+        key: &[u8],
+        delete: &EntryRef<'_>,
+        named: OriginalWrite,
+        replica: &Replica<S>,
+    ) {
+        // A tombstone also removes values that its writer had not seen.
+        let removes_copies =
+            replica.is_bag() && !replica.remembers_deletes_of(delete.meta.config_version);
+        let copies =
+            removes_copies.then(|| replica.delta().removed_originals(delete.timestamp.millis()));
+        let deleted = copies.into_iter().flatten().filter(|it| *it != named).chain([named]);
+        for original in deleted.clone() {
+            self.remember(hash_of_value(key, original), delete.dot);
+        }
+        if replica.delta().has_emptied() {
+            return;
+        }
+        let originals: BTreeSet<OriginalWrite> = deleted.collect();
+        replica.store().entries(key, &mut |entry| {
+            let renewed = entry.meta.original.filter(|it| originals.contains(it));
+            self.overtaken.extend(renewed.map(|original| (key.into(), original)));
+        });
+    }
+
+    /// Forgets all deletes, and remembers none while the table `is_merge_blocked` apart from an island. That
+    /// island may be chosen, and then its values win, whatever was deleted here.
+    pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
+        if is_merge_blocked || self.is_merge_blocked {
+            *self = RecentDeletes {
+                is_merge_blocked,
+                dropped_count: self.dropped_count,
+                ..RecentDeletes::default()
+            };
+        }
+    }
+
+    fn remember(&mut self, value: u64, delete: Dot) {
+        if self.newer.values.len() >= MIN_REMEMBERED_DELETES {
+            self.dropped_count += self.older.values.len() as u64;
+            self.older = mem::take(&mut self.newer);
+        }
+        self.newer.values.entry(value, |known| *known == value, |known| *known).or_insert(value);
+        self.newer.last.raise(delete.origin, delete.seq);
+    }
+
+    /// Takes the next overtaken renewals that the replica still holds.
+    pub fn take_stale_ttl_updates<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+    ) -> Option<StaleTtlUpdates> {
+        loop {
+            let (key, original) = self.overtaken.pop_first()?;
+            if let Some(overtaken) = StaleTtlUpdates::find(replica, &key, original) {
+                return Some(overtaken);
+            }
+        }
+    }
+
+    /// Forgets the older deletes once they are stable: every renewal whose writer had not seen them
+    /// has arrived by then. `stable` returns the sequence number up to which the dots of an origin
+    /// are stable.
+    pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
+        if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
+            self.older = mem::take(&mut self.newer);
+        }
+    }
+
+    /// Frees memory: forgets the older deletes, and then the newer ones, while they outnumber the
+    /// table's `keys`. Otherwise 16 empty tables could keep 50 MiB while a node is dead.
+    pub fn shrink_to(&mut self, keys: usize) {
+        while self.len() > keys.max(REMEMBERED_UNDER_PRESSURE) {
+            self.dropped_count += self.older.values.len() as u64;
+            self.older = mem::take(&mut self.newer);
+        }
+    }
+
+    /// Returns the number of deletes that did not fit since the last call.
+    pub fn take_dropped_count(&mut self) -> u64 {
+        mem::take(&mut self.dropped_count)
+    }
+
+    /// Number of deletes that are remembered.
+    pub fn len(&self) -> usize {
+        self.newer.values.len() + self.older.values.len()
+    }
+}
+
+impl StaleTtlUpdates {
+    /// Returns the renewals under `key` of the value that `original` created. It skips those of
+    /// epochs with tombstones, where their delete could remove other values of the key.
+    fn find<S: Store>(
+        replica: &Replica<S>,
+        key: &[u8],
+        original: OriginalWrite,
+    ) -> Option<StaleTtlUpdates> {
+        let mut dots = Vec::new();
+        let mut config_version = None;
+        replica.store().entries(key, &mut |entry| {
+            let is_renewal = entry.value.is_some() && entry.meta.original == Some(original);
+            if is_renewal && !replica.remembers_deletes_of(entry.meta.config_version) {
+                dots.push(entry.dot);
+                config_version = config_version.max(Some(entry.meta.config_version));
+            }
+        });
+        config_version.map(|config_version| StaleTtlUpdates {
+            key: key.into(),
+            original,
+            config_version,
+            dots,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_deletes_are_remembered_while_a_node_is_away() {
+        let mut recent_deletes = RecentDeletes::default();
+        let count = 3 * MIN_REMEMBERED_DELETES as u64 + 1;
+        for seq in 1..=count {
+            recent_deletes.remember(mix(seq), Dot { origin: Incarnation(1), seq });
+        }
+        recent_deletes.forget_stable(|_| 0);
+        assert_eq!(recent_deletes.len(), MIN_REMEMBERED_DELETES + 1);
+        assert_eq!(recent_deletes.take_dropped_count(), 2 * MIN_REMEMBERED_DELETES as u64);
+        recent_deletes.forget_stable(|_| count - 1);
+        recent_deletes.forget_stable(|_| count - 1);
+        assert_eq!(recent_deletes.len(), 1);
+        recent_deletes.forget_stable(|_| count);
+        assert_eq!(recent_deletes.len(), 0);
+    }
+}

@@ -1,0 +1,92 @@
+//! The keys that have gained something by the writes of other nodes, while this one leads an
+//! ordered table. A watched key may come and go between the check of its asker and the execution.
+
+use crate::causality::{Dot, VersionVector};
+use crate::id::Incarnation;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Number of gains that are remembered, in about 1 MiB. They must cover the writes that a leader
+/// has and an asker lacks.
+const MAX_REMOTE_WRITES: usize = 16_384;
+
+/// The latest gains that ops and syncs have brought.
+#[derive(Debug)]
+pub struct RemoteWrites {
+    /// The hash of the key that each write has added to.
+    keys: BTreeMap<Dot, u64>,
+    /// Those writes, in the order of their arrival.
+    order: VecDeque<Dot>,
+    /// The writes whose gains may be missing.
+    forgotten: VersionVector,
+}
+
+impl RemoteWrites {
+    /// Begins in a table whose records may reflect the writes `before`.
+    pub fn after(before: VersionVector) -> RemoteWrites {
+        RemoteWrites { keys: BTreeMap::new(), order: VecDeque::new(), forgotten: before }
+    }
+
+    /// Notes that `key` has gained something by the write `dot`.
+    pub fn note(&mut self, key: &[u8], dot: Dot) {
+        if self.keys.insert(dot, xxh3_64(key)).is_none() {
+            self.order.push_back(dot);
+        }
+        if self.order.len() > MAX_REMOTE_WRITES
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.keys.remove(&oldest);
+            self.forgotten.raise(oldest.origin, oldest.seq);
+        }
+    }
+
+    /// Returns true if it is certain that the writes `after + 1..=last` of `origin` have brought
+    /// none of `keys` anything. A write that was dead before it arrived has brought nothing.
+    pub fn leaves_unchanged(
+        &self,
+        keys: &[&[u8]],
+        origin: Incarnation,
+        after: u64,
+        last: u64,
+    ) -> bool {
+        debug_assert!(after < last, "there is a write");
+        let hashes: BTreeSet<u64> = keys.iter().map(|key| xxh3_64(key)).collect();
+        let mut gains = self.keys.range(Dot { origin, seq: after + 1 }..=Dot { origin, seq: last });
+        self.forgotten.seq_of(origin) <= after && !gains.any(|(_, hash)| hashes.contains(hash))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ORIGIN: Incarnation = Incarnation(2);
+
+    #[test]
+    fn gains_are_found_in_any_order_until_they_are_forgotten() {
+        let mut foreign = RemoteWrites::after([(ORIGIN, 3)].into_iter().collect());
+        for (key, seq) in [(b"a", 9), (b"b", 5), (b"b", 6)] {
+            foreign.note(key, Dot { origin: ORIGIN, seq });
+        }
+        let leaves_unchanged =
+            |key: &[u8], after, last| foreign.leaves_unchanged(&[key], ORIGIN, after, last);
+        assert!(
+            !leaves_unchanged(b"a", 8, 9)
+                && !leaves_unchanged(b"b", 4, 9)
+                && !leaves_unchanged(b"c", 2, 9)
+        );
+        assert!(
+            leaves_unchanged(b"a", 3, 8)
+                && leaves_unchanged(b"b", 6, 9)
+                && leaves_unchanged(b"c", 3, 9)
+        );
+        for seq in 1..=MAX_REMOTE_WRITES as u64 {
+            foreign.note(&seq.to_le_bytes(), Dot { origin: Incarnation(3), seq });
+        }
+        assert_eq!(foreign.keys.len(), MAX_REMOTE_WRITES);
+        assert!(
+            !foreign.leaves_unchanged(&[b"c"], ORIGIN, 8, 10)
+                && foreign.leaves_unchanged(&[b"a"], ORIGIN, 9, 10)
+        );
+    }
+}

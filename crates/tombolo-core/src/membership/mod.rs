@@ -1,0 +1,643 @@
+//! The members of the cluster, as told by handshakes and gossip (rule 1). Whether a member is
+//! alive is decided by [`Liveness`](crate::Liveness).
+//!
+//! All nodes forget a member that is gone. [`NodeInfo::forgotten`] counts how often, and the larger
+//! count wins whenever two nodes compare their lists. A process that learns that it was forgotten
+//! refutes this with the next count, as in SWIM. So only a live process can return; stale gossip
+//! from a node that was away cannot revive a dead one.
+
+use crate::error::AdminError;
+use crate::id::{Incarnation, NodeId};
+use crate::roster::Roster;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Latest start time that a message can contain, in microseconds since the Unix epoch: the year
+/// 10,000.
+pub const LATEST_START: u64 = 253_402_300_800_000_000;
+
+/// Limit of the members that a node accepts from gossip. Beyond the limit, only a direct link adds
+/// a member.
+const MAX_GOSSIPED_NODES: usize = 2_000;
+
+/// Limit of the reported successors that are remembered for a linked member. Each is a restart that
+/// this node has not noticed yet, or a false report.
+const MAX_DEFERRED_REPORTS: usize = 8;
+
+/// Number of the most recent former members that are sent to peers. An older former member is sent
+/// again if a node gossips stale information about it.
+const MAX_ANNOUNCED_FORMER: usize = 64;
+
+/// Number of former members that are remembered. Stale gossip about an older one makes it a member
+/// that is down, until it is forgotten again.
+const MAX_FORMER_NODES: usize = 10_000;
+
+/// A member as nodes describe it to each other.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeInfo {
+    /// Name and start time of the member's process.
+    pub id: NodeId,
+    /// The address that the member advertises for dialling.
+    pub address: String,
+    /// True if the member said goodbye.
+    pub left: bool,
+    /// Incremented each time the member is forgotten or comes back: odd while the member is
+    /// forgotten.
+    pub forgotten: u32,
+    /// Processes that the member was linked with, by its last report.
+    pub linked_to: Vec<Incarnation>,
+    /// Version of `linked_to`: the list with the highest one is the newest.
+    pub links_version: u64,
+}
+
+impl NodeInfo {
+    /// A member that is known by its name and address only.
+    pub(crate) fn with_address(id: NodeId, address: String) -> NodeInfo {
+        NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
+    }
+
+    /// Returns true while the member is forgotten. A live member refutes this as soon as it finds
+    /// out.
+    pub fn is_forgotten(&self) -> bool {
+        self.forgotten % 2 == 1
+    }
+}
+
+/// The members of the cluster: the newest incarnation of each name.
+///
+/// A member that is down remains a member until it is superseded, says goodbye, or is forgotten.
+#[derive(Debug)]
+pub struct MembershipList {
+    me: NodeEntry,
+    others: BTreeMap<String, NodeEntry>,
+    former: FormerNodes,
+    /// Processes that a newer process of the same name has replaced. They are never forgotten, like
+    /// their dots.
+    superseded: BTreeSet<Incarnation>,
+    /// The newest process that has this node's name and started later, as other nodes report.
+    own_successor: Option<NodeId>,
+    /// The newest process that has this node's name and started earlier, as other nodes report.
+    predecessor: Option<NodeId>,
+    version: u64,
+}
+
+/// Returns the latest start time of a process that a node believes at the cluster time `now`.
+///
+/// A process that finds a later one under its name starts again just after that one. The limit
+/// moves with the clock, so that there is always room for such a start.
+pub fn latest_believed_start(now: Millis) -> u64 {
+    const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
+    now.plus(MILLENNIUM).0.saturating_mul(1_000)
+}
+
+impl MembershipList {
+    /// Creates a member list that contains only this node.
+    pub fn new(id: NodeId, address: String) -> MembershipList {
+        MembershipList {
+            me: NodeEntry::new(NodeInfo::with_address(id, address)),
+            others: BTreeMap::new(),
+            former: FormerNodes::default(),
+            superseded: BTreeSet::new(),
+            own_successor: None,
+            predecessor: None,
+            version: 1,
+        }
+    }
+
+    /// This node, as it describes itself to others.
+    pub fn me(&self) -> &NodeEntry {
+        &self.me
+    }
+
+    /// Every other member, by name.
+    pub fn others(&self) -> impl Iterator<Item = &NodeEntry> {
+        self.others.values()
+    }
+
+    /// The latest processes that said goodbye before this node heard of them, and that nobody has
+    /// forgotten. They count for nothing in the replication, but their nodes may start again.
+    pub fn departed(&self) -> impl Iterator<Item = NodeEntry> {
+        let departed = self.former.to_gossip().filter(|node| node.left && !node.is_forgotten());
+        departed.map(NodeEntry::new)
+    }
+
+    /// Version of the member list, which grows with every change that peers must learn.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// The member list as sent to other nodes, including this node and the former members.
+    pub fn to_gossip(&self) -> Vec<NodeInfo> {
+        let all = core::iter::once(&self.me).chain(self.others.values());
+        all.map(|known| known.node.clone()).chain(self.former.to_gossip()).collect()
+    }
+
+    /// The members that stability waits for (rule 1): all but those that said goodbye.
+    pub fn awaited(&self) -> BTreeSet<Incarnation> {
+        let awaited = self.others.values().filter(|known| !known.node.left);
+        awaited.map(|known| known.node.id.incarnation()).collect()
+    }
+
+    /// Returns true if there is any other member, or was one.
+    pub fn had_others(&self) -> bool {
+        !self.others.is_empty() || !self.former.is_empty()
+    }
+
+    /// Processes that a newer process of the same name has replaced.
+    pub fn superseded(&self) -> &BTreeSet<Incarnation> {
+        &self.superseded
+    }
+
+    /// The newest earlier process of this node's name that another node has told of.
+    pub fn predecessor(&self) -> Option<&NodeId> {
+        self.predecessor.as_ref()
+    }
+
+    /// The member with this incarnation, unless the incarnation is superseded.
+    pub fn find(&self, incarnation: Incarnation) -> Option<&NodeEntry> {
+        let mut all = core::iter::once(&self.me).chain(self.others.values());
+        all.find(|known| known.node.id.incarnation() == incarnation)
+    }
+
+    /// The member called `name`.
+    pub fn named(&self, name: &str) -> Option<&NodeEntry> {
+        self.others.get(name)
+    }
+
+    /// Returns true if this node, a member or a former member is called `name`.
+    pub fn knows_name(&self, name: &str) -> bool {
+        let is_node = self.me.node.id.name == name || self.others.contains_key(name);
+        is_node || self.former.find(name).is_some()
+    }
+
+    /// The newer process that superseded `id`, if one is known.
+    pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
+        let node = self.others.get(&id.name).map(|known| known.node.id.clone());
+        node.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
+    }
+
+    /// The newer process that has superseded this one, provided that most peers are linked with the
+    /// newer process. A single peer's report may be wrong, or may refer to a process that started
+    /// while its clock was ahead and ended long ago.
+    pub fn superseded_by(&self) -> Option<&NodeId> {
+        let own_successor = self.own_successor.as_ref()?;
+        let peers = self.others.values().filter(|known| known.linked);
+        let meets = |peer: &&NodeEntry| peer.node.linked_to.contains(&own_successor.incarnation());
+        let (meet, others): (Vec<_>, Vec<_>) = peers.partition(meets);
+        (meet.len() > others.len()).then_some(own_successor)
+    }
+
+    /// Merges another node's report about `node`. Returns true if the report had new information.
+    ///
+    /// Others may be wrong about a linked member. A report that the member was forgotten is refuted
+    /// at once. A goodbye or a newer list of links is deferred until the link is gone.
+    ///
+    /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
+    /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
+    /// the timeout, A needs that list to find the paths that lead through C.
+    pub fn learn_from_others(&mut self, node: &NodeInfo) -> bool {
+        let linked = self.others.get_mut(&node.id.name);
+        let linked = linked.filter(|known| known.linked && known.node.id == node.id);
+        let Some(known) = linked else { return self.learn(node) };
+        if node.left {
+            known.defer_report(&NodeInfo { left: true, ..known.node.clone() });
+        }
+        if node.links_version > known.node.links_version {
+            known.defer_report(&NodeInfo {
+                linked_to: node.linked_to.clone(),
+                links_version: node.links_version,
+                ..known.node.clone()
+            });
+        }
+        if node.forgotten <= known.node.forgotten {
+            return false;
+        }
+        let report = NodeInfo { forgotten: node.forgotten, ..known.node.clone() };
+        self.learn(&report)
+    }
+
+    /// Merges a process's report about itself, or another node's report about a process that is not
+    /// linked. Returns true if the report had new information.
+    pub fn learn(&mut self, node: &NodeInfo) -> bool {
+        let news = self.is_believed(node) && self.learn_of(node);
+        self.version += u64::from(news);
+        news
+    }
+
+    /// Returns true if gossip can add no further member.
+    pub fn is_full(&self) -> bool {
+        self.others.len() >= MAX_GOSSIPED_NODES
+    }
+
+    /// Returns false for a reported successor of a linked process: a link is better evidence than
+    /// gossip, which may be false. The report is kept until the link is gone, because no node
+    /// repeats it. Also returns false if the member list is full.
+    fn is_believed(&mut self, node: &NodeInfo) -> bool {
+        let Some(known) = self.others.get_mut(&node.id.name) else {
+            return !self.is_full() || node.id.name == self.me.node.id.name;
+        };
+        let waits = known.linked && node.id.supersedes(&known.node.id);
+        if waits {
+            known.defer_report(node);
+        }
+        !waits
+    }
+
+    fn learn_of(&mut self, node: &NodeInfo) -> bool {
+        if node.id.name == self.me.node.id.name {
+            return self.learn_of_own_name(node);
+        }
+        if let Some(newest) = self.former.find(&node.id.name) {
+            if newest.supersedes(&node.id) {
+                self.superseded.insert(node.id.incarnation());
+                return false;
+            }
+            // The report is about the former member itself: only a higher `forgotten` count brings
+            // it back.
+            if newest == node.id {
+                match self.former.check_report(node) {
+                    ReportCheck::Confirmed => return false,
+                    ReportCheck::Outdated => return true,
+                    ReportCheck::Returned => {}
+                }
+            } else {
+                self.superseded.insert(newest.incarnation());
+            }
+            self.former.remove(&node.id.name);
+            return self.add_process(node);
+        }
+        let Some(known) = self.others.get_mut(&node.id.name) else {
+            return self.add_process(node);
+        };
+        if node.id.supersedes(&known.node.id) {
+            self.superseded.extend(known.superseded_by(&node.id));
+            self.others.remove(&node.id.name);
+            return self.add_process(node);
+        }
+        // A stale report still names a superseded process, which this node may not have known.
+        if known.node.id.supersedes(&node.id) {
+            self.superseded.insert(node.id.incarnation());
+        }
+        if known.node.id != node.id {
+            return false;
+        }
+        let news = known.update(node);
+        if known.node.is_forgotten() {
+            self.retire(&node.id.name);
+        }
+        news
+    }
+
+    fn learn_of_own_name(&mut self, node: &NodeInfo) -> bool {
+        let me = &mut self.me.node;
+        if node.id == me.id && node.forgotten > me.forgotten {
+            // This process is alive, so it refutes the report with the next even count, which means
+            // "member".
+            me.forgotten = node.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
+            return true;
+        }
+        if me.id.supersedes(&node.id) {
+            self.superseded.insert(node.id.incarnation());
+            self.predecessor = self.predecessor.take().max(Some(node.id.clone()));
+        }
+        let newest = self.own_successor.as_ref().unwrap_or(&me.id);
+        // A successor that has left or was forgotten is no reason for this process to stop.
+        if node.id.supersedes(newest) && !node.left && !node.is_forgotten() {
+            self.own_successor = Some(node.id.clone());
+        }
+        false
+    }
+
+    /// Adds an unknown process. Always returns true, because other nodes must learn of the process
+    /// too.
+    fn add_process(&mut self, node: &NodeInfo) -> bool {
+        if node.left || node.is_forgotten() {
+            self.former.add(node);
+            return true;
+        }
+        self.others.insert(node.id.name.clone(), NodeEntry::new(node.clone()));
+        true
+    }
+
+    /// Moves a member to the list of former members.
+    fn retire(&mut self, name: &str) {
+        if let Some(known) = self.others.remove(name) {
+            self.former.add(&known.node);
+            self.version += 1;
+        }
+    }
+
+    /// Notes that a link to a process came up. The link proves that the process is alive, whatever
+    /// others reported.
+    pub fn linked(&mut self, node: &NodeInfo) {
+        // The member may be unknown, because a node adds only a limited number of members from
+        // reports.
+        self.learn_of(node);
+        if let Some(returned) = self.former.revive(&node.id) {
+            // The larger `forgotten` count wins on every node, so the returning member needs the
+            // larger one.
+            let node = NodeInfo { forgotten: returned.max(node.forgotten), ..node.clone() };
+            self.add_process(&node);
+        }
+        let id = &node.id;
+        // The newest known process of this name may differ from the linked process.
+        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
+            known.linked = true;
+            // Trust the member itself: a goodbye that others reported may be false.
+            known.node.left = node.left;
+            // A false list of links would hide the member's own lists. A true one may have
+            // overtaken the handshake, so a newer list is deferred until the link is gone.
+            if known.node.links_version > node.links_version {
+                let relayed = known.node.clone();
+                known.defer_report(&relayed);
+            }
+            known.node.linked_to.clone_from(&node.linked_to);
+            known.node.links_version = node.links_version;
+        }
+        self.update_my_links();
+    }
+
+    /// Notes that the link to `id` went down. Returns true if deferred reports, such as that of a
+    /// successor, changed the member list.
+    pub fn unlinked(&mut self, id: &NodeId) -> bool {
+        let mut succeeded = false;
+        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
+            known.linked = false;
+            for report in core::mem::take(&mut known.deferred).into_values() {
+                succeeded |= self.learn_of(&report.node);
+            }
+        }
+        self.update_my_links();
+        succeeded
+    }
+
+    /// Marks this node as having left the cluster.
+    pub fn leave(&mut self) {
+        self.me.node.left = true;
+        self.version += 1;
+    }
+
+    /// Forgets a member on all nodes, unless the member `is_up`. Its writes stay, and `seen` keeps
+    /// its component, because the member may return.
+    pub fn forget(
+        &mut self,
+        name: &str,
+        is_up: impl FnOnce(&NodeInfo) -> bool,
+    ) -> Result<(), AdminError> {
+        if name == self.me.node.id.name {
+            return Err(AdminError::OneSelf(name.into()));
+        }
+        if self.former.forget(name) {
+            self.version += 1;
+            return Ok(());
+        }
+        let Some(known) = self.others.get_mut(name) else {
+            let known = self.others.keys().take(20).cloned().collect();
+            return Err(AdminError::UnknownNode { name: name.into(), known });
+        };
+        if is_up(&known.node) {
+            return Err(AdminError::Up(name.into()));
+        }
+        known.node.forgotten = known.node.forgotten.saturating_add(1);
+        self.retire(name);
+        Ok(())
+    }
+
+    fn update_my_links(&mut self) {
+        let linked = self.others.values().filter(|known| known.linked);
+        let linked: Vec<Incarnation> = linked.map(|known| known.node.id.incarnation()).collect();
+        self.me.node.linked_to = linked;
+        self.me.node.links_version += 1;
+        self.version += 1;
+    }
+}
+
+// MERGED: The roster that follows from the members.
+
+impl MembershipList {
+    /// Returns the roster of the cluster. Takes time in proportion to the former members.
+    pub fn roster(&self) -> Roster {
+        let mut may_run = self.awaited();
+        let nodes = may_run.len() + 1;
+        may_run.extend(self.former.forgotten());
+        let has_forgotten = may_run.len() >= nodes;
+        let known = 1 + self.others.len() + self.former.len();
+        let count = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
+        let accounted = count(if has_forgotten { nodes } else { known });
+        Roster { may_run, nodes: count(nodes), accounted }
+    }
+}
+
+// MERGED: One entry of the member list, with the reports about it that are deferred.
+
+/// An entry of the member list.
+#[derive(Clone, Debug)]
+pub struct NodeEntry {
+    /// The information about the member that nodes exchange.
+    pub node: NodeInfo,
+    /// True while the member has a link to this node, so that only its own reports count.
+    linked: bool,
+    /// Reports that are deferred while the member is linked: its goodbye, a newer list of its
+    /// links, or newer processes of its name. Keyed by the start time of the process.
+    deferred: BTreeMap<u64, NodeEntry>,
+}
+
+impl NodeEntry {
+    fn new(node: NodeInfo) -> NodeEntry {
+        NodeEntry { node, linked: false, deferred: BTreeMap::new() }
+    }
+
+    /// Merges `news`, a report about the same process. Returns true if anything changed.
+    fn update(&mut self, news: &NodeInfo) -> bool {
+        let mut changed = false;
+        if news.left && !self.node.left {
+            self.node.left = true;
+            changed = true;
+        }
+        if news.forgotten > self.node.forgotten {
+            // A link proves that the process is alive, so a report that it was forgotten is
+            // refuted.
+            let objects = self.linked && news.is_forgotten();
+            self.node.forgotten = news.forgotten.saturating_add(u32::from(objects));
+            changed = true;
+        }
+        // Several nodes relay the list of links, so an older version may arrive later.
+        if news.links_version > self.node.links_version {
+            self.node.links_version = news.links_version;
+            self.node.linked_to.clone_from(&news.linked_to);
+            self.node.address.clone_from(&news.address);
+            changed = true;
+        }
+        changed
+    }
+
+    /// Defers a report about a process of this name until the link is gone. Reports are merged,
+    /// because each may be partial and a stale one may arrive last.
+    fn defer_report(&mut self, report: &NodeInfo) {
+        let started = report.id.started;
+        let fresh = || NodeEntry::new(report.clone());
+        self.deferred.entry(started).or_insert_with(fresh).update(report);
+        if self.deferred.len() > MAX_DEFERRED_REPORTS {
+            self.deferred.pop_first();
+        }
+    }
+
+    /// The known processes of this name that `newer` supersedes.
+    fn superseded_by(&self, newer: &NodeId) -> impl Iterator<Item = Incarnation> {
+        let all = core::iter::once(self).chain(self.deferred.values());
+        let older = all.filter(|known| newer.supersedes(&known.node.id));
+        older.map(|known| known.node.id.incarnation())
+    }
+}
+
+// MERGED: Former members: processes that said goodbye, or were forgotten.
+
+/// The former members, by name.
+#[derive(Default, Debug)]
+struct FormerNodes {
+    nodes: BTreeMap<String, FormerNode>,
+    /// The names in the order of their last announcement to peers, keyed by [`FormerNode::announced`].
+    order: BTreeMap<u64, String>,
+    /// The highest number in `order` so far.
+    announced: u64,
+}
+
+/// The record of how the newest process of a name stopped being a member.
+#[derive(Clone, Copy, Debug)]
+struct FormerNode {
+    started: u64,
+    left: bool,
+    forgotten: u32,
+    /// The position of this entry in the order of announcements.
+    announced: u64,
+}
+
+impl FormerNodes {
+    /// Returns true if there is no former member.
+    fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Number of former members.
+    fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// The former members that did not say goodbye.
+    fn forgotten(&self) -> impl Iterator<Item = Incarnation> {
+        let forgotten = self.nodes.iter().filter(|(_, end)| !end.left);
+        forgotten
+            .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
+    }
+
+    /// The newest process of that name, if it is a former member.
+    fn find(&self, name: &str) -> Option<NodeId> {
+        let end = self.nodes.get(name)?;
+        Some(NodeId { name: name.into(), started: end.started })
+    }
+
+    /// Adds a process that said goodbye or was forgotten.
+    fn add(&mut self, node: &NodeInfo) {
+        let end = FormerNode {
+            started: node.id.started,
+            left: node.left,
+            forgotten: node.forgotten,
+            announced: 0,
+        };
+        self.remove(&node.id.name);
+        self.nodes.insert(node.id.name.clone(), end);
+        self.announce_again(&node.id.name);
+        if self.order.len() > MAX_FORMER_NODES
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
+            self.nodes.remove(&oldest);
+        }
+    }
+
+    /// Removes the entry of a name.
+    fn remove(&mut self, name: &str) {
+        if let Some(end) = self.nodes.remove(name) {
+            self.order.remove(&end.announced);
+        }
+    }
+
+    /// Moves a name to the most recent position, so that it is announced to peers again.
+    fn announce_again(&mut self, name: &str) {
+        let Some(end) = self.nodes.get_mut(name) else { return };
+        self.order.remove(&end.announced);
+        self.announced += 1;
+        end.announced = self.announced;
+        self.order.insert(end.announced, name.into());
+    }
+
+    /// Compares what a node reported about a former process with the entry here. Both must be about
+    /// the same process.
+    fn check_report(&mut self, announced: &NodeInfo) -> ReportCheck {
+        let Some(end) = self.nodes.get_mut(&announced.id.name) else {
+            return ReportCheck::Returned;
+        };
+        // A goodbye is final, whatever the `forgotten` count says.
+        if end.left || announced.left {
+            let outdated = !announced.left || announced.forgotten > end.forgotten;
+            end.left = true;
+            end.forgotten = end.forgotten.max(announced.forgotten);
+            if outdated {
+                self.announce_again(&announced.id.name);
+            }
+            return if outdated { ReportCheck::Outdated } else { ReportCheck::Confirmed };
+        }
+        // The sender does not know the newer count yet, so the entry is announced again.
+        if announced.forgotten < end.forgotten {
+            self.announce_again(&announced.id.name);
+            return ReportCheck::Outdated;
+        }
+        end.forgotten = announced.forgotten;
+        if announced.is_forgotten() { ReportCheck::Confirmed } else { ReportCheck::Returned }
+    }
+
+    /// Forgets a process that has said goodbye. Returns false if this name has no such process.
+    fn forget(&mut self, name: &str) -> bool {
+        let end =
+            self.nodes.get_mut(name).filter(|end| end.left && end.forgotten.is_multiple_of(2));
+        let Some(end) = end else { return false };
+        end.forgotten += 1;
+        self.announce_again(name);
+        true
+    }
+
+    /// Removes a forgotten process that has proved to be alive. Returns its new `forgotten` count.
+    fn revive(&mut self, id: &NodeId) -> Option<u32> {
+        let end = self.nodes.get(&id.name).filter(|end| end.started == id.started && !end.left)?;
+        let returned = end.forgotten.saturating_add(1);
+        self.remove(&id.name);
+        Some(returned)
+    }
+
+    /// The most recent former members, as sent to other nodes.
+    fn to_gossip(&self) -> impl Iterator<Item = NodeInfo> + '_ {
+        let newest = self.order.values().rev().take(MAX_ANNOUNCED_FORMER);
+        newest.filter_map(|name| {
+            let FormerNode { started, left, forgotten, .. } = *self.nodes.get(name)?;
+            let id = NodeId { name: name.clone(), started };
+            // The address is empty, so that no node dials a former member because of this entry.
+            Some(NodeInfo { left, forgotten, ..NodeInfo::with_address(id, String::new()) })
+        })
+    }
+}
+
+/// The result of comparing a node's report with the entry of a former member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ReportCheck {
+    /// The report confirms that the process is a former member.
+    Confirmed,
+    /// The reporting node has not learned yet that the process is no longer a member, or this node
+    /// had not learned that it was forgotten after its goodbye.
+    Outdated,
+    /// The process has refuted being forgotten, and is a member again.
+    Returned,
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,1013 @@
+//! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
+
+pub(crate) mod initial_sync;
+pub(crate) mod reports;
+mod turns;
+
+use super::catalog::TableHost;
+use super::context::Context;
+use super::event::{Effect, Notice};
+use super::settings::Settings;
+use crate::causality::{Dot, VersionVector};
+use crate::id::{Incarnation, TableId};
+use crate::liveness::Liveness;
+use crate::membership::{MembershipList, NodeEntry};
+use crate::message::{Chunk, Message, SyncBody};
+use crate::store::Store;
+use crate::sync::{FinishStep, MemoryUse, ResponseStep, SyncGoal};
+use crate::table::Table;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::Index;
+use initial_sync::InitialSync;
+use reports::Reports;
+use turns::SyncTurns;
+
+/// A response counts as small until its chunks have had this many bytes.
+const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
+
+/// Estimate of the bytes of an executed request in a chunk.
+const EXECUTED_REQUEST_BYTES: usize = 32;
+
+/// A sync is worth cancelling only if about this number of chunks is still to come.
+const MIN_CHUNKS_LEFT: u64 = 4;
+
+/// The result of one step of the responses to a peer.
+#[derive(PartialEq, Debug)]
+pub enum ResponseProgress {
+    /// No response to the peer is under way.
+    Idle,
+    /// A part of a table was scanned. There is more to do, but nothing to send yet.
+    Walked,
+    /// A message to send to the peer.
+    Send(Message),
+}
+
+/// The state of a link's flow control, which limits the chunks that are on their way to a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SyncWindow {
+    /// True if only small responses may take a step.
+    ///
+    /// Suppose that the sync of `cache` keeps the window full, while the new leader of `locks`
+    /// fetches three keys. If that response waited for the window too, each step of its scan would
+    /// wait for one chunk of `cache`, and so would the clients of `locks`.
+    pub is_full: bool,
+    /// The size in bytes at which a chunk takes no further key.
+    pub chunk_bytes: usize,
+}
+
+impl SyncWindow {
+    /// The window of a link without flow control.
+    pub const UNLIMITED: SyncWindow = SyncWindow { is_full: false, chunk_bytes: usize::MAX };
+}
+
+/// The replication of all tables.
+#[derive(Default, Debug)]
+pub(super) struct Replication {
+    tables: BTreeMap<TableId, TableReplication>,
+    /// The responses that are being sent.
+    responding: BTreeSet<(Incarnation, TableId)>,
+    /// The small responses, each with the bytes that it has sent.
+    ///
+    /// Invariant: each is in `responding`, and has sent less than [`SMALL_RESPONSE_BYTES`].
+    small_responses: BTreeMap<(Incarnation, TableId), usize>,
+    /// For each peer, the order in which its responses are worked on.
+    response_turns: BTreeMap<Incarnation, SyncTurns>,
+    /// The responses that have arrived, and whose end is being applied.
+    finishing: BTreeSet<(Incarnation, TableId)>,
+    finish_turns: SyncTurns,
+    /// The bytes that each running join is expected to add to its table (rule 19).
+    reserved: BTreeMap<(Incarnation, TableId), u64>,
+    /// The tables that have the content of a snapshot, and were not synced yet.
+    restored: BTreeSet<TableId>,
+    /// True if any table came from a snapshot.
+    has_restored: bool,
+}
+
+/// The replication of one table.
+#[derive(Default, Debug)]
+pub(super) struct TableReplication {
+    /// The linked peers that replicate the table, each with true once a sync with the peer has
+    /// completed.
+    peers: BTreeMap<Incarnation, bool>,
+    /// The peers that were met while this copy was open.
+    met_open: BTreeSet<Incarnation>,
+    admitted: BTreeMap<Incarnation, Admission>,
+    /// The peers whose first sync was cancelled, each with the peer that sends the same writes.
+    sources: BTreeMap<Incarnation, Incarnation>,
+    initial_sync: InitialSync,
+    reports: Reports,
+    /// The peers that have seen the same writes and yet have another fingerprint. For each, the
+    /// time at which this was noticed, the difference, and the number of values that had expired.
+    differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
+    /// For each peer in another site that has reported: its first report, until this copy has those
+    /// writes.
+    caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
+    /// The peer in another site that was asked for a sync last.
+    last_remote: Option<Incarnation>,
+}
+
+impl TableReplication {
+    pub(super) fn peers(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.peers.keys().copied()
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    pub(super) fn has_peer(&self, peer: Incarnation) -> bool {
+        self.peers.contains_key(&peer)
+    }
+
+    pub(super) fn is_synced_with(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&true)
+    }
+
+    /// Returns true if `peer` replicates the table, and no sync with it has completed.
+    pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
+        self.peers.get(&peer) == Some(&false)
+    }
+
+    pub(super) fn was_open_at_meeting(&self, peer: Incarnation) -> bool {
+        self.met_open.contains(&peer)
+    }
+
+    pub(super) fn admission(&self, peer: Incarnation) -> Option<Admission> {
+        self.admitted.get(&peer).copied()
+    }
+
+    /// Returns true if `peer` was sent this node's whole `seen`.
+    pub(super) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
+        self.reports.has_sent_full_report(peer)
+    }
+
+    /// Returns true if the table has the content of the whole cluster: it was synced with an open
+    /// copy, or with every peer that may fill it. When nodes begin a cluster together, none has an
+    /// open copy, and each may have records that the others lack.
+    pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
+        let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
+        let mut sources = sources.peekable();
+        self.initial_sync.has_synced_with_open()
+            || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
+    }
+
+    /// Returns true if the table may ask `peer` for its records.
+    fn is_source(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        cx.may_sync_from(peer) && !self.initial_sync.skips(peer)
+    }
+
+    pub(super) fn has_synced_with_open(&self) -> bool {
+        self.initial_sync.has_synced_with_open()
+    }
+
+    /// Abandons stalled syncs, and returns the peers to request a sync from.
+    fn take_due(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+        rivals: &BTreeSet<(Incarnation, TableId)>,
+    ) -> Vec<Incarnation> {
+        self.leave_to_leader(cx, id);
+        let Settings { sync_timeout, sync_interval, .. } = cx.settings;
+        // Neighbours go first, and far peers take turns.
+        let mut sources: Vec<Incarnation> =
+            self.peers().filter(|peer| self.is_source(cx, *peer)).collect();
+        let turn =
+            |peer: Incarnation| cx.links.is_remote(peer).then(|| Some(peer) <= self.last_remote);
+        sources.sort_by_key(|peer| turn(*peer));
+        let TableReplication { peers, initial_sync, differs, .. } = self;
+        let mut due = Vec::new();
+        cx.catalog.with(id, |table| {
+            // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
+            let too_far = table.origins().pending_removals_len() > table.limits().pending_removals;
+            let is_first = !initial_sync.has_synced();
+            // A new zonal table may have opened without a filling.
+            let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
+            let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
+            for peer in sources {
+                let was_idle = table.sync_activity(peer).is_none();
+                let stuck = table.abandon_silent(peer, now, sync_timeout);
+                if table.sync_activity(peer).is_none() {
+                    initial_sync.end_part(peer);
+                }
+                if !table.differs(peer) {
+                    differs.remove(&peer);
+                }
+                let lag = table.behind(peer, now);
+                // Too many removed-ahead dots trigger a sync only if the peer is ahead: no peer can
+                // fill the gaps of an origin that died before sending its ops.
+                let behind = lag >= sync_interval || too_far && lag > 0;
+                // During its first filling, a table syncs with one peer at a time.
+                let waits = is_first && (is_busy || !has_begun || !due.is_empty());
+                let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
+                if was_idle && is_wanted && !waits && !rivals.contains(&(peer, id)) || stuck {
+                    due.push(peer);
+                }
+            }
+        });
+        due
+    }
+
+    /// Returns the peers whose fingerprint has long differed, although both have seen the same
+    /// writes. A brief difference is normal: one node removes expired values before the other. A
+    /// lasting one means that a node lacks dots of a process that died before it had linked with
+    /// every node. A sync repairs that.
+    fn take_differing(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+    ) -> Vec<Incarnation> {
+        let mut found = Vec::new();
+        for peer in self.peers.keys().copied() {
+            // A paused table removes no expired values, so its fingerprint is bound to differ.
+            let state = cx.catalog.with(id, |table| {
+                Some([table.difference(peer).filter(|_| !table.is_paused())?, table.expired()])
+            });
+            let Some(state) = state else { continue };
+            let since = self.differs.entry(peer).or_insert((now, state));
+            // While values expire, or the nodes free cleared members, each at its own pace, the
+            // difference changes. One that needs a repair stays.
+            if since.1 != state {
+                *since = (now, state);
+            }
+            if now.since(since.0) >= 5 * cx.settings.sync_interval {
+                since.0 = now;
+                found.push(peer);
+            }
+        }
+        found
+    }
+}
+
+impl Index<TableId> for Replication {
+    type Output = TableReplication;
+
+    fn index(&self, id: TableId) -> &TableReplication {
+        &self.tables[&id]
+    }
+}
+
+/// Tables and their peers.
+impl Replication {
+    fn of(&mut self, id: TableId) -> &mut TableReplication {
+        self.tables.get_mut(&id).expect("the table is declared")
+    }
+
+    pub(super) fn add(&mut self, id: TableId) {
+        self.tables.insert(id, TableReplication::default());
+    }
+
+    /// Forgets a table, with its running syncs.
+    pub(super) fn remove(&mut self, id: TableId) {
+        self.tables.remove(&id);
+        self.restored.remove(&id);
+        self.reserved.retain(|(_, table), _| *table != id);
+        self.responding.retain(|(_, table)| *table != id);
+        self.small_responses.retain(|(_, table), _| *table != id);
+        self.finishing.retain(|(_, table)| *table != id);
+    }
+
+    /// Starts replicating a table with `peer`.
+    pub(super) fn add_and_sync(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        self.add_peer(cx, peer, id);
+        cx.effects.push(Effect::Attach { table: id, to: peer });
+        // A table that is still being filled asks one peer after the other.
+        if self.is_past_initial_sync(cx, id) {
+            self.request_sync(cx, now, peer, id);
+        }
+    }
+
+    /// Makes `peer` one that replicates the table, without attaching it.
+    pub(super) fn add_peer(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        self.of(id).met_open.extend(cx.catalog[id].writable.then_some(peer));
+        let before = self.of(id).peers.insert(peer, false);
+        assert!(before.is_none(), "a second attachment would skip acknowledgements");
+    }
+
+    /// Stops replicating a table with `peer`.
+    pub(super) fn detach(&mut self, cx: &Context<impl TableHost>, peer: Incarnation, id: TableId) {
+        let state = self.of(id);
+        state.peers.remove(&peer);
+        state.met_open.remove(&peer);
+        state.admitted.remove(&peer);
+        state.sources.remove(&peer);
+        state.initial_sync.forget(peer);
+        state.reports.forget(peer);
+        state.differs.remove(&peer);
+        state.caught_up.remove(&peer);
+        cx.catalog.with(id, |table| table.detach(peer));
+    }
+
+    /// Ends the running syncs with a peer whose link is gone.
+    pub(super) fn end_syncs(&mut self, peer: Incarnation) {
+        self.responding.retain(|(to, _)| *to != peer);
+        self.small_responses.retain(|(to, _), _| *to != peer);
+        self.response_turns.remove(&peer);
+        self.finishing.retain(|(from, _)| *from != peer);
+    }
+
+    /// Pauses a table. Ops are not taken in meanwhile, so each peer must be synced again.
+    pub(super) fn pause(&mut self, cx: &Context<impl TableHost>, id: TableId) {
+        cx.catalog.with(id, |table| table.pause());
+        let state = self.of(id);
+        state.initial_sync.end_all_parts();
+        state.peers.values_mut().for_each(|synced| *synced = false);
+        self.finishing.retain(|(_, table)| *table != id);
+    }
+
+    /// Resumes a paused table, and requests a sync from every peer.
+    pub(super) fn unpause(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        cx.catalog.with(id, |table| table.unpause());
+        if self.is_past_initial_sync(cx, id) {
+            let peers: Vec<Incarnation> = self[id].peers().collect();
+            peers.into_iter().for_each(|peer| self.request_sync(cx, now, peer, id));
+        } else if self[id].initial_sync.has_begun() {
+            self.request_first_sync(cx, now, id, is_open);
+        }
+    }
+
+    /// Returns true if only another event can give this part anything to do for a table.
+    pub(super) fn is_at_rest(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        let state = &self[id];
+        !state.initial_sync.awaits_parts()
+            && state.differs.is_empty()
+            && state
+                .peers()
+                .all(|it| state.is_synced_with(it) || state.is_left_to_leader(cx, id, it))
+            && state.peers().all(|peer| state.has_sent_full_report(peer) || !cx.is_remote(id, peer))
+            && !cx.catalog.with(id, |table| {
+                let is_active = |peer| {
+                    table.sync_activity(peer).is_some()
+                        || table.has_offer(peer)
+                        || table.is_behind(peer)
+                        || table.differs(peer)
+                };
+                let waits = table.waiting_ops().next().is_some();
+                waits || table.is_catching_up() || state.peers().any(is_active)
+            })
+    }
+}
+
+/// Syncs.
+impl Replication {
+    /// Requests a sync of a table from `peer`, unless one is under way. Does nothing before the
+    /// first filling has begun, or while peers are each sending a part of that filling: a full sync
+    /// would then transfer the other peers' parts again.
+    pub(super) fn request_sync(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        let state = &self[id];
+        let may = !self.is_empty(cx, id) && !state.initial_sync.awaits_parts();
+        if !may || !state.has_peer(peer) || !cx.may_sync_from(peer) {
+            return;
+        }
+        if !state.may_request(cx, now, id, peer) || state.awaits_source(cx, id, peer) {
+            // So a tick asks again.
+            self.of(id).peers.insert(peer, false);
+            return;
+        }
+        if cx.links.is_remote(peer) {
+            self.of(id).last_remote = Some(peer);
+        }
+        cx.start_sync(now, peer, id, SyncGoal::Merge);
+    }
+
+    /// Abandons the sync with `peer`, and lets a tick ask again: a lease may depend on it.
+    pub(super) fn postpone(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        id: TableId,
+    ) {
+        cx.catalog.with(id, |table| table.abandon(peer));
+        self.of(id).peers.entry(peer).and_modify(|synced| *synced = false);
+    }
+
+    /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
+    /// ahead of this node for too long, even without a gap, except from `rivals` (rule 8).
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        awake: &[TableId],
+        lacks_memory: impl Fn(Incarnation, TableId) -> bool,
+        rivals: &BTreeSet<(Incarnation, TableId)>,
+    ) {
+        self.release_abandoned(cx);
+        let mut wanted = Vec::new();
+        for id in awake.iter().copied() {
+            tick(cx, now, id, |peer| lacks_memory(peer, id));
+            // The writes that a complete response waits for may have arrived.
+            cx.catalog.with(id, |table| {
+                let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
+                self.finishing.extend(complete.map(|peer| (peer, id)));
+            });
+            let due = self.of(id).take_due(cx, now, id, rivals);
+            wanted.extend(due.into_iter().map(|peer| (peer, id)));
+        }
+        for table in awake.iter().copied() {
+            for peer in self.of(table).take_differing(cx, now, table) {
+                cx.effects.notify(Notice::Differs { table, peer });
+                wanted.push((peer, table));
+            }
+        }
+        wanted.into_iter().for_each(|(peer, id)| self.request_sync(cx, now, peer, id));
+    }
+
+    /// Takes in a message of a sync. `is_open` is true if the copy of the peer `from` is open.
+    pub(super) fn on_sync(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        (from, table, session): (Incarnation, TableId, u64),
+        body: SyncBody,
+        is_open: bool,
+    ) {
+        match body {
+            SyncBody::Request(request) => {
+                let body = cx
+                    .catalog
+                    .with(table, |table_state| table_state.begin_response(from, session, request));
+                if let SyncBody::Begin(begin) = &body {
+                    self.responding.insert((from, table));
+                    self.small_responses.insert((from, table), 0);
+                    let differing = begin.seen.iter().map(|(origin, seq)| (*origin, *seq));
+                    self.of(table).reports.note_full_report(from, begin.fingerprint, differing);
+                }
+                cx.effects.send(from, Message::Sync { table, session, body });
+            }
+            // The response has not begun. Request the sync again, and name the origins that differ.
+            SyncBody::NeedOrigins { parts } => {
+                let request = cx.catalog.with(table, |table_state| {
+                    table_state
+                        .goal(from, session)
+                        .map(|goal| table_state.request_sync(from, goal, parts, now))
+                });
+                if let Some((session, body)) = request {
+                    cx.effects.send(from, Message::Sync { table, session, body });
+                }
+            }
+            SyncBody::Begin(begin) => {
+                if is_open {
+                    self.of(table).initial_sync.on_open_response(from);
+                }
+                let goal = cx.catalog.with(table, |table_state| {
+                    table_state.on_begin(from, session, &begin, now);
+                    table_state.goal(from, session)
+                });
+                self.on_own_report(cx, table, from);
+                if goal == Some(SyncGoal::Merge) {
+                    cx.effects.notify(Notice::Syncing { table, peer: from });
+                }
+            }
+            SyncBody::Chunk(chunk) => {
+                self.on_chunk(cx, now, (from, table, session), &chunk);
+                self.cancel_duplicate(cx, now, (from, table, session), &chunk);
+            }
+            SyncBody::Cancel => cx.catalog.with(table, |it| it.cancel_response(from, session)),
+            SyncBody::OutOfMemory { .. } => unreachable!("the holds take it"),
+            SyncBody::Offer => cx.catalog.with(table, |it| it.on_offer(from)),
+            SyncBody::End(end) => {
+                cx.catalog.with(table, |it| it.on_done(from, session, end, now));
+                self.reserved.remove(&(from, table));
+                // The end of the response is applied later in small steps, because that needs scans
+                // of the whole table.
+                self.finishing.insert((from, table));
+            }
+        }
+    }
+
+    pub(super) fn has_syncs(&self) -> bool {
+        !self.responding.is_empty() || !self.finishing.is_empty()
+    }
+
+    /// Returns true if a response to `to` is being sent.
+    pub(super) fn is_responding(&self, to: Incarnation) -> bool {
+        self.responding.range((to, TableId(0))..=(to, TableId(u64::MAX))).next().is_some()
+    }
+
+    /// Does a bounded step of one response to `to`. The tables that have room take turns.
+    pub(super) fn response_step(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        to: Incarnation,
+        window: SyncWindow,
+        has_queue_space: impl Fn(TableId) -> bool,
+    ) -> ResponseProgress {
+        if !self.is_responding(to) {
+            return ResponseProgress::Idle;
+        }
+        let turns = self.response_turns.entry(to).or_default();
+        let is_admitted = |id| !window.is_full || self.small_responses.contains_key(&(to, id));
+        let next =
+            turns.next(&self.responding, to..=to, |id| is_admitted(id) && has_queue_space(id));
+        let Some((_, table)) = next else { return ResponseProgress::Idle };
+        match cx
+            .catalog
+            .with(table, |table_state| table_state.response_step_within(to, window.chunk_bytes))
+        {
+            ResponseStep::Nothing => {
+                self.responding.remove(&(to, table));
+                self.small_responses.remove(&(to, table));
+                ResponseProgress::Walked
+            }
+            ResponseStep::Walked => ResponseProgress::Walked,
+            ResponseStep::Send(session, body) => {
+                if let SyncBody::Chunk(chunk) = &body {
+                    self.count_chunk((to, table), chunk);
+                }
+                ResponseProgress::Send(Message::Sync { table, session, body })
+            }
+        }
+    }
+
+    /// Adds a chunk to the bytes of a small response, which may then be small no longer.
+    fn count_chunk(&mut self, response: (Incarnation, TableId), chunk: &Chunk) {
+        let Some(sent) = self.small_responses.get_mut(&response) else { return };
+        *sent += chunk.size();
+        *sent += chunk.requests.len() * EXECUTED_REQUEST_BYTES;
+        if *sent >= SMALL_RESPONSE_BYTES {
+            self.small_responses.remove(&response);
+        }
+    }
+
+    /// Does a bounded step of a sync whose response is complete, if there is one.
+    pub(super) fn finish_step(
+        &mut self,
+        cx: &Context<impl TableHost>,
+    ) -> Option<(Incarnation, TableId, FinishStep)> {
+        let peers = Incarnation(0)..=Incarnation(u64::MAX);
+        let (peer, table) = self.finish_turns.next(&self.finishing, peers, |_| true)?;
+        let finished = cx.catalog.with(table, |table_state| table_state.finish_step(peer));
+        // `Walked` and `Exclusive` are intermediate steps. After `Waits`, a tick resumes.
+        if !matches!(finished, FinishStep::Walked | FinishStep::Exclusive(_)) {
+            self.finishing.remove(&(peer, table));
+        }
+        if matches!(finished, FinishStep::PartReceived(_)) {
+            self.of(table).initial_sync.end_part(peer);
+        }
+        Some((peer, table, finished))
+    }
+
+    /// Notes a complete sync with `peer`. Returns true if it is the table's first.
+    pub(super) fn on_synced(&mut self, peer: Incarnation, id: TableId) -> bool {
+        self.restored.remove(&id);
+        let state = self.of(id);
+        state.admitted.remove(&peer);
+        state.sources.remove(&peer);
+        state.caught_up.insert(peer, None);
+        state.peers.entry(peer).and_modify(|synced| *synced = true);
+        state.initial_sync.on_synced(peer)
+    }
+}
+
+/// Reports.
+impl Replication {
+    /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the
+    /// table is being filled, because the table then has only a part of its island's content.
+    pub(super) fn send_full_report(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        to: Incarnation,
+        table: TableId,
+    ) {
+        if self.is_in_initial_sync(cx, table) {
+            return;
+        }
+        let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
+        self.of(table).reports.note_full_report(to, fingerprint, core::iter::empty());
+        cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
+    }
+
+    /// Reports to every peer which writes this node has seen, as far as that has changed. A peer
+    /// also gets the reports of members that it has no link to, so that deletes become stable in a
+    /// partial split.
+    pub(super) fn report(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        awake: &[TableId],
+    ) {
+        // Most ticks find all tables at rest. They must not look at each peer for that.
+        if awake.is_empty() {
+            return;
+        }
+        for id in awake.iter().copied() {
+            // Most far peers ask for no sync, whose response would be the first report.
+            let lacks_full_report = |peer: &Incarnation| {
+                cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
+            };
+            let unreported: Vec<Incarnation> = self[id].peers().filter(lacks_full_report).collect();
+            unreported.into_iter().for_each(|peer| self.send_full_report(cx, peer, id));
+            let is_in_initial_sync = self.is_in_initial_sync(cx, id);
+            let TableReplication { peers, reports, .. } = self.of(id);
+            if is_in_initial_sync {
+                // A held peer gets the whole `seen` once this table speaks for an island.
+                reports.retain_peers(|peer| peers.contains_key(&peer));
+            }
+            reports.send_news(cx, now, id, peers.keys().copied());
+        }
+        // This includes reports that came from other nodes. So the two ends of a chain of nodes
+        // hear of each other.
+        let awaited = cx.nodes.awaited();
+        let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
+        for known in cx.nodes.others().filter(|known| cx.liveness.is_linked(&known.node.id)) {
+            let to = known.node.id.incarnation();
+            let is_unheard =
+                |about: &Incarnation| *about != to && !known.node.linked_to.contains(about);
+            is_diverged.insert(to, awaited.iter().copied().filter(is_unheard).collect());
+        }
+        for (to, unheard) in is_diverged.into_iter().filter(|(_, unheard)| !unheard.is_empty()) {
+            for id in awake.iter().copied() {
+                if self[id].has_peer(to) {
+                    self.of(id).reports.relay(cx, id, to, &unheard);
+                }
+            }
+        }
+    }
+
+    /// Forgets the reports that were relayed about processes which are not `awaited`.
+    pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
+        self.tables.values_mut().for_each(|state| state.reports.keep_nodes(awaited));
+    }
+}
+
+// MERGED: The room in memory for the chunks of a sync (rule 19).
+//
+// The joins of several tables run side by side. Suppose that the tables `a` and `b` need 60 MB
+// each, and that 100 MB are free. If each join looked only at the free memory, both would begin,
+// and both would stop half merged, with parts of transactions.
+//
+// So a join reserves the bytes that it still expects to add, and the joins of other tables count
+// them as used. Here `a` is merged completely, and `b` is held apart before it has changed. The
+// joins of one table do not count each other's bytes, because they mostly bring the same records.
+
+/// The terms of a join that did not fit into the memory at first (rule 19).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Admission {
+    /// It fits without the dead records. The last `stalls` admitted joins have merged nothing.
+    Pruned { stalls: u8 },
+    /// This table evicts keys for it.
+    Evicting(TableId),
+    /// It is merged whatever it takes.
+    Forced,
+}
+
+impl Replication {
+    /// Returns false for the first filling of a node that began empty. It has nothing to remove or
+    /// to lose, and stops if the tables do not fit.
+    fn has_content(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        self.has_restored || cx.join.has_joined() || self.is_past_initial_sync(cx, id)
+    }
+
+    /// Returns true if a table from a snapshot is in its first sync, which may free memory.
+    pub(super) fn is_restoring(&self, cx: &Context<impl TableHost>) -> bool {
+        self.restored.iter().any(|id| self.is_in_initial_sync(cx, *id) && !cx.is_paused(*id))
+    }
+
+    /// Returns the memory as a join of the table `id` has to see it: the bytes that the joins of
+    /// other tables have reserved count as used. `None` if the node has no limit.
+    pub(super) fn memory_for(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+    ) -> Option<MemoryUse> {
+        let memory = cx.catalog.host().memory()?;
+        let of_others = self.reserved.iter().filter(|((_, table), _)| *table != id);
+        let used = of_others.fold(memory.used, |used, (_, bytes)| used.saturating_add(*bytes));
+        Some(MemoryUse { used, ..memory })
+    }
+
+    /// Sets the bytes that the join with `peer` is expected to add. A join that evicts makes its
+    /// own room, and reserves nothing.
+    fn reserve(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
+        if bytes == 0 || matches!(self[id].admission(peer), Some(Admission::Evicting(_))) {
+            self.reserved.remove(&(peer, id));
+        } else {
+            self.reserved.insert((peer, id), bytes);
+        }
+    }
+
+    /// Ends the reservations of the joins that have broken off.
+    fn release_abandoned(&mut self, cx: &Context<impl TableHost>) {
+        self.reserved
+            .retain(|(peer, id), _| cx.catalog.with(*id, |it| it.sync_activity(*peer).is_some()));
+    }
+
+    fn on_chunk(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        (from, table, session): (Incarnation, TableId, u64),
+        chunk: &Chunk,
+    ) {
+        self.admit_without_estimate(cx, (from, table, session), chunk);
+        let admission = self[table].admission(from);
+        let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
+        let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
+        // The admission has taken the reservations into account already.
+        let available = memory.and_then(|memory| match admission {
+            Some(_) => Some(memory),
+            None => self.memory_for(cx, table),
+        });
+        let (expected, exclusive) = cx.catalog.with(table, |it| {
+            let check =
+                |available| it.check_memory((from, session), chunk, available, admission.is_some());
+            let expected = available.map_or(0, check);
+            (expected, it.on_chunk(from, session, chunk, now))
+        });
+        self.reserve(from, table, expected);
+        cx.effects.override_writes(table, exclusive);
+        release_ops(cx, table);
+        if let Some(Admission::Evicting(table)) = admission
+            && cx.catalog.host().memory().is_some_and(MemoryUse::is_under_pressure)
+        {
+            // Twice as much as has come, so that the memory falls again.
+            let bytes = 2 * chunk.size();
+            cx.effects.push(Effect::Evict { table, bytes });
+        }
+    }
+
+    /// Lets an open table that can evict do so from `chunk` on, if its join does not fit and has
+    /// hardly anything to prune.
+    fn admit_without_estimate(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        (from, table, session): (Incarnation, TableId, u64),
+        chunk: &Chunk,
+    ) {
+        let may_evict = self[table].admission(from).is_none()
+            && cx.catalog[table].writable
+            && cx.catalog.host().evictable(table) > 0;
+        let Some(memory) = may_evict.then(|| self.memory_for(cx, table)).flatten() else { return };
+        if cx.catalog.with(table, |it| it.skip_estimate((from, session), chunk, memory)) {
+            self.of(table).admitted.insert(from, Admission::Evicting(table));
+        }
+    }
+
+    /// Lets the survey of `peer` remove the dead records, and the next join go on these terms.
+    /// The survey has found that the join adds `bytes`.
+    pub(super) fn admit(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        id: TableId,
+        admission: Admission,
+        bytes: u64,
+    ) {
+        self.of(id).admitted.insert(peer, admission);
+        self.reserve(peer, id, bytes);
+        cx.catalog.with(id, |table| table.prune(peer));
+        self.finishing.insert((peer, id));
+    }
+}
+
+// MERGED: Fetches a large difference from one peer, although several peers have it (rule 4).
+//
+// Suppose that node A was cut off while B, C and D took a gigabyte of writes. When the links come
+// back, A requests a sync from each of them. Three gigabytes would cross the network, and on a
+// thin path the three transfers would overflow the router's queue. The lost packets then delay the
+// writes of B, C and D, which wait for A's acknowledgements.
+//
+// So A cancels a large first sync if another running join brings nearly the same writes, and is
+// not much slower. That join is the *source* of the cancelled one. A requests the cancelled sync
+// again once the source has delivered all entries, has broken off, or is unresponsive. The second
+// response lacks all that A has received meanwhile, so it is usually tiny.
+//
+// Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
+
+impl TableReplication {
+    /// Returns true if the first sync with `peer` has begun, and was cancelled as a duplicate.
+    pub(super) fn has_cancelled(&self, peer: Incarnation) -> bool {
+        self.sources.contains_key(&peer)
+    }
+
+    /// Returns true if the sync with `peer` was cancelled, and its source is still delivering.
+    fn awaits_source(&self, cx: &Context<impl TableHost>, id: TableId, peer: Incarnation) -> bool {
+        self.sources.get(&peer).is_some_and(|source| {
+            !cx.liveness.is_unresponsive(*source)
+                && cx.catalog.with(id, |table| table.is_receiving_from(*source))
+        })
+    }
+}
+
+impl Replication {
+    /// Cancels the sync whose `chunk` has just been merged, if another join makes it redundant.
+    fn cancel_duplicate(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        (from, table, session): (Incarnation, TableId, u64),
+        chunk: &Chunk,
+    ) {
+        let state = self.of(table);
+        let may_cancel = state.awaits_sync(from)
+            && !state.has_cancelled(from)
+            && state.admission(from).is_none();
+        if !may_cancel || chunk.entries() == 0 {
+            return;
+        }
+        let min_entries = MIN_CHUNKS_LEFT * chunk.entries();
+        let source = cx.catalog.with(table, |it| it.find_source((from, session), min_entries, now));
+        let Some(source) = source else { return };
+        cx.catalog.with(table, |it| it.abandon(from));
+        state.sources.values_mut().filter(|it| **it == from).for_each(|it| *it = source);
+        state.sources.insert(from, source);
+        cx.effects.send(from, Message::Sync { table, session, body: SyncBody::Cancel });
+    }
+}
+
+// MERGED: Syncs between sites (rule 21). A difference crosses once: only the leader of a site fetches it,
+// and from one peer after the other.
+
+impl TableReplication {
+    /// Returns the leader through which this node gets the writes of `peer`, if it asks for none.
+    fn gateway_to(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        peer: Incarnation,
+    ) -> Option<Incarnation> {
+        let has_all_records = cx.catalog[id].writable || self.has_synced_with_open();
+        let may_have = has_all_records && cx.is_remote(id, peer);
+        may_have.then(|| cx.catalog.with(id, |table| table.gateway_to(peer))).flatten()
+    }
+
+    /// Returns true if the table has what `peer` had when they linked, by a sync or through the
+    /// leader.
+    pub(super) fn has_content_of(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        peer: Incarnation,
+    ) -> bool {
+        match self.gateway_to(cx, id, peer) {
+            Some(_) => self.caught_up.get(&peer) == Some(&None),
+            None => self.is_synced_with(peer),
+        }
+    }
+
+    /// Milliseconds for which the table has had a write that `node` has not reported.
+    pub(super) fn lag_of(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        node: Incarnation,
+        now: Millis,
+    ) -> u64 {
+        cx.catalog.with(id, |table| self.reports.lag.of(table, node, now))
+    }
+
+    /// Returns true if a sync with `peer` may begin now.
+    fn may_request(
+        &self,
+        cx: &Context<impl TableHost>,
+        now: Millis,
+        id: TableId,
+        peer: Incarnation,
+    ) -> bool {
+        let has_all_records = cx.catalog[id].writable || self.has_synced_with_open();
+        if !cx.links.is_remote(peer) || has_all_records && !cx.is_remote(id, peer) {
+            return true;
+        }
+        if let Some(leader) = self.gateway_to(cx, id, peer) {
+            // Links come up one by one after a cut, so the leader gets some time for its own.
+            let is_cut = cx.nodes.find(leader).is_none_or(|it| !it.node.linked_to.contains(&peer));
+            let behind = cx.catalog.with(id, |table| table.behind(peer, now));
+            let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
+            if !is_cut || behind.min(linked) < cx.settings.sync_timeout {
+                return false;
+            }
+        }
+        let may_bring_it = |other: &Incarnation| {
+            let link = cx
+                .links
+                .get(*other)
+                .filter(|_| *other != peer && !cx.liveness.is_unresponsive(*other));
+            link.is_some_and(|link| link.is_remote || !has_all_records)
+        };
+        let mut others = self.peers().filter(may_bring_it);
+        cx.catalog.with(id, |table| others.all(|other| table.sync_activity(other).is_none()))
+    }
+
+    /// Leaves the far peers to the leader. Should this node lead one day, it syncs with each.
+    fn leave_to_leader(&mut self, cx: &Context<impl TableHost>, id: TableId) {
+        if !cx.catalog[id].config.is_zonal() {
+            return;
+        }
+        let remote = self.peers().filter(|peer| self.gateway_to(cx, id, *peer).is_some());
+        for peer in remote.collect::<Vec<_>>() {
+            self.peers.insert(peer, false);
+            cx.catalog.with(id, |table| {
+                table.decline_offer(peer);
+                if let Some(first) = self.caught_up.get_mut(&peer) {
+                    first.take_if(|writes| table.origins().covers_all(writes));
+                }
+            });
+        }
+    }
+
+    /// Returns true if the leader has the only work that is left with `peer`.
+    fn is_left_to_leader(
+        &self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        peer: Incarnation,
+    ) -> bool {
+        self.gateway_to(cx, id, peer).is_some() && self.has_content_of(cx, id, peer)
+    }
+}
+
+impl Replication {
+    /// Notes a report of `peer` about itself. The first one on a link has all that it has seen.
+    pub(super) fn on_own_report(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        id: TableId,
+        peer: Incarnation,
+    ) {
+        let state = self.of(id);
+        if cx.links.is_remote(peer) {
+            let reported = || cx.catalog.with(id, |table| table.reported(peer));
+            state.caught_up.entry(peer).or_insert_with(|| reported().map(|(seen, _)| seen));
+        }
+    }
+}
+
+// MERGED: The times of catching up (rule 16): how long ops and syncs wait, and when the state ends.
+
+/// Applies the ops of a table that need not wait any more, and acknowledges them.
+pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
+    cx.catalog.with(table, |table_state| {
+        for peer in table_state.release_ops() {
+            if let Some(seq) = table_state.ack_for(peer) {
+                cx.effects.send(peer, Message::Ack { table, seq });
+            }
+        }
+    });
+}
+
+/// Ends the waits that have lasted too long, and catching up if nothing more is to come.
+/// Nothing comes from a peer that `lacks_memory`: one of the two lacks the memory to merge.
+pub(super) fn tick(
+    cx: &mut Context<impl TableHost>,
+    now: Millis,
+    table: TableId,
+    lacks_memory: impl Fn(Incarnation) -> bool,
+) {
+    let calm = cx.settings.sync_interval;
+    let missing = cx.catalog.with(table, |table_state| {
+        // Writers wait for the acknowledgements of waiting ops, so the wait is short. None waits
+        // for the leader of a site, whose syncs take longer.
+        let is_gateway = table_state.leads() && table_state.has_remote_peers();
+        table_state.end_waits(now, if is_gateway { calm } else { calm / 4 });
+        table_state.end_catching_up(now, calm, |table_state, dot| {
+            may_arrive(&cx.nodes, &cx.liveness, table_state, dot, &lacks_memory)
+        })
+    });
+    if let Some(missing) = missing.filter(|missing| !missing.is_empty()) {
+        cx.effects.notify(Notice::Lost { table, missing });
+    }
+    release_ops(cx, table);
+}
+
+/// Returns true if a process that may be running has the write `dot`, or cannot be asked.
+fn may_arrive<S: Store>(
+    nodes: &MembershipList,
+    liveness: &Liveness,
+    table: &Table<S>,
+    dot: Dot,
+    lacks_memory: impl Fn(Incarnation) -> bool,
+) -> bool {
+    nodes.others().any(|known: &NodeEntry| {
+        let node = known.node.id.incarnation();
+        !liveness.has_ended(node)
+            && !lacks_memory(node)
+            && (!liveness.is_linked(&known.node.id) || table.peer_has(node, dot))
+    })
+}

@@ -1,0 +1,187 @@
+//! Reports to the peers of how far each node has seen one table (rule 6).
+
+use crate::causality::{Dot, VersionVector};
+use crate::id::{Incarnation, TableId};
+use crate::message::{Message, SyncBody};
+use crate::node::catalog::TableHost;
+use crate::node::context::Context;
+use crate::store::Store;
+use crate::table::Table;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::mem;
+
+/// Number of times that are kept. A lag of an hour is then known to about a fifth.
+const MAX_LAG_SAMPLES: usize = 64;
+
+/// The reports of one table that were sent.
+#[derive(Default, Debug)]
+pub(crate) struct Reports {
+    /// The peers that were sent our whole `seen`, at the start of a sync response or because they
+    /// are held. Changes of `seen` mean nothing to others.
+    sent: BTreeMap<Incarnation, SentReport>,
+    /// The `seen` and the fingerprint of other members, as last relayed to each peer.
+    relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
+    pub(crate) lag: LagHistory,
+}
+
+/// The state of the reports to one peer.
+#[derive(Debug)]
+struct SentReport {
+    /// The last fingerprint sent.
+    fingerprint: u64,
+    /// The components that the next report repeats. It may overtake the sync response that has
+    /// them, and would count although the peer lacks these writes.
+    repeated: VersionVector,
+}
+
+impl Reports {
+    /// Notes that `peer` is sent our whole `seen`. Later reports only carry its changes. `in_sync`
+    /// has the components that travel in a sync response, and that the peer may lack.
+    pub(crate) fn note_full_report(
+        &mut self,
+        peer: Incarnation,
+        fingerprint: u64,
+        in_sync: impl Iterator<Item = (Incarnation, u64)>,
+    ) {
+        let first = || SentReport { fingerprint, repeated: in_sync.collect() };
+        self.sent.entry(peer).or_insert_with(first).fingerprint = fingerprint;
+    }
+
+    pub(crate) fn has_sent_full_report(&self, peer: Incarnation) -> bool {
+        self.sent.contains_key(&peer)
+    }
+
+    /// Stops reporting changes to the peers for which `stays` is false.
+    pub(crate) fn retain_peers(&mut self, stays: impl Fn(Incarnation) -> bool) {
+        self.sent.retain(|peer, _| stays(*peer));
+    }
+
+    /// Reports what moved in our own `seen` since the last call. Offers a sync to the `peers` if
+    /// the table has kept reclaimed records.
+    pub(crate) fn send_news(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        table: TableId,
+        peers: impl Iterator<Item = Incarnation>,
+    ) {
+        let about = cx.me();
+        // Taken once for all peers: each was told everything until the last report.
+        let (news, fingerprint, has_kept) = cx
+            .catalog
+            .with(table, |it| (it.take_news(), it.fingerprint(), it.take_restore_syncs()));
+        if !cx.settings.site.is_empty() && !news.is_empty() {
+            cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
+        }
+        // The offer goes first. The report tells the reclaimer that nothing is to come back.
+        for to in peers.filter(|_| has_kept) {
+            cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
+        }
+        for (to, sent) in &mut self.sent {
+            // A table also changes when values expire, or come without all before them.
+            if !news.is_empty() || sent.fingerprint != fingerprint {
+                sent.fingerprint = fingerprint;
+                let mut seen = mem::take(&mut sent.repeated);
+                seen.join(&news);
+                cx.effects.send(*to, Message::Report { table, about, seen, fingerprint });
+            }
+        }
+    }
+
+    /// Passes the reports of the members `unlinked` on, as far as `to` was not told.
+    pub(crate) fn relay(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        table: TableId,
+        to: Incarnation,
+        unlinked: &[Incarnation],
+    ) {
+        cx.catalog.with(table, |table_state| {
+            for about in unlinked.iter().copied() {
+                let Some((seen, fingerprint)) = table_state.reported(about) else { continue };
+                let (sent, sent_fingerprint) = self.relayed.entry((to, about)).or_default();
+                let news = seen.beyond(sent);
+                if !news.is_empty() || *sent_fingerprint != fingerprint {
+                    sent.join(&news);
+                    *sent_fingerprint = fingerprint;
+                    cx.effects.send(to, Message::Report { table, about, seen: news, fingerprint });
+                }
+            }
+        });
+    }
+
+    /// Forgets the reports that were sent about processes which are no longer awaited. The peers
+    /// forget them as well. If such a process returns, its whole report is sent.
+    pub(crate) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
+        self.relayed.retain(|(_, about), _| awaited.contains(about));
+    }
+
+    pub(crate) fn forget(&mut self, peer: Incarnation) {
+        self.sent.remove(&peer);
+        self.relayed.retain(|(to, _), _| *to != peer);
+    }
+}
+
+// MERGED: The times at which a table got the writes that some member lacks (rule 21).
+
+/// The writes of a table that are not stable, by the time at which they came, the oldest first.
+#[derive(Default, Debug)]
+pub(crate) struct LagHistory(Vec<(Millis, VersionVector)>);
+
+impl LagHistory {
+    /// Notes the writes that `table` has got since the last call.
+    pub(crate) fn note<S: Store>(&mut self, table: &Table<S>, now: Millis, news: VersionVector) {
+        let is_stable =
+            |writes: &VersionVector| writes.iter().all(|(of, seq)| seq <= table.stable(of));
+        self.0.drain(..self.0.iter().take_while(|(_, writes)| is_stable(writes)).count());
+        self.push(now, news);
+    }
+
+    fn push(&mut self, now: Millis, news: VersionVector) {
+        self.0.push((now, news));
+        if self.0.len() <= MAX_LAG_SAMPLES {
+            return;
+        }
+        // Writes that join earlier ones seem older. Choose those for which that matters least.
+        let error = |at: &usize| {
+            let [earlier, later] = [at - 1, at + 1].map(|at| now.since(self.0[at].0));
+            (earlier << 10) / (later + 1)
+        };
+        let at = (1..MAX_LAG_SAMPLES).min_by_key(error).expect("there are several");
+        let (_, writes) = self.0.remove(at);
+        self.0[at - 1].1.join(&writes);
+    }
+
+    /// Milliseconds for which `table` has had a write that `node` has not reported.
+    pub(crate) fn of<S: Store>(&self, table: &Table<S>, node: Incarnation, now: Millis) -> u64 {
+        self.since(|dot| table.has_reported(node, dot)).map_or(0, |since| now.since(since))
+    }
+
+    fn since(&self, has: impl Fn(Dot) -> bool) -> Option<Millis> {
+        let has_all =
+            |writes: &VersionVector| writes.iter().all(|(origin, seq)| has(Dot { origin, seq }));
+        self.0.iter().find(|(_, writes)| !has_all(writes)).map(|(since, _)| *since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_lag_stays_exact_beside_one_of_an_hour() {
+        let mut lag = LagHistory::default();
+        for seq in 1..=36_000 {
+            lag.push(Millis(100 * seq), [(Incarnation(1), seq)].into_iter().collect());
+        }
+        assert_eq!(lag.0.len(), MAX_LAG_SAMPLES);
+        for lacked in [1, 10, 100, 3_000, 36_000] {
+            let since = lag.since(|dot| dot.seq <= 36_000 - lacked).unwrap();
+            let told = Millis(3_600_100).since(since);
+            assert!((100 * lacked..=135 * lacked).contains(&told), "{lacked}: {told}");
+        }
+        assert_eq!(lag.since(|_| true), None);
+    }
+}

@@ -1,0 +1,235 @@
+//! Nodes without writes of their own take the side of one island (rule 8).
+//!
+//! Such a node could join any island, and would connect two if it joined both. So would two such
+//! nodes that replicate with each other. Therefore a copy *adopts* the writes that it begins to
+//! take in from outside: at the end of a hold, or second hand in a sync. From then on it joins only
+//! peers that have them.
+//!
+//! A peer that replicates the table is a *rival* if it lacks adopted writes, and has other writes
+//! from outside. No sync is taken from it. Two nodes that are rivals of each other part.
+
+use super::{BlockStage, BlockedMerges, MergeControl, PeerEnd};
+use crate::causality::VersionVector;
+use crate::id::{Incarnation, TableId};
+use crate::node::catalog::TableHost;
+use crate::node::context::Context;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::mem;
+
+impl BlockedMerges {
+    /// Returns true if a table lacks writes that it has adopted.
+    pub(crate) fn lacks_adopted(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
+        let has = |writes| cx.catalog.with(id, |table| table.origins().covers_all(writes));
+        !self.adopted.get(&id).is_none_or(has)
+    }
+}
+
+impl<T: TableHost> MergeControl<'_, T> {
+    /// Adopts those of the `writes` of `peer` that this copy lacks.
+    pub(super) fn adopt(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
+        let news = self.unseen(id, writes);
+        if news.is_empty() || !self.blocks_merges(id) {
+            return;
+        }
+        self.blocked_merges.adopted.entry(id).or_default().join(&news);
+        if self.blocked_merges.sources.insert((id, peer)) {
+            self.blocked_merges.sources.retain(|(table, source)| *table != id || *source == peer);
+        }
+        // The previews of other islands know nothing of the conflicts with these writes.
+        for ((table, other), blocked) in &mut self.blocked_merges.blocked {
+            if *table == id
+                && blocked.stage == BlockStage::Diverged
+                && blocked.shortfall().is_none()
+            {
+                blocked.preview = None;
+                self.cx.catalog.with(id, |table| table.abandon(*other));
+            }
+        }
+    }
+
+    /// Adopts `writes` that `peer` has at second hand, once for each origin. Otherwise a peer that
+    /// only lags would never have them all while clients write.
+    fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
+        let is_new =
+            |origin| self.blocked_merges.adopted.get(&id).is_none_or(|it| it.seq_of(origin) == 0);
+        let news = self.foreign(id, writes).iter().filter(|(origin, _)| is_new(*origin)).collect();
+        self.adopt(peer, id, &news);
+    }
+
+    /// Adopts the writes that this island has, and that no sync has brought here yet.
+    pub(super) fn adopt_from_side(&mut self, id: TableId) {
+        for peer in self.replication[id].peers().collect::<Vec<_>>() {
+            if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
+                self.adopt_foreign(peer, id, &seen);
+            }
+        }
+    }
+
+    /// Returns true if `writes` include all that this copy has adopted.
+    pub(super) fn includes_adopted(&self, id: TableId, writes: &VersionVector) -> bool {
+        self.blocked_merges.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
+    }
+
+    /// Returns true if the table cannot speak for an island yet, because it lacks adopted writes.
+    /// An open one waits only for those that a peer can send.
+    pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
+        let is_coming = || {
+            let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return false };
+            let missing = self.unseen(id, adopted);
+            let peers = self.replication[id].peers().filter(|peer| !self.is_rival(*peer, id));
+            let mut reports = peers.filter_map(|it| self.reported(it, id));
+            reports.any(|seen| missing.beyond(&seen) != missing)
+        };
+        self.blocked_merges.lacks_adopted(self.cx, id)
+            && (!self.cx.catalog[id].writable || is_coming())
+    }
+
+    /// Those of `writes` that are new, and whose origins do not replicate with this copy.
+    fn foreign(&self, id: TableId, writes: &VersionVector) -> VersionVector {
+        let adopted =
+            |origin| self.blocked_merges.adopted.get(&id).map_or(0, |it| it.seq_of(origin));
+        let is_foreign = |(origin, seq): &(Incarnation, u64)| {
+            *seq > adopted(*origin) && !self.replication[id].has_peer(*origin)
+        };
+        self.unseen(id, writes).iter().filter(is_foreign).collect()
+    }
+
+    /// Returns true if `peer` is a rival, given that its copy of the table has `writes`.
+    fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
+        !self.blocked_merges.sources.contains(&(id, peer))
+            && !self.includes_adopted(id, writes)
+            && !self.foreign(id, writes).is_empty()
+    }
+
+    /// Returns true if `peer` is a rival, by its reports.
+    pub(crate) fn is_rival(&self, peer: Incarnation, id: TableId) -> bool {
+        self.has_adopted(id)
+            && self.reported(peer, id).is_some_and(|seen| self.is_rival_with(peer, id, &seen))
+    }
+
+    fn has_adopted(&self, id: TableId) -> bool {
+        self.blocks_merges(id) && self.blocked_merges.adopted.contains_key(&id)
+    }
+
+    /// Abandons the sync with `peer` if its response shows it to be a rival. Beyond the peer's
+    /// reports, the response may reflect the writes of `high_water_mark` (rule 16).
+    pub(crate) fn check_response(
+        &mut self,
+        (peer, id, session): (Incarnation, TableId, u64),
+        high_water_mark: impl Iterator<Item = (Incarnation, u64)>,
+    ) {
+        let is_open = || self.cx.catalog.with(id, |table| table.goal(peer, session).is_some());
+        if !self.blocks_merges(id) || !self.replication[id].has_peer(peer) || !is_open() {
+            return;
+        }
+        let reported = self.reported(peer, id).unwrap_or_default();
+        let writes = reported.iter().chain(high_water_mark).collect();
+        if self.has_adopted(id) && self.is_rival_with(peer, id, &writes) {
+            self.replication.postpone(self.cx, peer, id);
+        } else {
+            self.adopt_foreign(peer, id, &writes);
+        }
+    }
+
+    /// Tells the rivals in these tables that they are, and returns them with their tables.
+    pub(crate) fn notify_rivals(&mut self, awake: &[TableId]) -> BTreeSet<(Incarnation, TableId)> {
+        awake.iter().for_each(|id| self.trim_adopted(*id));
+        let mut sources = mem::take(&mut self.blocked_merges.sources);
+        sources.retain(|(id, _)| self.has_adopted(*id));
+        self.blocked_merges.sources = sources;
+        let concerned: BTreeSet<_> =
+            awake.iter().copied().filter(|id| self.has_adopted(*id)).collect();
+        let mut rivals = BTreeSet::new();
+        for id in concerned {
+            for peer in self.replication[id].peers().collect::<Vec<_>>() {
+                if self.is_rival(peer, id) {
+                    self.send_blocked(peer, id, false);
+                    rivals.insert((peer, id));
+                }
+            }
+        }
+        rivals
+    }
+
+    /// Returns true if every other node has ended, or has been linked for long enough to report its
+    /// writes. No node can then return with writes that this node does not know of.
+    fn has_all_reports(&self) -> bool {
+        let cx = &*self.cx;
+        let long = 3 * cx.settings.sync_interval;
+        // The reports on a new link may still be on their way.
+        let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
+        let mut nodes = cx.nodes.others().map(|known| known.node.id.incarnation());
+        nodes.all(|node| is_met(node) || cx.liveness.has_ended(node))
+    }
+
+    /// Returns true if a closed table has lost its source, and no held peer can go on with the
+    /// initial sync. A node without a link may still be able to: see `has_all_reports`.
+    fn is_stranded(&self, id: TableId) -> bool {
+        let fits = |peer| {
+            let seen = self.reported(peer, id).unwrap_or_default();
+            self.includes_adopted(id, &seen)
+                && self
+                    .blocked_merges
+                    .get(peer, id)
+                    .is_none_or(|blocked| seen.includes(&blocked.mine))
+        };
+        !self.cx.catalog[id].writable
+            && !self.is_in_initial_sync(id)
+            && self.blocked_merges.peers(id).any(|peer| self.blocked_merges.is_diverged(peer, id))
+            && !self.blocked_merges.peers(id).any(fits)
+    }
+
+    /// Returns the part of the table's high-water mark that may still arrive.
+    ///
+    /// Adoption cannot simply wait until catching up drops the mark, because catching up may wait
+    /// for a peer that the adopted writes exclude. For example, node B adopts A.1 to A.4 from a
+    /// sync that breaks off, and A crashes. Node C has only A.1 to A.3, and writes of another
+    /// origin. B keeps catching up because C has A.1, but refuses C's syncs because C lacks A.4.
+    ///
+    /// So once all nodes have reported, a write counts only if a linked peer has it. Here B keeps
+    /// A.1 to A.3, and C is no longer a rival.
+    fn reachable_high_water_mark(&self, id: TableId) -> VersionVector {
+        let mark = self.cx.catalog.with(id, |table| table.ahead());
+        if !self.has_all_reports() {
+            return mark;
+        }
+        if self.is_stranded(id) {
+            return VersionVector::default();
+        }
+        let mut available = VersionVector::default();
+        let linked = self.replication[id].peers().chain(self.blocked_merges.peers(id));
+        linked.filter_map(|peer| self.reported(peer, id)).for_each(|seen| available.join(&seen));
+        mark.iter().map(|(origin, seq)| (origin, seq.min(available.seq_of(origin)))).collect()
+    }
+
+    /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
+    fn trim_adopted(&mut self, id: TableId) {
+        let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return };
+        let sources = || self.replication[id].peers();
+        if sources()
+            .any(|peer| self.cx.catalog.with(id, |table| table.sync_activity(peer).is_some()))
+        {
+            return;
+        }
+        let seen = self.cx.catalog.with(id, |table| table.seen());
+        let mut coming = self.reachable_high_water_mark(id);
+        coming.join(&seen);
+        sources().filter_map(|peer| self.reported(peer, id)).for_each(|it| coming.join(&it));
+        let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.seq_of(origin))));
+        let kept: VersionVector = kept.collect();
+        let has_them = |peer| self.reported(peer, id).is_some_and(|seen| seen.includes(&kept));
+        if seen.includes(&kept) && sources().chain(self.blocked_merges.peers(id)).all(has_them) {
+            self.blocked_merges.adopted.remove(&id);
+        } else {
+            self.blocked_merges.adopted.insert(id, kept);
+        }
+    }
+
+    /// Holds a former rival, and tells it to do the same.
+    pub(crate) fn block_rival(&mut self, peer: Incarnation, id: TableId) {
+        self.send_blocked(peer, id, true);
+        self.block_again(peer, id);
+        self.blocked_merges.set_peer_end(peer, id, PeerEnd::Notified);
+    }
+}

@@ -1,0 +1,504 @@
+//! The addresses to dial, and the result of the last attempt at each.
+
+use crate::id::NodeId;
+use crate::membership::NodeInfo;
+use crate::node::event::{DialResult, UnreadyReason};
+use crate::node::settings::BootstrapRule;
+use crate::time::Millis;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Number of addresses of forgotten members that are still dialled.
+const MAX_FORGOTTEN_ADDRESSES: usize = 16;
+
+/// Maximum number of concurrent dial attempts. Members may advertise addresses where nobody
+/// listens.
+const MAX_CONCURRENT_DIALS: usize = 64;
+
+/// Factor by which the longest dial backoff grows for the address of a forgotten member.
+const FORGOTTEN_BACKOFF_FACTOR: u64 = 20;
+
+/// The addresses that this node wants to link to.
+///
+/// An address is retried for as long as discovery or any member knows it, however long its node has
+/// been gone. A forgotten member's address is retried less often: after a long split the member may
+/// be alive, and unknown to every other node.
+#[derive(Debug)]
+pub(crate) struct Dials {
+    me: NodeId,
+    own: String,
+    pause: (u64, u64),
+    /// See [`Settings::reconnect`](crate::node::Settings::reconnect).
+    reconnect: Option<u64>,
+    addresses: BTreeMap<String, AddressState>,
+    /// True once every discovery back-end has answered.
+    complete: bool,
+}
+
+#[derive(Debug)]
+struct AddressState {
+    /// True if discovery lists the address.
+    discovered: bool,
+    /// The member that advertises this address, or that answered there.
+    owner: Option<NodeId>,
+    /// True if `owner` advertises this address, and has not said goodbye.
+    advertised: bool,
+    /// True if `owner` was forgotten.
+    forgotten: bool,
+    linked: bool,
+    /// The fixed pause that applies because the link to this address was lost.
+    reconnect: Option<u64>,
+    dialling: bool,
+    /// The outcome of the last attempt; none before the first has ended.
+    met: Option<DialResult>,
+    /// The last time that another process answered at the address, or else the time that the
+    /// address became known.
+    process_found_at: Millis,
+    /// The last time that a dial found anything other than a closed port or this node itself, or
+    /// else the time that the address became known.
+    other_found_at: Millis,
+    /// The last time that a dial ended in [`DialResult::Refusal`].
+    refused_at: Option<Millis>,
+    pause: u64,
+    next: Millis,
+}
+
+impl AddressState {
+    fn new(pause: u64, now: Millis) -> AddressState {
+        AddressState {
+            discovered: false,
+            owner: None,
+            advertised: false,
+            forgotten: false,
+            linked: false,
+            reconnect: None,
+            dialling: false,
+            met: None,
+            process_found_at: now,
+            other_found_at: now,
+            refused_at: None,
+            pause,
+            next: now,
+        }
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.discovered || self.advertised
+    }
+
+    /// True if only a forgotten member has this address.
+    fn is_abandoned(&self) -> bool {
+        self.forgotten && !self.discovered
+    }
+
+    /// True if a link to `peer` counts as one to this address. The owner may still be an earlier
+    /// process of the peer. If it is a later one, that process has yet to be dialled.
+    fn leads_to(&self, peer: &NodeId) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.name == peer.name && !owner.supersedes(peer))
+    }
+
+    /// True if a cluster may be behind the address, so that this node must not begin another.
+    fn is_obstacle(&self, me: &NodeId, rule: &BootstrapRule, now: Millis) -> bool {
+        let long = rule.after.is_some_and(|after| now.since(self.process_found_at) >= after);
+        let closed = rule.after.is_some() && now.since(self.other_found_at) >= rule.after_closed;
+        match &self.met {
+            // Operators forget members that will not come back. Their addresses must not hold up a
+            // new cluster.
+            _ if self.is_abandoned() => false,
+            None => true,
+            Some(_) if rule.at_once => false,
+            Some(DialResult::NoResponse) => !long,
+            Some(DialResult::Closed) => !long && !closed,
+            Some(DialResult::Node(peer)) if *peer == *me => !long && !closed,
+            Some(
+                DialResult::Process
+                | DialResult::Refusal
+                | DialResult::NotTombolo
+                | DialResult::Node(_),
+            ) => true,
+        }
+    }
+}
+
+impl Dials {
+    pub(crate) fn new(me: NodeId, own: String, pause: (u64, u64)) -> Dials {
+        Dials { me, own, pause, reconnect: None, addresses: BTreeMap::new(), complete: false }
+    }
+
+    /// Sets a fixed pause for the addresses of peers whose links are lost.
+    pub(crate) fn reconnecting(self, reconnect: Option<u64>) -> Dials {
+        Dials { reconnect, ..self }
+    }
+
+    /// Ends the fixed pauses. Their addresses are dialled like new ones, until they are linked.
+    pub(crate) fn reconnect(&mut self, now: Millis) {
+        for dial in self.addresses.values_mut().filter(|dial| dial.reconnect.is_some()) {
+            dial.reconnect = None;
+            dial.next = now;
+        }
+    }
+
+    /// Replaces the addresses from discovery. `complete` is true once every back-end has answered.
+    pub(crate) fn discovered(&mut self, addresses: Vec<String>, complete: bool, now: Millis) {
+        self.complete |= complete;
+        for dial in self.addresses.values_mut() {
+            dial.discovered = false;
+        }
+        for address in addresses.into_iter().filter(|address| *address != self.own) {
+            let entry = self.addresses.entry(address);
+            entry.or_insert_with(|| AddressState::new(self.pause.0, now)).discovered = true;
+        }
+        self.addresses.retain(|_, dial| dial.is_wanted());
+    }
+
+    /// Records the address that a member advertises.
+    pub(crate) fn add_node(&mut self, node: &NodeInfo, now: Millis) {
+        if node.id.name == self.me.name || node.address == self.own || node.address.is_empty() {
+            return;
+        }
+        // Every peer gossips about every member, so most calls bring nothing new.
+        let is_current = |dial: &AddressState| {
+            dial.owner.as_ref() == Some(&node.id) && dial.advertised && !dial.forgotten
+        };
+        if !node.left && self.addresses.get(&node.address).is_some_and(is_current) {
+            return;
+        }
+        // The address of a superseded process no longer counts as advertised.
+        for dial in self.addresses.values_mut() {
+            if dial.owner.as_ref().is_some_and(|owner| node.id.supersedes(owner)) {
+                dial.advertised = false;
+            }
+        }
+        self.addresses.retain(|_, dial| dial.is_wanted() || dial.dialling);
+        let entry = self.addresses.entry(node.address.clone());
+        let dial = entry.or_insert_with(|| AddressState::new(self.pause.0, now));
+        // A report about an older process may arrive late, and must not replace the address's newer
+        // owner.
+        let newer = dial
+            .owner
+            .as_ref()
+            .is_none_or(|owner| owner.name != node.id.name || node.id.started >= owner.started);
+        if newer {
+            dial.advertised = !node.left;
+            dial.forgotten = false;
+            // If the owner changes, the existing link belongs to the previous owner of the address.
+            dial.linked &= dial.owner.as_ref() == Some(&node.id);
+            dial.owner = Some(node.id.clone());
+        }
+    }
+
+    /// Notes that a member was forgotten, so that its address is dialled less often.
+    pub(crate) fn forget(&mut self, gone: &NodeId) {
+        let dials = self.addresses.values_mut();
+        for dial in dials.filter(|dial| dial.owner.as_ref() == Some(gone)) {
+            dial.forgotten = true;
+        }
+        // Processes come and go with new addresses, so the list needs a limit. Addresses from
+        // discovery stay, because discovery reports them only when its answer changes.
+        let known = self.addresses.iter();
+        let forgotten = known.filter(|(_, dial)| dial.is_abandoned());
+        let started = |dial: &AddressState| dial.owner.as_ref().map_or(0, |owner| owner.started);
+        if forgotten.clone().count() > MAX_FORGOTTEN_ADDRESSES
+            && let Some((oldest, _)) = forgotten.min_by_key(|(_, dial)| started(dial))
+        {
+            let oldest = oldest.clone();
+            self.addresses.remove(&oldest);
+        }
+    }
+
+    pub(crate) fn linked(&mut self, peer: &NodeId) {
+        for dial in self.addresses.values_mut() {
+            if dial.leads_to(peer) {
+                dial.linked = true;
+                dial.reconnect = None;
+                dial.pause = self.pause.0;
+                // An incoming link from the peer counts as a successful dial of its address.
+                dial.met.get_or_insert_with(|| DialResult::Node(peer.clone()));
+            }
+        }
+    }
+
+    pub(crate) fn unlinked(&mut self, peer: &NodeId, now: Millis) {
+        for dial in self.addresses.values_mut().filter(|dial| dial.leads_to(peer)) {
+            dial.linked = false;
+            dial.reconnect = self.reconnect;
+            dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
+            // A process was at this address until now, so the waiting times of `BootstrapRule` start
+            // again.
+            dial.process_found_at = now;
+            dial.other_found_at = now;
+        }
+    }
+
+    /// Records the result of a dial. A node that answered becomes the owner of the address, even if
+    /// it is linked under another address, or is this node itself.
+    pub(crate) fn ended(&mut self, address: &str, met: DialResult, linked: bool, now: Millis) {
+        let Some(dial) = self.addresses.get_mut(address) else {
+            return;
+        };
+        // A forgotten member may live behind a long split, so its address is tried now and then.
+        let rarely = dial.is_abandoned();
+        let longest = self.pause.1 * if rarely { FORGOTTEN_BACKOFF_FACTOR } else { 1 };
+        dial.dialling = false;
+        dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
+        // Exponential backoff: the doubled pause follows the next failure. A link resets the pause.
+        dial.pause = (dial.pause * 2).min(longest);
+        // An address that led back here may be a name that leads elsewhere next time.
+        let back = matches!(&met, DialResult::Node(peer) if *peer == self.me);
+        if !back && met != DialResult::Closed {
+            dial.other_found_at = now;
+            if met != DialResult::NoResponse {
+                dial.process_found_at = now;
+            }
+        }
+        if met == DialResult::Refusal {
+            dial.refused_at = Some(now);
+        }
+        if let DialResult::Node(peer) = &met {
+            dial.linked = linked;
+            dial.owner = Some(peer.clone());
+        }
+        dial.met = Some(met);
+    }
+
+    /// The addresses to dial now. An address is not returned again before its attempt has ended.
+    pub(crate) fn due(&mut self, now: Millis) -> Vec<String> {
+        let under_way = self.addresses.values().filter(|dial| dial.dialling).count();
+        let is_due = |dial: &AddressState| {
+            dial.is_wanted() && !dial.linked && !dial.dialling && dial.next <= now
+        };
+        let mut due: Vec<_> = self.addresses.iter_mut().filter(|(_, dial)| is_due(dial)).collect();
+        // Dial discovered addresses first: those that members advertise may be bogus.
+        due.sort_by_key(|(_, dial)| (!dial.discovered, dial.next));
+        let now = due.into_iter().take(MAX_CONCURRENT_DIALS.saturating_sub(under_way));
+        now.map(|(address, dial)| {
+            dial.dialling = true;
+            address.clone()
+        })
+        .collect()
+    }
+
+    /// True if every wanted address is linked, or has failed so often that its backoff is at the
+    /// maximum.
+    pub(crate) fn is_backed_off(&self) -> bool {
+        let is_wanted = |dial: &&AddressState| dial.is_wanted() && !dial.linked;
+        let is_slow = |dial: &AddressState| dial.reconnect.unwrap_or(dial.pause) >= self.pause.1;
+        self.addresses.values().filter(is_wanted).all(is_slow)
+    }
+
+    /// True once every discovery back-end has answered.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.complete
+    }
+
+    /// True once every discovery back-end has answered and every address was tried.
+    pub(crate) fn all_tried(&self) -> bool {
+        self.complete && self.addresses.values().all(|dial| dial.met.is_some())
+    }
+
+    /// The addresses behind which a cluster may exist, and which so keep this node from beginning
+    /// one.
+    pub(crate) fn obstacles(&self, rule: &BootstrapRule, now: Millis) -> Vec<UnreadyReason> {
+        self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
+    }
+
+    /// Returns true if the last dial of an address that is not linked ended in a refusal.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.unlinked_dials().any(|dial| dial.met == Some(DialResult::Refusal))
+    }
+
+    /// Returns true if the addresses that are not linked look as they do in a network partition:
+    /// the last dial of each reached no other node, and none was refused within `timeout`.
+    pub(crate) fn are_unreachable(&self, timeout: u64, now: Millis) -> bool {
+        self.unlinked_dials().all(|dial| match &dial.met {
+            _ if dial.refused_at.is_some_and(|at| now.since(at) < timeout) => false,
+            None | Some(DialResult::Refusal) => false,
+            Some(DialResult::Node(peer)) => *peer == self.me,
+            Some(
+                DialResult::Process
+                | DialResult::NotTombolo
+                | DialResult::Closed
+                | DialResult::NoResponse,
+            ) => true,
+        })
+    }
+
+    /// The addresses at which a node is expected, and which are not linked.
+    fn unlinked_dials(&self) -> impl Iterator<Item = &AddressState> {
+        let dials = self.addresses.values();
+        dials.filter(|dial| dial.is_wanted() && !dial.linked && !dial.is_abandoned())
+    }
+
+    /// Returns true unless every address is linked, or is known to have no other process.
+    pub(crate) fn may_miss_nodes(&self) -> bool {
+        let may_run = |dial: &AddressState| match &dial.met {
+            _ if dial.is_abandoned() => false,
+            Some(DialResult::Closed) => false,
+            Some(DialResult::Node(peer)) => *peer != self.me,
+            _ => true,
+        };
+        !self.complete || !self.unready(may_run).is_empty()
+    }
+
+    /// The addresses that are not linked.
+    pub(crate) fn missing(&self) -> Vec<UnreadyReason> {
+        self.unready(|_| true)
+    }
+
+    fn unready(&self, counts: impl Fn(&AddressState) -> bool) -> Vec<UnreadyReason> {
+        let unlinked = self.addresses.iter().filter(|(_, dial)| dial.is_wanted() && !dial.linked);
+        let unready = unlinked.filter(|(_, dial)| counts(dial)).map(|(address, dial)| {
+            let met = !matches!(dial.met, None | Some(DialResult::Closed | DialResult::NoResponse));
+            UnreadyReason::Address { address: address.clone(), met }
+        });
+        unready.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::string::ToString;
+    use alloc::vec;
+
+    fn id(name: &str) -> NodeId {
+        NodeId { name: name.to_string(), started: 1 }
+    }
+
+    #[test]
+    fn an_address_is_tried_again_with_growing_pauses_for_as_long_as_it_is_known() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["b:1".to_string(), "me:1".to_string()], true, Millis(0));
+        assert_eq!(dials.due(Millis(0)), ["b:1"]);
+        assert!(dials.due(Millis(0)).is_empty() && !dials.all_tried());
+        let mut now = Millis(0);
+        for pause in [100, 200, 400, 400, 400] {
+            dials.ended("b:1", DialResult::NoResponse, false, now);
+            assert!(dials.due(now.plus(pause - 1)).is_empty());
+            now = now.plus(pause);
+            assert_eq!(dials.due(now), ["b:1"]);
+        }
+        dials.ended("b:1", DialResult::NoResponse, false, now);
+        dials.discovered(vec![], true, now);
+        assert!(dials.due(now.plus(10_000)).is_empty());
+    }
+
+    #[test]
+    fn made_up_addresses_do_not_hold_up_the_operators() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        for number in 0..1_000 {
+            let address = alloc::format!("nobody:{number}");
+            let id = id(&address);
+            let node = NodeInfo::with_address(id, address);
+            dials.add_node(&node, Millis(0));
+        }
+        dials.discovered(vec!["real:1".to_string()], true, Millis(1));
+        let due = dials.due(Millis(1));
+        assert_eq!((due.len(), &*due[0]), (MAX_CONCURRENT_DIALS, "real:1"));
+        assert!(dials.due(Millis(1)).is_empty(), "the others wait for the end of these");
+    }
+
+    #[test]
+    fn an_address_that_led_back_here_is_tried_again() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["service:1".to_string()], true, Millis(0));
+        dials.due(Millis(0));
+        dials.ended("service:1", DialResult::Node(id("me")), false, Millis(0));
+        assert!(dials.all_tried() && dials.due(Millis(99)).is_empty());
+        assert_eq!(dials.due(Millis(100)), ["service:1"]);
+    }
+
+    #[test]
+    fn a_linked_peer_is_not_dialled_and_is_dialled_again_when_the_link_is_gone() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["b:1".to_string()], true, Millis(0));
+        dials.due(Millis(0));
+        dials.ended("b:1", DialResult::Node(id("b")), true, Millis(0));
+        dials.linked(&id("b"));
+        assert!(dials.due(Millis(60_000)).is_empty());
+        dials.unlinked(&id("b"), Millis(60_000));
+        assert_eq!(dials.due(Millis(60_100)), ["b:1"]);
+    }
+
+    #[test]
+    fn a_lost_peer_is_dialled_at_the_interval_that_was_set() {
+        let dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        let mut dials = dials.reconnecting(Some(5_000));
+        dials.discovered(vec!["b:1".to_string()], true, Millis(0));
+        dials.due(Millis(0));
+        dials.ended("b:1", DialResult::Node(id("b")), true, Millis(0));
+        dials.unlinked(&id("b"), Millis(0));
+        for now in [5_000, 10_000] {
+            assert!(dials.due(Millis(now - 1)).is_empty());
+            assert_eq!(dials.due(Millis(now)), ["b:1"]);
+            dials.ended("b:1", DialResult::NoResponse, false, Millis(now));
+        }
+        dials.reconnect(Millis(10_001));
+        assert_eq!(dials.due(Millis(10_001)), ["b:1"]);
+    }
+
+    #[test]
+    fn an_address_holds_up_a_bootstrap_until_nobody_was_met_there_for_long_enough() {
+        let rule =
+            BootstrapRule { after: Some(1_000), after_closed: 100, ..BootstrapRule::default() };
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["b:1".to_string()], true, Millis(0));
+        let free = |dials: &Dials, now| dials.obstacles(&rule, Millis(now)).is_empty();
+        assert!(!free(&dials, 5_000), "nobody has tried it");
+        dials.ended("b:1", DialResult::Closed, false, Millis(50));
+        assert!(!free(&dials, 99) && free(&dials, 100));
+        dials.ended("b:1", DialResult::NoResponse, false, Millis(200));
+        assert!(!free(&dials, 999) && free(&dials, 1_000), "a silent one takes the whole time");
+        dials.ended("b:1", DialResult::Process, false, Millis(2_000));
+        assert!(!free(&dials, 2_999), "somebody answered");
+        dials.ended("b:1", DialResult::Closed, false, Millis(2_050));
+        assert!(!free(&dials, 2_099) && free(&dials, 2_100));
+        let never = BootstrapRule { after: None, ..rule.clone() };
+        assert_eq!(dials.obstacles(&never, Millis(90_000)).len(), 1);
+        let at_once = BootstrapRule { at_once: true, ..rule.clone() };
+        assert!(dials.obstacles(&at_once, Millis(2_051)).is_empty());
+    }
+
+    #[test]
+    fn a_discovered_address_is_dialled_however_many_nodes_are_forgotten() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["seed:1".to_string()], true, Millis(0));
+        for number in 0..100 {
+            // The seed is the oldest process, so its address would make room first.
+            let name = if number == 0 { "seed".to_string() } else { alloc::format!("n{number}") };
+            let id = NodeId { name: name.clone(), started: number };
+            let node = NodeInfo::with_address(id, alloc::format!("{name}:1"));
+            dials.add_node(&node, Millis(0));
+            dials.forget(&node.id);
+        }
+        let due = dials.due(Millis(0));
+        assert_eq!((due.len(), &*due[0]), (1 + MAX_FORGOTTEN_ADDRESSES, "seed:1"));
+    }
+
+    #[test]
+    fn a_link_with_a_superseded_process_does_not_end_the_dialling_of_its_successor() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        let next = NodeId { started: id("b").started + 1, ..id("b") };
+        dials.add_node(&NodeInfo::with_address(next, "b:1".to_string()), Millis(0));
+        dials.linked(&id("b"));
+        dials.unlinked(&id("b"), Millis(0));
+        assert_eq!(dials.obstacles(&BootstrapRule::default(), Millis(0)).len(), 1);
+        assert_eq!(dials.due(Millis(1_000)), ["b:1"]);
+    }
+
+    #[test]
+    fn an_address_is_dialled_again_after_the_link_with_a_later_process_of_its_node() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        dials.discovered(vec!["name:1".to_string()], true, Millis(0));
+        dials.due(Millis(0));
+        dials.ended("name:1", DialResult::Node(id("b")), true, Millis(0));
+        dials.unlinked(&id("b"), Millis(0));
+        // The next process dials by itself, and tells another address.
+        let next = NodeId { started: id("b").started + 1, ..id("b") };
+        dials.linked(&next);
+        assert!(dials.due(Millis(60_000)).is_empty());
+        dials.unlinked(&next, Millis(60_000));
+        assert_eq!(dials.due(Millis(70_000)), ["name:1"]);
+    }
+}

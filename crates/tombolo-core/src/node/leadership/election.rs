@@ -1,0 +1,404 @@
+//! The choice of a table's leader, and the leases that let the leader execute requests (rule 12).
+//!
+//! Every node announces its route to the best leader that it knows, and chooses among the routes of
+//! its peers. So nodes that are connected at all form one tree, whose root is the leader. Leases
+//! climb that tree. A node grants its lease to its parent when all its peers follow the same
+//! leader, and it has synced with each child since the child's lease arrived. The leader executes
+//! on the same condition, and syncs in the same way with its other peers, once for each of their
+//! routes. So an earlier leader has stopped by then, and its writes have arrived.
+
+use crate::id::{Incarnation, NodeId};
+use crate::message::{Following, LeaderPriority, Route};
+use crate::time::Millis;
+use crate::timeouts::FLAPPING_PEER_TIMEOUT;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cmp::Ordering;
+
+/// Cost of a link that keeps breaking: more than that of any detour over steady links.
+const FLAPPING_LINK_COST: u32 = 1 << 16;
+
+/// The facts about a node that its choice of a leader depends on.
+pub(crate) struct ElectionInput<'a> {
+    pub(crate) me: &'a NodeId,
+    /// `None` while this node's copy of the table is not open, so that it cannot lead.
+    pub(crate) priority: Option<LeaderPriority>,
+    /// The linked peers that replicate the table, are in this site, and have merged.
+    pub(crate) peers: &'a BTreeSet<Incarnation>,
+    /// The peers whose links keep breaking.
+    pub(crate) flapping: &'a BTreeSet<Incarnation>,
+    /// The peers through which no route leads: the unresponsive ones that the election skips, and
+    /// in a zonal table those of other sites.
+    pub(crate) excluded: &'a BTreeSet<Incarnation>,
+}
+
+/// The leadership of one table, as this node knows it.
+#[derive(Default, Debug)]
+pub(crate) struct Election {
+    /// The linked peers that have announced that their copy of the table is open.
+    ready: BTreeSet<Incarnation>,
+    /// The linked peers that know that this node's copy is open.
+    informed_ready: BTreeSet<Incarnation>,
+    /// True once some node needs a leader. Until then no routes are announced.
+    is_wanted: bool,
+    mine: Following,
+    /// True if this node has granted its lease before, in the leader's current term.
+    had_granted: bool,
+    /// The linked peers that know `mine`.
+    informed: BTreeSet<Incarnation>,
+    /// The last announcement of each linked peer.
+    peer_routes: BTreeMap<Incarnation, PeerRoute>,
+    /// The newest route of each node, as far as this node has seen it.
+    requesters: BTreeMap<Incarnation, RequesterRoute>,
+    /// The leader in another site that this node followed before the table became zonal, and true
+    /// once a sync with it has begun. This node grants no lease before that sync is complete.
+    former: Option<(Incarnation, bool)>,
+}
+
+#[derive(Debug)]
+struct PeerRoute {
+    following: Following,
+    sync: LeaseSync,
+}
+
+/// The sync that must follow the lease of a child, or of a newcomer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LeaseSync {
+    Due,
+    Running,
+    Done,
+}
+
+#[derive(Default, Debug)]
+struct RequesterRoute {
+    /// The highest [`Following::serial`] of the node.
+    serial: u64,
+    /// The path from this node back to the asker of the last relayed request.
+    way_back: Vec<Incarnation>,
+    /// The serial with which the node has stopped being a newcomer, in the present term.
+    welcomed: Option<u64>,
+    /// The serial with which the node is a newcomer, and since when, also across broken links.
+    awaited: Option<(u64, Millis)>,
+}
+
+impl Election {
+    /// Makes this node take part in the choice of a leader. Its announcement does so for the peers.
+    pub(crate) fn want(&mut self) {
+        self.is_wanted = true;
+    }
+
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.is_wanted
+    }
+
+    /// This node's choice, as its peers are told.
+    pub(crate) fn following(&self) -> &Following {
+        &self.mine
+    }
+
+    /// Returns true if this node leads, and may execute requests.
+    pub(crate) fn serves(&self) -> bool {
+        self.mine.lease && self.leads()
+    }
+
+    /// Returns true if this node has a leader that executes requests, as far as this node knows.
+    pub(crate) fn is_served(&self) -> bool {
+        match self.mine.route.as_ref().map(|route| route.path[0]) {
+            _ if self.leads() => self.mine.lease,
+            Some(leader) => self.peer_routes.get(&leader).is_none_or(|it| it.following.lease),
+            None => false,
+        }
+    }
+
+    /// Returns true if this node has chosen itself, even if it may not execute requests yet.
+    pub(crate) fn leads(&self) -> bool {
+        self.mine.route.as_ref().is_some_and(|route| route.parent().is_none())
+    }
+
+    /// Returns true if the linked peer said that its copy is open.
+    pub(crate) fn is_ready(&self, peer: Incarnation) -> bool {
+        self.ready.contains(&peer)
+    }
+
+    /// Returns true if the linked peer has announced that it leads.
+    pub(crate) fn is_leader(&self, peer: Incarnation) -> bool {
+        self.route_of(peer).is_some_and(|route| route.parent().is_none())
+    }
+
+    /// Notes that this node's leader is none any more, if `is_remote` says so.
+    pub(crate) fn part_from_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
+        let leader = self.mine.route.as_ref().map(|route| route.path[0]);
+        self.former = leader.filter(|it| is_remote(*it)).map(|it| (it, false)).or(self.former);
+    }
+
+    /// The leader of which this node must fetch the last writes.
+    pub(crate) fn former(&self) -> Option<Incarnation> {
+        self.former.map(|(leader, _)| leader)
+    }
+
+    /// Notes that a sync with [`Election::former`] begins. The declaration is ahead of it on the
+    /// link, so that node executes nothing for this site after its response has begun.
+    pub(crate) fn on_former_sync_begun(&mut self) {
+        self.former = self.former.map(|(leader, _)| (leader, true));
+    }
+
+    pub(crate) fn on_ready(&mut self, peer: Incarnation) {
+        self.ready.insert(peer);
+    }
+
+    /// Takes in the announcement of a linked peer.
+    pub(crate) fn on_following(&mut self, peer: Incarnation, mut following: Following) {
+        self.want();
+        following.route.take_if(|route| {
+            route.path.first() != Some(&route.leader.incarnation())
+                || route.path.last() != Some(&peer)
+        });
+        let requester = self.requesters.entry(peer).or_default();
+        requester.serial = requester.serial.max(following.serial);
+        self.peer_routes.insert(peer, PeerRoute { following, sync: LeaseSync::Due });
+    }
+
+    /// Forgets a peer whose link is gone, and with it the peer's route and lease.
+    pub(crate) fn unlinked(&mut self, peer: Incarnation) {
+        self.ready.remove(&peer);
+        self.informed_ready.remove(&peer);
+        self.informed.remove(&peer);
+        self.peer_routes.remove(&peer);
+        self.former.take_if(|(leader, _)| *leader == peer);
+    }
+
+    /// Forgets the routes of processes that are not members any more.
+    pub(crate) fn keep_requesters(&mut self, is_node: impl Fn(Incarnation) -> bool) {
+        self.requesters.retain(|requester, _| is_node(*requester));
+    }
+
+    /// Chooses the best route. Returns true if it has changed.
+    pub(crate) fn choose(&mut self, input: &ElectionInput<'_>) -> bool {
+        // A peer that is held apart for a time writes meanwhile, so its lease needs a new sync.
+        for (_, peer_routes) in
+            self.peer_routes.iter_mut().filter(|(peer, _)| !input.peers.contains(peer))
+        {
+            peer_routes.sync = LeaseSync::Due;
+        }
+        let offers = input.peers.iter().filter_map(|peer| self.through(*peer, input));
+        let best = offers.chain(self.own_route(input)).min_by(by_preference);
+        if best == self.mine.route {
+            return false;
+        }
+        let is_same_term = best.as_ref().is_some_and(|best| self.follows_as(best));
+        if !is_same_term {
+            self.had_granted = false;
+            self.peer_routes.values_mut().for_each(|peer_routes| peer_routes.sync = LeaseSync::Due);
+            for requester in self.requesters.values_mut() {
+                requester.welcomed = None;
+                requester.awaited = None;
+            }
+        }
+        self.mine = Following { route: best, serial: self.mine.serial + 1, lease: false };
+        self.informed.clear();
+        true
+    }
+
+    /// The route of this node as the leader: the present one, or that of a new term.
+    fn own_route(&self, input: &ElectionInput<'_>) -> Option<Route> {
+        let priority = input.priority?;
+        let present = self.mine.route.as_ref().filter(|it| self.leads() && it.priority == priority);
+        let term = present.map_or(self.mine.serial + 1, |route| route.term);
+        let path = vec![input.me.incarnation()];
+        Some(Route { leader: input.me.clone(), priority, term, path, cost: 0 })
+    }
+
+    /// The route that leads through `peer`, if it can be used.
+    fn through(&self, peer: Incarnation, input: &ElectionInput<'_>) -> Option<Route> {
+        let me = input.me.incarnation();
+        // A copy that is being filled cannot sync with children.
+        let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
+        // The word of a node on the path is newer than the offer. Without this check, nodes would
+        // try every path to a leader that has ended.
+        let is_outdated = |node: &Incarnation| {
+            let says = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
+            says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
+        };
+        let is_unusable = |node| input.excluded.contains(node) || is_outdated(node);
+        if offer.path.contains(&me) || offer.path.iter().any(is_unusable) {
+            return None;
+        }
+        let link = if input.flapping.contains(&peer) { FLAPPING_LINK_COST } else { 1 };
+        let mut route = offer.clone();
+        route.path.push(me);
+        route.cost = route.cost.saturating_add(link);
+        Some(route)
+    }
+
+    /// The route that the linked peer has announced last.
+    pub(crate) fn route_of(&self, peer: Incarnation) -> Option<&Route> {
+        self.peer_routes.get(&peer)?.following.route.as_ref()
+    }
+
+    /// Returns true if this node follows the same term of the same leader as `route`.
+    fn follows_as(&self, route: &Route) -> bool {
+        self.mine.route.as_ref().is_some_and(|mine| mine.agrees(route))
+    }
+
+    /// Returns true if `peer` follows this node's leader through this node.
+    pub(crate) fn is_child(&self, peer: Incarnation) -> bool {
+        let me = self.mine.route.as_ref().and_then(|mine| mine.path.last().copied());
+        self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
+    }
+
+    /// Returns true if this node leads, and `peer` has begun to follow it through another node. The
+    /// lease of the child on that route may be older, and then does not cover the peer's writes.
+    fn is_newcomer(&self, peer: Incarnation) -> bool {
+        let Some(PeerRoute { following, .. }) = self.peer_routes.get(&peer) else { return false };
+        self.leads()
+            && following.route.as_ref().is_some_and(|route| self.follows_as(route))
+            && !self.is_child(peer)
+            && self
+                .requesters
+                .get(&peer)
+                .is_none_or(|requester| requester.welcomed != Some(following.serial))
+    }
+
+    /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
+    fn holds_lease(&self, peer: Incarnation) -> bool {
+        self.lease_sync(peer) == Some(LeaseSync::Done)
+    }
+
+    /// Returns true if `peer` has granted its lease, and the sync that must follow has not begun.
+    pub(crate) fn needs_sync(&self, peer: Incarnation) -> bool {
+        self.lease_sync(peer) == Some(LeaseSync::Due)
+    }
+
+    fn lease_sync(&self, peer: Incarnation) -> Option<LeaseSync> {
+        let peer_routes = self.peer_routes.get(&peer)?;
+        let counts = self.is_child(peer) || self.is_newcomer(peer);
+        (peer_routes.following.lease && counts).then_some(peer_routes.sync)
+    }
+
+    /// Notes that the sync which [`Election::needs_sync`] called for begins.
+    pub(crate) fn on_sync_begun(&mut self, peer: Incarnation) {
+        assert!(self.needs_sync(peer), "a sync counts only if it begins after the lease");
+        self.peer_routes
+            .entry(peer)
+            .and_modify(|peer_routes| peer_routes.sync = LeaseSync::Running);
+    }
+
+    /// Notes that a sync with `peer` is complete.
+    pub(crate) fn on_synced(&mut self, peer: Incarnation) {
+        self.former.take_if(|former| *former == (peer, true));
+        if let Some(peer_routes) =
+            self.peer_routes.get_mut(&peer).filter(|it| it.sync == LeaseSync::Running)
+        {
+            peer_routes.sync = LeaseSync::Done;
+        }
+    }
+
+    /// Grants or withdraws this node's lease. `flapping` has the peers whose links keep breaking.
+    /// `sync_activity` returns when a peer last sent a piece of a sync that is under way. The node
+    /// also waits for the merging peers in `awaited`.
+    pub(crate) fn update_lease(
+        &mut self,
+        now: Millis,
+        peers: &BTreeSet<Incarnation>,
+        flapping: &BTreeSet<Incarnation>,
+        awaited: &[Incarnation],
+        sync_activity: impl Fn(Incarnation) -> Option<Millis>,
+    ) {
+        let is_over = |since: Millis| now.since(since) >= FLAPPING_PEER_TIMEOUT;
+        for &peer in peers {
+            self.welcome(peer, now, |since| flapping.contains(&peer) && is_over(since));
+        }
+        let is_stuck = |peer| flapping.contains(&peer) && sync_activity(peer).is_some_and(is_over);
+        let consents = |peer: Incarnation| {
+            if self.is_child(peer) {
+                return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
+            }
+            // The leader waits for every peer. Others do not hold it up for a peer that is being
+            // filled, nor for a new link.
+            match self.route_of(peer) {
+                Some(route) if self.follows_as(route) => !self.is_newcomer(peer),
+                _ if self.leads() => false,
+                Some(_) => !self.is_ready(peer),
+                None => self.had_granted || !self.is_ready(peer),
+            }
+        };
+        let lease = self.mine.route.is_some()
+            && self.former.is_none()
+            && awaited.iter().all(|peer| self.had_granted && is_stuck(*peer))
+            && peers.iter().copied().all(consents);
+        self.had_granted |= lease;
+        if lease != self.mine.lease {
+            self.mine.lease = lease;
+            self.informed.clear();
+        }
+    }
+
+    /// Ends the wait for a newcomer whose lease this node holds, or that `is_stuck` since the wait
+    /// began.
+    fn welcome(&mut self, peer: Incarnation, now: Millis, is_stuck: impl Fn(Millis) -> bool) {
+        if !self.is_newcomer(peer) {
+            return;
+        }
+        let serial = self.peer_routes[&peer].following.serial;
+        let holds_lease = self.holds_lease(peer);
+        let requester = self.requesters.entry(peer).or_default();
+        requester.awaited.take_if(|(awaited, _)| *awaited != serial);
+        let (_, since) = *requester.awaited.get_or_insert((serial, now));
+        if holds_lease || is_stuck(since) {
+            requester.welcomed = Some(serial);
+        }
+    }
+
+    /// Returns the peers that must be told that this node's copy is open.
+    pub(crate) fn take_uninformed_ready(
+        &mut self,
+        peers: &BTreeSet<Incarnation>,
+    ) -> Vec<Incarnation> {
+        take_uninformed(&mut self.informed_ready, peers)
+    }
+
+    /// Returns the peers that must be sent [`Election::following`].
+    pub(crate) fn take_uninformed(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
+        take_uninformed(&mut self.informed, peers)
+    }
+
+    /// Returns true if a message that `path` has relayed to this node is to be answered, and notes
+    /// the way back. An attempt on an older route must not be executed: a later attempt may have
+    /// told the asker that nothing was done.
+    pub(crate) fn admit(&mut self, path: &[Incarnation], serial: u64) -> bool {
+        let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
+            return false;
+        };
+        let requester = self.requesters.entry(origin).or_default();
+        if serial < requester.serial {
+            return false;
+        }
+        requester.serial = serial;
+        requester.way_back.clear();
+        requester.way_back.extend(path.iter().rev());
+        true
+    }
+
+    /// The path from this node to an asker whose requests are relayed.
+    pub(crate) fn way_back(&self, requester: Incarnation) -> Option<&[Incarnation]> {
+        self.requesters
+            .get(&requester)
+            .map(|requester| &requester.way_back[..])
+            .filter(|way| !way.is_empty())
+    }
+}
+
+/// The order of routes, the best first.
+fn by_preference(one: &Route, other: &Route) -> Ordering {
+    let leaders = (one.priority, &one.leader).cmp(&(other.priority, &other.leader));
+    leaders.then((one.cost, one.parent()).cmp(&(other.cost, other.parent())))
+}
+
+fn take_uninformed(
+    informed: &mut BTreeSet<Incarnation>,
+    peers: &BTreeSet<Incarnation>,
+) -> Vec<Incarnation> {
+    informed.retain(|peer| peers.contains(peer));
+    peers.iter().copied().filter(|peer| informed.insert(*peer)).collect()
+}

@@ -1,0 +1,364 @@
+//! Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
+//! (rule 12, "Merging peers").
+//!
+//! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
+//! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
+//! group that it is part of. If A joined the election as soon as its links were back, B and C
+//! would take no write until the gigabyte had reached A.
+//!
+//! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
+//! no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
+//! when it has completed a sync with the peer, and the other nodes of its side have reported the
+//! same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
+//! they elect one leader. The syncs of that election only carry the last few writes.
+//!
+//! Until then, a side goes on executing requests, with two exceptions. In both, the side would
+//! only add a second leader, and serve data that it knows to be outdated:
+//!
+//! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
+//!   such as A in the example, unless a client wrote to A. If it has more nodes than the other
+//!   side, it waits for half a second at most, which is enough for a small merge.
+//! - **A copy that was not open when the link came up waits,** because it has never had a leader.
+//!
+//! Both waits end once the node has merged with a side that serves. The node may even lead that
+//! side, so a slow merge with a third node must not stop the node.
+//!
+//! A node that waits for a peer which does not wait in turn *defers* to the peer, and says so with
+//! [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node for its majority.
+//!
+//! Invariant: a leader never waits for the transfer to a node that is merely behind it.
+
+use super::election::Election;
+use crate::causality::VersionVector;
+use crate::id::Incarnation;
+use crate::message::AtomicMessage;
+use crate::node::anti_entropy::TableReplication;
+use crate::store::Store;
+use crate::sync::SyncStage;
+use crate::table::Table;
+use crate::time::Millis;
+use crate::timeouts::LARGER_SIDE_WAIT;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// The messages that a step produces, each with its receiver.
+pub(crate) type Outbox = Vec<(Incarnation, AtomicMessage)>;
+
+/// The progress of each peer of one table towards a common leader.
+///
+/// Invariant: no peer is in both `merging` and `merged`.
+#[derive(Default, Debug)]
+pub(crate) struct PeerMerges {
+    merging: BTreeMap<Incarnation, MergingPeer>,
+    merged: BTreeSet<Incarnation>,
+    /// The peers that have sent `CaughtUp`. The message can arrive before this node replicates the
+    /// table with the peer, for example while the merge is still blocked here.
+    caught_up: BTreeSet<Incarnation>,
+    /// The peers that defer to this node.
+    deferring: BTreeSet<Incarnation>,
+    /// True once this node has merged with a peer whose copy opened before its own.
+    has_joined_side: bool,
+    /// True if the table has had a write. An empty table is merged at once, so its first leader
+    /// waits even for peers that defer. The first write then goes to the final leader.
+    has_writes: bool,
+}
+
+#[derive(Debug)]
+struct MergingPeer {
+    stage: MergeStage,
+    role: MergeRole,
+    /// The end of the wait for the peer, if this node's side has been the larger one.
+    wait_ends: Option<Millis>,
+    /// True if the peer was last told that this node defers.
+    is_deferred_to: bool,
+    /// This node's writes after its latest merge with a third side, if one has ended since the two
+    /// nodes met. The peer's `CaughtUp` may be older, and then says nothing about these writes.
+    writes_of_third_side: Option<VersionVector>,
+}
+
+/// How far this node's side has got with the writes of a merging peer.
+#[derive(PartialEq, Debug)]
+enum MergeStage {
+    /// The first sync with the peer is not complete.
+    Syncing,
+    /// This node has these writes of the peer. Other nodes of its side may still lack them.
+    Spreading(VersionVector),
+    /// This node has sent `CaughtUp`.
+    CaughtUp,
+}
+
+/// What this node was when it met a merging peer. That decides whether it waits for the merge.
+#[derive(PartialEq, Debug)]
+enum MergeRole {
+    /// This copy was not open.
+    Closed,
+    /// This copy was not open, and the peer's copy opened first. Two nodes never both have this
+    /// role, so they never defer to each other.
+    OpenedLater,
+    /// This copy was open, and the peer has not yet said which writes it has.
+    Unresolved,
+    /// This copy was open, and had no write that the peer lacked. It lacked these writes.
+    Behind(VersionVector),
+    /// This copy was open, and had writes that the peer lacked, or that another merging peer had
+    /// lacked before. Its side goes on with its own leader.
+    Ahead,
+    /// This copy was open, and its side goes on with its own leader for another reason.
+    Independent,
+}
+
+impl MergeRole {
+    fn was_closed(&self) -> bool {
+        matches!(self, MergeRole::Closed | MergeRole::OpenedLater)
+    }
+}
+
+impl PeerMerges {
+    /// The peers that take part in the choice of this node's leader.
+    pub(crate) fn merged(&self) -> &BTreeSet<Incarnation> {
+        &self.merged
+    }
+
+    /// The peers that replicate the table, but do not take part in the choice of the leader yet.
+    pub(crate) fn merging(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.merging.keys().copied()
+    }
+
+    /// Returns true if `peer` is merging, and keeps this node from granting its lease, or from
+    /// executing requests if it leads.
+    pub(crate) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
+        match self.merging.get(&peer).map(|it| &it.role) {
+            Some(MergeRole::Closed | MergeRole::OpenedLater) => {
+                let may_pass = self.has_writes && self.deferring.contains(&peer);
+                !self.has_joined_side && !may_pass
+            }
+            // A follower may see only a part of its side, so the leader decides for all.
+            Some(MergeRole::Unresolved | MergeRole::Behind(_)) => {
+                election.leads() && self.is_other_side(peer, election)
+            }
+            Some(MergeRole::Ahead | MergeRole::Independent) | None => false,
+        }
+    }
+
+    /// Returns true if `peer` is merging, and each of the two nodes may have executed requests
+    /// without the other.
+    pub(crate) fn is_other_side(&self, peer: Incarnation, election: &Election) -> bool {
+        self.merging.get(&peer).is_some_and(|it| !it.role.was_closed() || self.has_joined_side)
+            && election.is_ready(peer)
+            && !self.deferring.contains(&peer)
+    }
+
+    /// The peers that serve while this node waits for its merge with them.
+    pub(crate) fn deferred_to(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
+    }
+
+    /// Returns true if `peer` is merging, and waits for that merge.
+    pub(crate) fn is_deferred_to_by(&self, peer: Incarnation) -> bool {
+        self.merging.contains_key(&peer) && self.deferring.contains(&peer)
+    }
+
+    /// Returns true if this node has never had a leader, and waits for its merge with `peer`.
+    pub(crate) fn awaits_first_merge(&self, peer: Incarnation) -> bool {
+        !self.has_joined_side && self.was_met_while_closed(peer)
+    }
+
+    /// Returns true if `peer` is merging, and this node's copy was not open when the two met.
+    pub(crate) fn was_met_while_closed(&self, peer: Incarnation) -> bool {
+        self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
+    }
+
+    /// Forgets a peer that no longer replicates the table with this node.
+    pub(crate) fn forget(&mut self, peer: Incarnation) {
+        self.merging.remove(&peer);
+        self.merged.remove(&peer);
+        self.caught_up.remove(&peer);
+        self.deferring.remove(&peer);
+    }
+
+    /// Makes `peer` a merging peer, unless it is known already. `was_open` is true if this node's
+    /// copy was open when the two nodes began to replicate the table.
+    pub(crate) fn meet(&mut self, peer: Incarnation, was_open: bool) {
+        if self.merged.contains(&peer) || self.merging.contains_key(&peer) {
+            return;
+        }
+        // The links to another side come up one by one. A later peer may already have this node's
+        // writes from an earlier peer, but that does not make this node's side merely behind.
+        let role = match was_open {
+            true if self.merging.values().any(|it| it.role == MergeRole::Ahead) => MergeRole::Ahead,
+            true => MergeRole::Unresolved,
+            false => MergeRole::Closed,
+        };
+        let stage = MergeStage::Syncing;
+        let met = MergingPeer {
+            stage,
+            role,
+            wait_ends: None,
+            is_deferred_to: false,
+            writes_of_third_side: None,
+        };
+        self.merging.insert(peer, met);
+    }
+
+    /// Counts a peer in another site of a zonal table as merged. The two never share a leader, so
+    /// they have nothing to wait for.
+    pub(crate) fn meet_remote(&mut self, peer: Incarnation, outbox: &mut Outbox) {
+        self.merging.remove(&peer);
+        if self.merged.insert(peer) {
+            // The table may be altered to `ordered` before the peer learns that it was zonal.
+            outbox.push((peer, AtomicMessage::CaughtUp { wants_reply: false }));
+        }
+    }
+
+    /// Notes that `peer` executes no request before the merge has ended, or takes that back.
+    pub(crate) fn on_defer(&mut self, peer: Incarnation, defers: bool) {
+        if defers {
+            self.deferring.insert(peer);
+        } else {
+            self.deferring.remove(&peer);
+        }
+    }
+
+    /// Notes that the side of `peer` has this node's writes. Returns true if this node has caught
+    /// up too, and has said so before.
+    pub(crate) fn on_caught_up(&mut self, peer: Incarnation) -> bool {
+        self.caught_up.insert(peer);
+        self.merged.contains(&peer)
+            || self.merging.get(&peer).is_some_and(|it| it.stage == MergeStage::CaughtUp)
+    }
+
+    /// Moves each merging peer on as far as the syncs, the reports and its messages allow.
+    pub(crate) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
+        self.has_writes = self.has_writes || !node.table.seen().is_empty();
+        for peer in self.merging().collect::<Vec<_>>() {
+            let it = self.merging.get_mut(&peer).expect("the peer is merging");
+            if it.advance_stage(peer, node) {
+                // An earlier `CaughtUp` of the peer is lost if a blocked merge has come between.
+                let wants_reply = !self.caught_up.contains(&peer);
+                outbox.push((peer, AtomicMessage::CaughtUp { wants_reply }));
+            }
+            if it.stage == MergeStage::CaughtUp && self.caught_up.contains(&peer) {
+                self.end_merge(peer, node);
+            }
+        }
+        let others = self.merging().filter(|it| self.is_other_side(*it, node.election)).count();
+        let is_larger = (1..=node.side.len()).contains(&others);
+        for (&peer, it) in &mut self.merging {
+            it.advance_role(peer, node, is_larger);
+            let may_serve = node.election.is_ready(peer) && !self.deferring.contains(&peer);
+            let defers = match &it.role {
+                MergeRole::OpenedLater => !self.has_joined_side,
+                // If neither side lacks anything, both wait, and the merge takes no time.
+                MergeRole::Behind(missed) if it.wait_ends.is_none() => {
+                    may_serve && !missed.is_empty() && !node.election.is_served()
+                }
+                _ => false,
+            };
+            if core::mem::replace(&mut it.is_deferred_to, defers) != defers {
+                outbox.push((peer, AtomicMessage::Defer { defers }));
+            }
+        }
+    }
+
+    /// Turns `peer` into a merged peer, because both nodes have caught up.
+    fn end_merge<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) {
+        let ended = self.merging.remove(&peer).expect("the peer is merging");
+        self.merged.insert(peer);
+        self.has_joined_side |= ended.role == MergeRole::OpenedLater;
+        if !ended.role.was_closed() && node.election.is_ready(peer) {
+            for other in self.merging.values_mut() {
+                other.writes_of_third_side = Some(node.table.seen());
+            }
+        }
+    }
+}
+
+impl MergingPeer {
+    /// Moves on the stage of the merge with `peer`. Returns true if `CaughtUp` is due now.
+    fn advance_stage<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) -> bool {
+        let MergingNode { table, replicated, .. } = node;
+        if self.stage == MergeStage::Syncing
+            && replicated.is_synced_with(peer)
+            && table.is_current(peer)
+        {
+            let here = |(origin, seq): (_, u64)| (origin, seq.min(table.seen_of(origin)));
+            self.stage = MergeStage::Spreading(node.reported(peer).iter().map(here).collect());
+        }
+        let MergeStage::Spreading(writes) = &self.stage else { return false };
+        let third = self.writes_of_third_side.as_ref();
+        let has_caught_up =
+            node.has_spread(writes) && third.is_none_or(|it| node.reported(peer).includes(it));
+        if has_caught_up {
+            self.stage = MergeStage::CaughtUp;
+        }
+        has_caught_up
+    }
+
+    /// Decides whether this node waits for `peer`. `is_larger` is true if this node's side has more
+    /// nodes than the other sides together.
+    fn advance_role<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        node: &MergingNode<'_, S>,
+        is_larger: bool,
+    ) {
+        let table = node.table;
+        let is_ahead = || !node.reported(peer).includes(&table.seen());
+        // The first message of a sync response is also a report of the peer's writes.
+        let has_reported = node.replicated.is_synced_with(peer)
+            || node.replicated.has_cancelled(peer)
+            || !matches!(table.sync_stage(peer), SyncStage::Requested | SyncStage::Closed);
+        if is_larger {
+            self.wait_ends.get_or_insert(node.now.plus(LARGER_SIDE_WAIT));
+        }
+        let has_waited = self.wait_ends.is_some_and(|end| node.now >= end);
+        self.role = match &self.role {
+            MergeRole::Closed if !node.is_open && node.election.is_ready(peer) => {
+                MergeRole::OpenedLater
+            }
+            MergeRole::Unresolved | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
+            MergeRole::Unresolved if has_reported && is_ahead() => MergeRole::Ahead,
+            MergeRole::Unresolved if has_reported => {
+                MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
+            }
+            // A merge with another node has brought the missed writes, or those of a third side.
+            MergeRole::Behind(missed)
+                if self.writes_of_third_side.is_some()
+                    && (table.origins().covers_all(missed) || is_ahead()) =>
+            {
+                MergeRole::Independent
+            }
+            _ => return,
+        };
+    }
+}
+
+/// The state of this node that its merges depend on.
+pub(crate) struct MergingNode<'a, S> {
+    pub(crate) now: Millis,
+    pub(crate) table: &'a Table<S>,
+    /// True if this node's copy of the table is open.
+    pub(crate) is_open: bool,
+    /// The merged peers with which this node chooses a leader.
+    pub(crate) side: &'a BTreeSet<Incarnation>,
+    pub(crate) replicated: &'a TableReplication,
+    pub(crate) election: &'a Election,
+}
+
+impl<S: Store> MergingNode<'_, S> {
+    /// The writes that `node` has reported.
+    fn reported(&self, node: Incarnation) -> VersionVector {
+        self.table.reported(node).map(|(seen, _)| seen).unwrap_or_default()
+    }
+
+    /// Returns true if this node's leader, and each peer of its side with an open copy, has
+    /// reported `writes`.
+    ///
+    /// The leader would stop to fetch them otherwise. A follower needs them too, because it hands a
+    /// reply to its client only when it has all earlier writes of the leader that replied.
+    fn has_spread(&self, writes: &VersionVector) -> bool {
+        let leader = self.election.following().route.as_ref().map(|route| route.path[0]);
+        let open = self.side.iter().copied().filter(|peer| self.election.is_ready(*peer));
+        let mut nodes = open.chain(leader).filter(|node| *node != self.table.me());
+        nodes.all(|node| self.reported(node).includes(writes))
+    }
+}

@@ -1,0 +1,697 @@
+//! The node's side of rule 12: connects each table's [`Election`] and [`Requests`] with the
+//! links, the members and the table itself.
+
+pub(crate) mod election;
+pub(crate) mod merging;
+pub(crate) mod requests;
+
+use super::anti_entropy::{Replication, TableReplication};
+use super::catalog::TableHost;
+use super::context::Context;
+use super::event::{Effect, Effects};
+use crate::causality::Dot;
+use crate::id::{Incarnation, NodeId, TableId};
+use crate::liveness::Liveness;
+use crate::message::{AtomicMessage, LeaderPriority, Message};
+use crate::request::{LeaderRole, Relay};
+use crate::request::{NewRequest, Reply, RequestId};
+use crate::sync::SyncGoal;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use election::{Election, ElectionInput};
+use merging::{MergingNode, Outbox, PeerMerges};
+use requests::{RequestFacts, Requests};
+
+/// The leaders of all tables, and this node's requests to them.
+#[derive(Default, Debug)]
+pub(super) struct Leaders {
+    tables: BTreeMap<TableId, TableLeadership>,
+    last_request: u64,
+    /// True if this node leads before those that are not preferred.
+    is_preferred: bool,
+    /// True while this node executes nothing, because it has been suspended for long.
+    is_stalled: bool,
+}
+
+/// The leadership of one table, and this node's requests to its leader.
+#[derive(Debug)]
+struct TableLeadership {
+    table: TableId,
+    election: Election,
+    merges: PeerMerges,
+    /// The duty that the table was given last.
+    role: LeaderRole,
+    /// True if the table was last told that it has merging peers.
+    has_merging_peers: bool,
+    requests: Requests,
+    /// True while work of this node on the table is overdue.
+    is_overdue: bool,
+}
+
+/// The members and one table, as its requests see them.
+struct TableFacts<'a, T> {
+    host: &'a T,
+    table: TableId,
+    liveness: &'a Liveness,
+}
+
+impl<T: TableHost> RequestFacts for TableFacts<'_, T> {
+    fn has(&self, dot: Dot) -> bool {
+        self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
+    }
+
+    fn has_ended(&self, process: Incarnation) -> bool {
+        self.liveness.has_ended(process)
+    }
+}
+
+impl Leaders {
+    fn of(&mut self, table: TableId) -> &mut TableLeadership {
+        self.tables.get_mut(&table).expect("the table is declared")
+    }
+
+    pub(super) fn add(&mut self, table: TableId) {
+        let election = Election::default();
+        let state = TableLeadership {
+            table,
+            election,
+            merges: PeerMerges::default(),
+            role: LeaderRole::default(),
+            has_merging_peers: false,
+            requests: Requests::new(table),
+            is_overdue: false,
+        };
+        self.tables.insert(table, state);
+    }
+
+    /// Forgets a table, and ends its requests.
+    pub(super) fn remove(&mut self, table: TableId, effects: &mut Effects) {
+        self.tables.remove(&table).expect("the table is declared").requests.end(effects);
+    }
+
+    pub(super) fn prefer(&mut self) {
+        self.is_preferred = true;
+    }
+
+    /// Sets whether this node is stalled. Returns true if that has changed.
+    pub(super) fn set_stalled(&mut self, is_stalled: bool) -> bool {
+        core::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled
+    }
+
+    /// Notes that this node's work on a table is overdue, or is so no longer.
+    pub(super) fn set_overdue(&mut self, table: TableId, is_overdue: bool) {
+        self.tables.entry(table).and_modify(|state| state.is_overdue = is_overdue);
+    }
+
+    /// Returns the test for a linked peer that has said that its copy of the table is open.
+    pub(super) fn open_copies(&self, table: TableId) -> impl Fn(Incarnation) -> bool + '_ {
+        let election = &self.tables[&table].election;
+        |peer| election.is_ready(peer)
+    }
+
+    /// Adds a request to the leader of `table`, and returns its id.
+    pub(super) fn request(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        replication: &Replication,
+        now: Millis,
+        table: TableId,
+        new_request: NewRequest,
+    ) -> RequestId {
+        let id = self.new_id(cx);
+        let Some(state) = self.tables.get_mut(&table) else {
+            cx.effects.push(Effect::Replied { id, reply: Reply::Retry, executor: None });
+            return id;
+        };
+        if state.requests.is_empty() {
+            cx.wake(table);
+        }
+        state.requests.add(now, id, new_request, &mut cx.effects);
+        self.want(cx, replication, now, table);
+        id
+    }
+
+    pub(super) fn send_unqueued(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        table: TableId,
+        call: Arc<[u8]>,
+    ) {
+        let id = self.new_id(cx);
+        if let Some(state) = self.tables.get(&table) {
+            state.requests.send_unqueued(id, call, &mut cx.effects);
+        }
+    }
+
+    fn new_id(&mut self, cx: &Context<impl TableHost>) -> RequestId {
+        self.last_request += 1;
+        RequestId { origin: cx.me(), number: self.last_request }
+    }
+
+    /// Makes the nodes choose a leader of `table`, unless they do so already.
+    pub(super) fn want(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        replication: &Replication,
+        now: Millis,
+        table: TableId,
+    ) {
+        let election = &mut self.of(table).election;
+        if !election.is_wanted() {
+            election.want();
+            cx.wake(table);
+            self.drive(cx, replication, now, &[table]);
+        }
+    }
+
+    /// Drops a request, if its table still exists.
+    pub(super) fn cancel_request(&mut self, table: TableId, id: RequestId) {
+        if let Some(state) = self.tables.get_mut(&table) {
+            state.requests.cancel_request(id);
+        }
+    }
+
+    pub(super) fn rewrite_request(
+        &mut self,
+        table: TableId,
+        id: RequestId,
+        rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>,
+    ) {
+        if let Some(state) = self.tables.get_mut(&table) {
+            state.requests.rewrite(id, rewrite);
+        }
+    }
+
+    /// Handles a message of rule 12 from the peer `from`.
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        from: Incarnation,
+        table: TableId,
+        body: AtomicMessage,
+    ) {
+        self.of(table).on_message(cx, now, from, body);
+    }
+
+    /// Handles this node's own reply to a request.
+    pub(super) fn on_reply(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        table: TableId,
+        attempt: (RequestId, u32),
+        reply: Reply,
+    ) {
+        self.of(table).on_reply(cx, now, attempt, reply);
+    }
+
+    /// Notes that a sync of `table` with `peer` is complete.
+    pub(super) fn on_synced(&mut self, peer: Incarnation, table: TableId) {
+        self.of(table).election.on_synced(peer);
+    }
+
+    /// Makes the requests due again that were given to `peer`, because its link is gone or has
+    /// dropped messages.
+    pub(super) fn resend_requests(&mut self, now: Millis, peer: Incarnation, table: TableId) {
+        self.of(table).requests.interrupt(now, peer);
+    }
+
+    /// Forgets the route and the lease of `peer`.
+    pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
+        self.of(table).election.unlinked(peer);
+        self.of(table).merges.forget(peer);
+    }
+
+    /// The peers with which this node has yet to agree on the leader of `table`.
+    pub(super) fn merging_peers(&self, table: TableId) -> impl Iterator<Item = Incarnation> + '_ {
+        self.tables[&table].merges.merging()
+    }
+
+    /// Returns true if `peer` may serve a table without this node, or may be about to join a side
+    /// that does.
+    pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        // A peer that waits in one table takes no clients, whatever it does in the other tables.
+        let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
+        self.tables.values().any(|state| {
+            // Such a peer counts for the side that it waits for, but not for two sides.
+            let serves = |it| !(defers && it == peer);
+            state.merges.merging().any(|it| it == peer) && state.other_sides(cx).any(serves)
+        })
+    }
+
+    /// Returns true if `peer` is in another site, while this node's site has two leaders of a zonal
+    /// table.
+    pub(super) fn is_between_sides(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
+        let has_two_sides = |state: &&TableLeadership| state.other_sides(cx).next().is_some();
+        self.tables.values().filter(has_two_sides).any(|state| cx.is_remote(state.table, peer))
+    }
+
+    /// Returns true if this node waits for a merge, while another side serves the table. With
+    /// `in_site`, only the peers in this node's site count.
+    pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
+        self.tables.values().any(|TableLeadership { table, merges, .. }| {
+            // A table that is created while the node runs opens a little later on some nodes. They
+            // must not lose their majority for that moment.
+            let is_new = cx.catalog[*table].is_late
+                && merges.merging().any(|peer| merges.awaits_first_merge(peer));
+            merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
+        })
+    }
+
+    /// Returns true if this node has never had a leader of `table`, and waits to merge with `peer`.
+    pub(super) fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
+        self.tables[&table].merges.awaits_first_merge(peer)
+    }
+
+    /// Takes the steps that follow from time and from a change of links, routes or tables.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        replication: &Replication,
+        now: Millis,
+        concerned: &[TableId],
+    ) {
+        let priority = match self.is_preferred {
+            _ if cx.nodes.me().node.left || self.is_stalled => LeaderPriority::Leaving,
+            true => LeaderPriority::Preferred,
+            false => LeaderPriority::Ordinary,
+        };
+        for table in concerned.iter().copied() {
+            self.of(table).drive(cx, now, priority, &replication[table]);
+        }
+    }
+
+    /// Tells each peer that has said goodbye when no request depends on the peer any more.
+    pub(super) fn release(&self, cx: &mut Context<impl TableHost>) {
+        let is_free = |peer| !self.tables.values().any(|state| state.requests.needs(peer));
+        for peer in cx.links.take_leaving(is_free) {
+            cx.effects.send(peer, Message::Released);
+        }
+    }
+
+    /// Returns true if this node executes the requests of any table.
+    pub(super) fn serves_any(&self) -> bool {
+        self.tables.values().any(|state| state.election.serves())
+    }
+
+    /// Returns true if an election of `table` may be waiting for a peer, or follows a merge that is
+    /// under way.
+    pub(super) fn is_electing(&self, cx: &Context<impl TableHost>, table: TableId) -> bool {
+        let Some(state @ TableLeadership { election, .. }) = self.tables.get(&table) else {
+            return false;
+        };
+        state.merges.merging().next().is_some()
+            || election.is_wanted() && !election.following().lease && !state.side(cx).is_empty()
+    }
+
+    /// Returns true if only another event can give this part anything to do for a table.
+    pub(super) fn is_at_rest(
+        &self,
+        cx: &Context<impl TableHost>,
+        replication: &Replication,
+        table: TableId,
+    ) -> bool {
+        let TableLeadership { election, requests, .. } = &self.tables[&table];
+        // Routes change when a peer is trusted again, or when an unresponsive one can be skipped.
+        let trusts_all = || {
+            let flapping = cx.liveness.flapping();
+            let is_trusted = |peer| !flapping.contains(&peer) && !cx.liveness.is_unresponsive(peer);
+            replication[table].peers().all(is_trusted)
+        };
+        requests.is_empty()
+            && election.former().is_none()
+            && !self.is_electing(cx, table)
+            && (!election.is_wanted() || trusts_all())
+    }
+}
+
+impl TableLeadership {
+    /// The merging peers that belong to another side of a network partition.
+    ///
+    /// A table that is created while the node runs opens on one node after the other. That is no
+    /// partition, so the first merges of such a table must not cost a node its majority.
+    fn other_sides(&self, cx: &Context<impl TableHost>) -> impl Iterator<Item = Incarnation> {
+        let TableLeadership { table, election, merges, .. } = self;
+        let is_new = move |peer| merges.was_met_while_closed(peer) && cx.catalog[*table].is_late;
+        merges.merging().filter(move |it| merges.is_other_side(*it, election) && !is_new(*it))
+    }
+
+    fn send(&self, to: Incarnation, body: AtomicMessage, effects: &mut Effects) {
+        effects.send(to, Message::Atomic { table: self.table, body });
+    }
+
+    fn on_message(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        from: Incarnation,
+        body: AtomicMessage,
+    ) {
+        match body {
+            AtomicMessage::Ready => self.election.on_ready(from),
+            AtomicMessage::Defer { defers } => self.merges.on_defer(from, defers),
+            AtomicMessage::CaughtUp { wants_reply } => {
+                if self.merges.on_caught_up(from) && wants_reply {
+                    let reply = AtomicMessage::CaughtUp { wants_reply: false };
+                    self.send(from, reply, &mut cx.effects);
+                }
+            }
+            AtomicMessage::Following(following) => self.election.on_following(from, following),
+            AtomicMessage::Probe { serial } => {
+                let serves = self.election.serves();
+                self.send(from, AtomicMessage::ProbeReply { serial, serves }, &mut cx.effects);
+            }
+            AtomicMessage::ProbeReply { serial, serves } => {
+                self.requests.on_echo(now, serial, serves)
+            }
+            // The table tells the asker to retry if this node does not serve.
+            AtomicMessage::Request(request) => {
+                cx.effects.push(Effect::Serve { table: self.table, to: from, request });
+            }
+            AtomicMessage::Reply { id, attempt, reply } => {
+                self.on_reply(cx, now, (id, attempt), reply)
+            }
+            AtomicMessage::Relayed { path, serial, body } => {
+                // This check also ends a message whose path has a circle.
+                let position = path.iter().position(|node| *node == cx.me());
+                let Some(position) = position.filter(|at| path[..*at].last() == Some(&from)) else {
+                    return;
+                };
+                match path.get(position + 1).copied() {
+                    Some(next) => {
+                        let relayed = AtomicMessage::Relayed { path, serial, body };
+                        self.send(next, relayed, &mut cx.effects);
+                    }
+                    None => self.on_relayed(cx, now, &path, serial, *body),
+                }
+            }
+        }
+    }
+
+    /// Handles a message that has reached the end of its path.
+    fn on_relayed(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        path: &[Incarnation],
+        serial: u64,
+        body: AtomicMessage,
+    ) {
+        match body {
+            AtomicMessage::ProbeReply { .. } | AtomicMessage::Reply { .. } => {
+                self.on_message(cx, now, path[0], body);
+            }
+            _ if !self.election.admit(path, serial) => {}
+            AtomicMessage::Probe { serial } => {
+                let serves = self.election.serves();
+                self.send_back(
+                    path[0],
+                    AtomicMessage::ProbeReply { serial, serves },
+                    &mut cx.effects,
+                );
+            }
+            // The reply comes back as `Event::Replied`, like that to a request of this node.
+            AtomicMessage::Request(request) => {
+                cx.effects.push(Effect::Serve { table: self.table, to: cx.me(), request });
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends a message to a node whose requests are relayed.
+    fn send_back(&self, requester: Incarnation, body: AtomicMessage, effects: &mut Effects) {
+        if let Some(path @ [_, next, ..]) = self.election.way_back(requester) {
+            let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
+            self.send(*next, body, effects);
+        }
+    }
+
+    /// Handles the reply to a request of this node, or to a request that was relayed to it.
+    fn on_reply(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        (id, attempt): (RequestId, u32),
+        reply: Reply,
+    ) {
+        if id.origin != cx.me() {
+            let reply = AtomicMessage::Reply { id, attempt, reply };
+            return self.send_back(id.origin, reply, &mut cx.effects);
+        }
+        let facts =
+            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+        self.requests.on_reply(now, (id, attempt), reply, &facts, &mut cx.effects);
+    }
+
+    fn drive(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        priority: LeaderPriority,
+        replicated: &TableReplication,
+    ) {
+        let known = &cx.catalog[self.table];
+        if known.writable {
+            for to in self.election.take_uninformed_ready(&replicated.peers().collect()) {
+                self.send(to, AtomicMessage::Ready, &mut cx.effects);
+            }
+        }
+        if known.config.is_leased() {
+            self.election.want();
+        }
+        // An `eventual` table needs a leader from its first request on, which may come at any time.
+        self.advance_merges(cx, now, replicated);
+        if !self.election.is_wanted() {
+            return;
+        }
+        let known = &cx.catalog[self.table];
+        let is_remote = |peer| cx.is_remote(self.table, peer);
+        if known.writable {
+            self.election.part_from_leader(|it| is_remote(it) && replicated.has_peer(it));
+        }
+        let peers = &self.side(cx);
+        let flapping = &cx.liveness.flapping();
+        let priority = if self.is_overdue { LeaderPriority::Leaving } else { priority };
+        let priority = known.writable.then_some(priority);
+        let skipped = &skippable_peers(cx, self.table, &self.election, peers);
+        // Just after the table has become zonal, a peer may still offer a route to another site.
+        let remote = replicated.peers().filter(|peer| is_remote(*peer));
+        let excluded = &remote.chain(skipped.iter().copied()).collect();
+        let input = ElectionInput { me: &cx.settings.id, priority, peers, flapping, excluded };
+        if self.election.choose(&input) {
+            self.requests.reroute(now, self.election.following());
+        }
+        self.sync_after_leases(cx, now, peers);
+        self.apply_lease(cx, now, peers, flapping, skipped);
+        let following = self.election.following();
+        if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
+            self.requests.on_echo(now, following.serial, following.lease);
+        }
+        let facts =
+            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+        self.requests.drive(now, &facts, &mut cx.effects);
+    }
+
+    /// The peers with which this node chooses a leader.
+    fn side(&self, cx: &Context<impl TableHost>) -> BTreeSet<Incarnation> {
+        self.merges
+            .merged()
+            .iter()
+            .copied()
+            .filter(|peer| !cx.is_remote(self.table, *peer))
+            .collect()
+    }
+
+    /// Takes up new peers, and moves the merging ones towards a common leader.
+    fn advance_merges(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        replicated: &TableReplication,
+    ) {
+        let mut outbox = Outbox::new();
+        for peer in replicated.peers() {
+            if cx.is_remote(self.table, peer) {
+                self.merges.meet_remote(peer, &mut outbox);
+            } else {
+                self.merges.meet(peer, replicated.was_open_at_meeting(peer));
+            }
+        }
+        // The table may be busy, so it is locked only for a merging peer.
+        if self.merges.merging().next().is_some() {
+            let is_open = cx.catalog[self.table].writable;
+            // A merge does not wait for a follower that the election after it will skip.
+            let mut side = self.side(cx);
+            let electors = side.iter().copied().chain(self.merges.merging()).collect();
+            let skipped = skippable_peers(cx, self.table, &self.election, &electors);
+            side.retain(|peer| !skipped.contains(peer));
+            let TableLeadership { table, merges, election, .. } = self;
+            cx.catalog.with(*table, |table| {
+                let node = MergingNode { now, table, is_open, side: &side, replicated, election };
+                merges.advance(&node, &mut outbox);
+            });
+        }
+        let has_merging_peers = self.merges.merging().next().is_some();
+        if core::mem::replace(&mut self.has_merging_peers, has_merging_peers) != has_merging_peers {
+            cx.catalog.with(self.table, |table| table.set_has_merging_peers(has_merging_peers));
+        }
+        for (to, message) in outbox {
+            self.send(to, message, &mut cx.effects);
+        }
+    }
+
+    /// Begins the syncs that must follow the leases which have arrived.
+    fn sync_after_leases(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        peers: &BTreeSet<Incarnation>,
+    ) {
+        for peer in peers.iter().copied() {
+            if !self.election.needs_sync(peer) {
+                continue;
+            }
+            // A sync that is under way may have begun before the lease was granted, so it does not
+            // count. After a heal it may be a large one, whose writes another peer has sent first.
+            let is_idle = cx.catalog.with(self.table, |table| {
+                table.abandon_if_redundant(peer);
+                table.sync_activity(peer).is_none()
+            });
+            if is_idle {
+                self.election.on_sync_begun(peer);
+                cx.start_sync(now, peer, self.table, SyncGoal::Merge);
+            }
+        }
+        if let Some(former) = self.election.former()
+            && cx.catalog.with(self.table, |table| table.sync_activity(former).is_none())
+        {
+            self.election.on_former_sync_begun();
+            cx.start_sync(now, former, self.table, SyncGoal::Merge);
+        }
+    }
+
+    /// Grants or withdraws this node's lease, and tells the table and then the peers.
+    fn apply_lease(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        now: Millis,
+        peers: &BTreeSet<Incarnation>,
+        flapping: &BTreeSet<Incarnation>,
+        skipped: &BTreeSet<Incarnation>,
+    ) {
+        let electors = peers - skipped;
+        let election = &mut self.election;
+        election.keep_requesters(|requester| cx.nodes.find(requester).is_some());
+        let new_request = |peer| cx.catalog.with(self.table, |table| table.sync_activity(peer));
+        let merging = self.merges.merging();
+        let awaited: Vec<_> = merging.filter(|it| self.merges.is_awaited(*it, election)).collect();
+        election.update_lease(now, &electors, flapping, &awaited, new_request);
+        let route = election.following().route.as_ref();
+        let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
+        let children = peers.iter().copied().filter(|peer| election.is_child(*peer)).collect();
+        let remote = self.merges.merged().difference(peers).copied();
+        let remote_leaders = remote.filter(|peer| election.is_leader(*peer)).collect();
+        let role = LeaderRole { serves: election.serves(), relay, children, remote_leaders };
+        // The table may be busy, so it is locked only for a change.
+        if self.role != role {
+            self.role.clone_from(&role);
+            cx.catalog.with(self.table, |table| table.set_role(role));
+        }
+        for to in self.election.take_uninformed(self.merges.merged()) {
+            let following = AtomicMessage::Following(self.election.following().clone());
+            self.send(to, following, &mut cx.effects);
+        }
+    }
+}
+
+// MERGED: Decides which unresponsive peers the election of a table's leader may skip (rule 12).
+//
+// An election waits for every peer. Suppose that the follower C is suspended, and the leader A is
+// killed. B cannot get the lease of C, so it would take no write until its link to C times out.
+//
+// But B cannot tell a suspended node from one that runs behind a new network partition. So B
+// skips C only if no other leader can be executing requests there:
+//
+// - **C has not announced that it leads.** A leader is replaced only when its links have ended.
+// - **C hides no other node.** Each node that C is linked with takes part in B's election, or has
+//   ended. So C is not the only connection to a running leader.
+// - **B and its responsive peers are a majority.** C may find B unresponsive too, but two disjoint
+//   groups cannot both be a majority. Exactly half is a majority if it has the lowest id.
+// - **B has all writes that C has reported.** Otherwise C may have the only copy of a lock.
+//
+// Skipping is not remembered. Once C answers again, the leader waits for the lease of C and syncs
+// with C, as with any peer. The guarantee that a request is executed at most once does not depend
+// on this module: see [`requests`](crate::node::leadership::requests).
+
+/// Returns the unresponsive peers that an election among this node and `electors` may skip.
+pub(super) fn skippable_peers(
+    cx: &Context<impl TableHost>,
+    table: TableId,
+    election: &Election,
+    electors: &BTreeSet<Incarnation>,
+) -> BTreeSet<Incarnation> {
+    let mut peers: BTreeSet<Incarnation> =
+        electors.iter().copied().filter(|peer| cx.liveness.is_unresponsive(*peer)).collect();
+    if peers.is_empty() || !is_responsive_majority(cx, table, electors) {
+        return BTreeSet::new();
+    }
+    peers.retain(|peer| {
+        !election.is_leader(*peer)
+            && hides_no_node(cx, table, election, electors, *peer)
+            && has_reported_writes(cx, table, *peer)
+    });
+    peers
+}
+
+/// Returns true if `node` cannot share a leader with this node, because the table is zonal.
+fn is_in_other_site(cx: &Context<impl TableHost>, table: TableId, node: Incarnation) -> bool {
+    cx.catalog[table].config.is_zonal() && cx.liveness.is_in_other_site(node)
+}
+
+/// Returns true if this node and the responsive `electors` are a majority of the members that may
+/// still be running. A member that has said goodbye counts for neither part.
+fn is_responsive_majority(
+    cx: &Context<impl TableHost>,
+    table: TableId,
+    electors: &BTreeSet<Incarnation>,
+) -> bool {
+    let nodes = cx.nodes.others().chain([cx.nodes.me()]).map(|known| &known.node);
+    let counted = nodes.filter(|node| {
+        let process = node.id.incarnation();
+        !node.left && !cx.liveness.has_closed_port(process) && !is_in_other_site(cx, table, process)
+    });
+    let (responsive, absent): (Vec<&NodeId>, Vec<&NodeId>) =
+        counted.map(|node| &node.id).partition(|id| {
+            let node = id.incarnation();
+            node == cx.me() || electors.contains(&node) && !cx.liveness.is_unresponsive(node)
+        });
+    let has_lowest = responsive.iter().min() < absent.iter().min();
+    !responsive.is_empty() && (responsive.len(), has_lowest) > (absent.len(), false)
+}
+
+/// Returns true if each node that `peer` is linked with, or reaches its leader through, is an
+/// elector or has ended.
+fn hides_no_node(
+    cx: &Context<impl TableHost>,
+    table: TableId,
+    election: &Election,
+    electors: &BTreeSet<Incarnation>,
+    peer: Incarnation,
+) -> bool {
+    let Some(known) = cx.nodes.find(peer) else { return false };
+    let linked = known.node.linked_to.iter().filter(|it| !is_in_other_site(cx, table, **it));
+    let route = election.route_of(peer).into_iter().flat_map(|route| &route.path);
+    linked.chain(route).all(|node| {
+        *node == cx.me()
+            || electors.contains(node)
+            || cx.liveness.has_ended_unnoticed_by(*node, peer)
+    })
+}
+
+/// Returns true if this node has all writes that `peer` has reported.
+fn has_reported_writes(cx: &Context<impl TableHost>, table: TableId, peer: Incarnation) -> bool {
+    cx.catalog.with(table, |it| it.reported(peer).is_none_or(|(seen, _)| it.seen().includes(&seen)))
+}

@@ -1,0 +1,522 @@
+//! This node's requests to the leader of one table, from the call to the answer (rule 12).
+//!
+//! A request is sent only while the leader is known to answer on the current route. A *probe*
+//! checks that: on a new route, after a refusal, and when replies are late. So few requests are on
+//! their way when a leader is lost.
+
+use crate::causality::Dot;
+use crate::id::{Incarnation, TableId};
+use crate::message::{AtomicMessage, Following, Message};
+use crate::node::event::{Effect, Effects};
+use crate::request::{NewRequest, Reply, Request, RequestId};
+use crate::time::Millis;
+use crate::timeouts::{
+    LOST_LEADER_WAIT, MAX_REQUEST_AGE, NOT_READY_PROBE_INTERVAL, RELAY_RETRY_INTERVAL,
+    REPLY_LATE_AFTER,
+};
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+/// Number of requests that may be sent from the oldest unanswered one on. Every node remembers the
+/// results of that many.
+const REQUEST_WINDOW: u64 = 1_024;
+
+/// Bytes of unanswered requests beyond which no more are sent: half of a link's queue.
+const REQUEST_WINDOW_BYTES: usize = 4 << 20;
+
+/// The requests of this node to one table that have no answer yet.
+#[derive(Debug)]
+pub(crate) struct Requests {
+    table: TableId,
+    leader_path: Option<LeaderPath>,
+    contact: LeaderContact,
+    /// The requests that were never sent, oldest first.
+    queue: VecDeque<PendingRequest>,
+    /// The requests that were sent at least once, by their numbers.
+    open: BTreeMap<u64, PendingRequest>,
+    /// Size of the operations in `open`.
+    open_bytes: usize,
+    /// Number of requests that have ever left `queue`.
+    admitted: u64,
+}
+
+/// The route on which requests are sent.
+#[derive(Debug)]
+struct LeaderPath {
+    /// This node first, the leader last.
+    path: Vec<Incarnation>,
+    serial: u64,
+}
+
+/// The state of the conversation with the leader.
+#[derive(Clone, Copy, Debug)]
+enum LeaderContact {
+    /// Requests are sent. The leader has owed a reply since this time, if it owes one.
+    Open { since: Millis },
+    /// Replies are late: the leader is busy or lost. The time limits of requests do not run.
+    Late { probe_at: Millis },
+    /// There is no leader, or it has not said that it executes requests.
+    Absent { probe_at: Millis },
+}
+
+#[derive(Debug)]
+struct PendingRequest {
+    request: Request,
+    timeout: u64,
+    created: Millis,
+    /// Position among the admitted requests.
+    position: u64,
+    stage: RequestStage,
+    /// Start of the wait for a leader, which `timeout` limits.
+    leaderless: Option<Millis>,
+    /// The leaders that left an attempt unanswered, and so may have executed the request.
+    in_doubt: Vec<InDoubtAttempt>,
+}
+
+#[derive(Debug)]
+enum RequestStage {
+    Unsent,
+    Sent {
+        leader: Incarnation,
+        /// The peer that was given the request; this node if it leads.
+        by: Incarnation,
+        at: Millis,
+    },
+    /// The leader has answered, and this node lacks the write that the reply names.
+    Arriving {
+        leader: Incarnation,
+        reply: Reply,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct InDoubtAttempt {
+    leader: Incarnation,
+    /// The first attempt that this leader left unanswered.
+    attempt: u32,
+    since: Millis,
+}
+
+/// Facts outside of the requests that decide their fate.
+pub(crate) trait RequestFacts {
+    /// Returns true if this node has the write `dot`, and all earlier writes of its origin.
+    fn has(&self, dot: Dot) -> bool;
+
+    /// Returns true if the process seems to have ended, so that no answer is expected from it.
+    fn has_ended(&self, process: Incarnation) -> bool;
+}
+
+impl LeaderPath {
+    fn leader(&self) -> Incarnation {
+        self.path[self.path.len() - 1]
+    }
+
+    fn first_hop(&self) -> Incarnation {
+        *self.path.get(1).unwrap_or(&self.path[0])
+    }
+
+    fn send(&self, table: TableId, body: AtomicMessage) -> Effect {
+        let body = match (self.path.len(), body) {
+            (1, AtomicMessage::Request(request)) => {
+                return Effect::Serve { table, to: self.leader(), request };
+            }
+            (2, body) => body,
+            (_, body) => {
+                let path = self.path.clone();
+                AtomicMessage::Relayed { path, serial: self.serial, body: body.into() }
+            }
+        };
+        Effect::Send { to: self.first_hop(), message: Message::Atomic { table, body } }
+    }
+}
+
+impl PendingRequest {
+    /// Notes that the last attempt may get no reply.
+    fn interrupt(&mut self, now: Millis) {
+        let RequestStage::Sent { leader, .. } = self.stage else { return };
+        self.stage = RequestStage::Unsent;
+        self.leaderless = None;
+        if self.request.is_lookup_only {
+            return;
+        }
+        match self.in_doubt.iter_mut().find(|unanswered| unanswered.leader == leader) {
+            Some(unanswered) => unanswered.since = now,
+            None => self.in_doubt.push(InDoubtAttempt {
+                leader,
+                attempt: self.request.attempt,
+                since: now,
+            }),
+        }
+    }
+
+    /// Returns true if `leader` may answer only from its memory; `None` while it is better to wait.
+    ///
+    /// Nothing proves that the write of another leader is gone. A firewall can make a process seem
+    /// to have ended, and the write of one that has ended may return with its snapshot.
+    fn is_lookup_only(
+        &self,
+        now: Millis,
+        leader: Incarnation,
+        facts: &impl RequestFacts,
+    ) -> Option<bool> {
+        let others = || self.in_doubt.iter().filter(|unanswered| unanswered.leader != leader);
+        let is_over = |it: &InDoubtAttempt| {
+            now.since(it.since) >= LOST_LEADER_WAIT || facts.has_ended(it.leader)
+        };
+        others().all(is_over).then(|| others().next().is_some())
+    }
+
+    fn send(
+        &mut self,
+        now: Millis,
+        table: TableId,
+        leader_path: &LeaderPath,
+        floor: u64,
+    ) -> Effect {
+        self.stage = RequestStage::Sent {
+            leader: leader_path.leader(),
+            by: leader_path.first_hop(),
+            at: now,
+        };
+        self.request.floor = floor;
+        self.request.attempt += 1;
+        leader_path.send(table, AtomicMessage::Request(self.request.clone()))
+    }
+
+    /// Returns true if the request has waited for longer than it may.
+    fn is_over(&self, now: Millis) -> bool {
+        let limit = match self.stage {
+            RequestStage::Unsent => self.timeout,
+            RequestStage::Sent { .. } => u64::MAX,
+            RequestStage::Arriving { .. } => LOST_LEADER_WAIT,
+        };
+        now.since(self.created) >= MAX_REQUEST_AGE
+            || self.leaderless.is_some_and(|since| now.since(since) >= limit)
+    }
+
+    /// The leader that may have executed the request.
+    fn suspect(&self) -> Option<Incarnation> {
+        let last = match self.stage {
+            RequestStage::Unsent => None,
+            RequestStage::Sent { leader, .. } | RequestStage::Arriving { leader, .. } => {
+                Some(leader)
+            }
+        };
+        self.in_doubt.first().map(|unanswered| unanswered.leader).or(last)
+    }
+
+    fn answered(&self, reply: Reply) -> Effect {
+        Effect::Replied { id: self.request.id, reply, executor: self.suspect() }
+    }
+
+    /// The answer to a request that ends without a reply.
+    fn unanswered(&self) -> Effect {
+        self.answered(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Retry })
+    }
+}
+
+impl Requests {
+    pub(crate) fn new(table: TableId) -> Requests {
+        Requests {
+            table,
+            leader_path: None,
+            contact: LeaderContact::Absent { probe_at: Millis(0) },
+            queue: VecDeque::new(),
+            open: BTreeMap::new(),
+            open_bytes: 0,
+            admitted: 0,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.open.is_empty()
+    }
+
+    /// Returns true if requests are sent to `peer`, or wait for its answer.
+    pub(crate) fn needs(&self, peer: Incarnation) -> bool {
+        let is_with_peer =
+            |it: &PendingRequest| matches!(it.stage, RequestStage::Sent { by, .. } if by == peer);
+        self.leader_path.as_ref().is_some_and(|leader_path| leader_path.first_hop() == peer)
+            || self.open.values().any(is_with_peer)
+    }
+
+    /// Adds a request, and sends it if the leader takes requests.
+    pub(crate) fn add(
+        &mut self,
+        now: Millis,
+        id: RequestId,
+        new_request: NewRequest,
+        out: &mut Effects,
+    ) {
+        let is_newest = |last: &PendingRequest| last.request.id.number < id.number;
+        assert!(self.queue.back().is_none_or(is_newest), "the floor relies on growing numbers");
+        let NewRequest { call, copies, timeout, after } = new_request;
+        // A fifth of the time is left for the reply to come back.
+        let ack_timeout = timeout - timeout / 5;
+        let request = Request {
+            id,
+            floor: 0,
+            attempt: 0,
+            is_lookup_only: false,
+            after,
+            call,
+            copies,
+            ack_timeout,
+        };
+        self.queue.push_back(PendingRequest {
+            request,
+            timeout: timeout.into(),
+            created: now,
+            position: 0,
+            stage: RequestStage::Unsent,
+            leaderless: matches!(self.contact, LeaderContact::Absent { .. }).then_some(now),
+            in_doubt: Vec::new(),
+        });
+        self.admit(now, out);
+        self.probe(now, out);
+    }
+
+    /// Drops a request without an answer.
+    pub(crate) fn cancel_request(&mut self, id: RequestId) {
+        if self.close(id.number).is_none()
+            && let Ok(at) = self.position_in_queue(id)
+        {
+            self.queue.remove(at);
+        }
+    }
+
+    /// Replaces the call of a request, if the request still waits for its answer.
+    pub(crate) fn rewrite(&mut self, id: RequestId, rewrite: impl FnOnce(&[u8]) -> Arc<[u8]>) {
+        if let Some(PendingRequest { request, .. }) = self.open.get_mut(&id.number) {
+            self.open_bytes -= request.call.len();
+            request.call = rewrite(&request.call);
+            self.open_bytes += request.call.len();
+        } else if let Ok(at) = self.position_in_queue(id) {
+            let request = &mut self.queue[at].request;
+            request.call = rewrite(&request.call);
+        }
+    }
+
+    fn position_in_queue(&self, id: RequestId) -> Result<usize, usize> {
+        self.queue.binary_search_by_key(&id.number, |it| it.request.id.number)
+    }
+
+    /// Sends a call at once, however full the window is. It is not repeated, and gets no answer.
+    pub(crate) fn send_unqueued(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
+        let request = Request {
+            id,
+            floor: 0,
+            attempt: 1,
+            is_lookup_only: false,
+            after: 0,
+            call,
+            copies: Some(1),
+            ack_timeout: 0,
+        };
+        let body = AtomicMessage::Request(request);
+        out.extend(self.leader_path.as_ref().map(|leader_path| leader_path.send(self.table, body)));
+    }
+
+    /// Answers all requests, because their table is gone.
+    pub(crate) fn end(self, out: &mut Effects) {
+        out.extend(self.open.values().chain(&self.queue).map(PendingRequest::unanswered));
+    }
+
+    fn close(&mut self, number: u64) -> Option<PendingRequest> {
+        let pending = self.open.remove(&number)?;
+        self.open_bytes -= pending.request.call.len();
+        Some(pending)
+    }
+
+    /// Takes a new route. A request that went over a link of this node's own is still answered
+    /// there. One that was relayed may not be.
+    pub(crate) fn reroute(&mut self, now: Millis, following: &Following) {
+        let path = following.route.as_ref().map(|it| it.path.iter().rev().copied().collect());
+        self.leader_path = path.map(|path| LeaderPath { path, serial: following.serial });
+        self.contact = LeaderContact::Absent { probe_at: now };
+        for pending in self.open.values_mut() {
+            if matches!(pending.stage, RequestStage::Sent { leader, by, .. } if leader != by) {
+                pending.interrupt(now);
+            }
+        }
+    }
+
+    /// Notes that the link to `peer` is gone, or has dropped messages.
+    pub(crate) fn interrupt(&mut self, now: Millis, peer: Incarnation) {
+        for pending in self.open.values_mut() {
+            if matches!(pending.stage, RequestStage::Sent { by, .. } if by == peer) {
+                pending.interrupt(now);
+            }
+        }
+    }
+
+    /// Takes the leader's answer to a probe on the route with the number `serial`.
+    pub(crate) fn on_echo(&mut self, now: Millis, serial: u64, serves: bool) {
+        if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
+            let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
+            self.contact = if serves {
+                LeaderContact::Open { since: now }
+            } else {
+                LeaderContact::Absent { probe_at }
+            };
+        }
+    }
+
+    /// Takes the reply to an attempt of a request.
+    pub(crate) fn on_reply(
+        &mut self,
+        now: Millis,
+        (id, attempt): (RequestId, u32),
+        reply: Reply,
+        facts: &impl RequestFacts,
+        out: &mut Effects,
+    ) {
+        let Some(pending) = self.open.get_mut(&id.number) else { return };
+        // The last attempt may still be executed if an earlier one did nothing.
+        if attempt != pending.request.attempt && !reply.has_written() {
+            return;
+        }
+        let leader = match pending.stage {
+            RequestStage::Sent { leader, .. } => Some(leader),
+            RequestStage::Unsent => pending.suspect(),
+            RequestStage::Arriving { .. } => return,
+        };
+        if let LeaderContact::Open { since } = &mut self.contact {
+            *since = now;
+        }
+        if reply == Reply::Retry {
+            pending.stage = RequestStage::Unsent;
+            pending.leaderless.get_or_insert(now);
+            pending.in_doubt.retain(|unanswered| unanswered.attempt != attempt);
+            self.contact = LeaderContact::Absent { probe_at: now.plus(NOT_READY_PROBE_INTERVAL) };
+        } else if let Some(dot) = reply.dot().filter(|dot| !facts.has(*dot)) {
+            pending.stage = RequestStage::Arriving { leader: leader.unwrap_or(dot.origin), reply };
+            pending.leaderless = None;
+        } else {
+            out.push(pending.answered(reply));
+            self.close(id.number);
+            self.admit(now, out);
+        }
+    }
+
+    /// Takes the steps that follow from time, from a new route, and from writes that have arrived.
+    /// The cost grows with the number of requests.
+    pub(crate) fn drive(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        self.finish(now, facts, out);
+        self.retry(now, facts, out);
+        self.admit(now, out);
+        self.probe(now, out);
+    }
+
+    /// Answers the requests whose write has arrived, or whose time is over.
+    fn finish(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        let is_absent = matches!(self.contact, LeaderContact::Absent { .. });
+        let current = self.leader_path.as_ref().map(LeaderPath::leader);
+        self.open.retain(|_, pending| {
+            let lacks_leader = match &pending.stage {
+                RequestStage::Unsent => is_absent,
+                RequestStage::Sent { .. } => false,
+                RequestStage::Arriving { leader, .. } => current != Some(*leader),
+            };
+            if lacks_leader {
+                pending.leaderless.get_or_insert(now);
+            }
+            out.push(match &pending.stage {
+                RequestStage::Arriving { reply, .. }
+                    if reply.dot().is_some_and(|dot| facts.has(dot)) =>
+                {
+                    pending.answered(reply.clone())
+                }
+                _ if pending.is_over(now) => pending.unanswered(),
+                _ => return true,
+            });
+            self.open_bytes -= pending.request.call.len();
+            false
+        });
+        self.queue.retain_mut(|pending| {
+            pending.leaderless = pending.leaderless.or(Some(now)).filter(|_| is_absent);
+            let is_over = pending.is_over(now);
+            out.extend(is_over.then(|| pending.unanswered()));
+            !is_over
+        });
+    }
+
+    /// Sends again the requests whose last attempt was refused, or may be lost.
+    fn retry(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+        let (LeaderContact::Open { .. }, Some(leader_path)) = (self.contact, &self.leader_path)
+        else {
+            return;
+        };
+        let Some(floor) = self.open.keys().next().copied() else { return };
+        for pending in self.open.values_mut() {
+            if let RequestStage::Sent { leader, by, at } = pending.stage
+                && leader != by
+                && now.since(at)
+                    >= RELAY_RETRY_INTERVAL << pending.request.attempt.saturating_sub(1).min(5)
+            {
+                pending.interrupt(now);
+            }
+            if matches!(pending.stage, RequestStage::Unsent)
+                && let Some(is_lookup_only) =
+                    pending.is_lookup_only(now, leader_path.leader(), facts)
+            {
+                pending.request.is_lookup_only = is_lookup_only;
+                out.push(pending.send(now, self.table, leader_path, floor));
+            }
+        }
+    }
+
+    /// Sends new requests, as far as the window has room.
+    fn admit(&mut self, now: Millis, out: &mut Effects) {
+        let (LeaderContact::Open { since }, Some(leader_path)) =
+            (&mut self.contact, &self.leader_path)
+        else {
+            return;
+        };
+        if self.open.is_empty() {
+            *since = now;
+        }
+        while self.open_bytes < REQUEST_WINDOW_BYTES
+            && self
+                .open
+                .values()
+                .next()
+                .is_none_or(|it| self.admitted - it.position < REQUEST_WINDOW)
+            && let Some(mut pending) = self.queue.pop_front()
+        {
+            let number = pending.request.id.number;
+            // Leaders forget the requests below the floor, because nobody asks for them again.
+            let floor = self.open.keys().next().copied().unwrap_or(number);
+            pending.position = self.admitted;
+            self.admitted += 1;
+            self.open_bytes += pending.request.call.len();
+            out.push(pending.send(now, self.table, leader_path, floor));
+            self.open.insert(number, pending);
+        }
+    }
+
+    /// Probes the leader if that is due. This node needs no probe to know if it serves itself.
+    fn probe(&mut self, now: Millis, out: &mut Effects) {
+        let Some(leader_path) =
+            self.leader_path.as_ref().filter(|leader_path| leader_path.path.len() > 1)
+        else {
+            return;
+        };
+        let next = now.plus(REPLY_LATE_AFTER);
+        self.contact = match self.contact {
+            _ if self.is_empty() => return,
+            LeaderContact::Open { since } if now.since(since) >= REPLY_LATE_AFTER => {
+                LeaderContact::Late { probe_at: next }
+            }
+            LeaderContact::Late { probe_at } if now >= probe_at => {
+                LeaderContact::Late { probe_at: next }
+            }
+            LeaderContact::Absent { probe_at } if now >= probe_at => {
+                LeaderContact::Absent { probe_at: next }
+            }
+            _ => return,
+        };
+        out.push(leader_path.send(self.table, AtomicMessage::Probe { serial: leader_path.serial }));
+    }
+}

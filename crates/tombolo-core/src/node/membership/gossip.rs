@@ -1,0 +1,227 @@
+//! Gossip about members: each peer is sent the entries that changed since its last update.
+//!
+//! An entry also lists the links of its member. When `n` nodes start at once, each of these lists
+//! changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
+//! entries. So changes of links are collected for a while, and are passed on only to peers that
+//! cannot get them from the member itself.
+
+use crate::id::Incarnation;
+use crate::membership::{MembershipList, NodeInfo, latest_believed_start};
+use crate::message::Message;
+use crate::node::bootstrap::dial::Dials;
+use crate::node::catalog::TableHost;
+use crate::node::context::Context;
+use crate::node::event::Notice;
+use crate::time::Millis;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Changes of links are batched for one more report interval per this many peers.
+const PEERS_PER_INTERVAL: u64 = 8;
+
+/// Number of different members that one link may report beyond a full member list. An honest peer
+/// stays far below: its own list has the same limit as this node's.
+const MAX_REJECTED_NODES: usize = 4_096;
+
+/// The member entries that were sent, by link.
+#[derive(Default, Debug)]
+pub(crate) struct Gossip(BTreeMap<Incarnation, SentEntries>);
+
+/// The member entries that were sent to one peer.
+#[derive(Default, Debug)]
+struct SentEntries {
+    entries: BTreeMap<Incarnation, EntryVersion>,
+    /// The members at the last comparison, without their links.
+    summary: ListSummary,
+    /// Version of the member list at the last comparison.
+    version: u64,
+    /// True if changes of links were deferred at the last comparison.
+    lacks_links: bool,
+    /// The time until which changes of links are deferred.
+    quiet_until: Millis,
+}
+
+/// Each known process, with `left` and `forgotten` of its entry.
+type ListSummary = Vec<(Incarnation, bool, u32)>;
+
+/// The fields by which two entries of one process can be compared.
+#[derive(Clone, Copy, Debug)]
+struct EntryVersion {
+    left: bool,
+    forgotten: u32,
+    links_version: u64,
+}
+
+impl SentEntries {
+    fn is_due(&self, version: u64, now: Millis) -> bool {
+        self.version != version || self.lacks_links && now >= self.quiet_until
+    }
+
+    /// Returns the entries to send now, and notes them as sent. `learns_directly` returns true if the peer
+    /// learns a process's links directly from that process.
+    fn take_news(
+        &mut self,
+        all: &[(Incarnation, NodeInfo)],
+        learns_directly: impl Fn(Incarnation) -> bool,
+        now: Millis,
+    ) -> Vec<NodeInfo> {
+        self.lacks_links = false;
+        let mut news = Vec::new();
+        for (process, node) in all {
+            let NodeInfo { left, forgotten, links_version, .. } = *node;
+            let sent = self.entries.get(process);
+            if let Some(sent) = sent.filter(|it| it.left == left && it.forgotten == forgotten) {
+                if sent.links_version == links_version {
+                    continue;
+                }
+                self.lacks_links |= now < self.quiet_until;
+                if self.lacks_links || learns_directly(*process) {
+                    continue;
+                }
+            }
+            self.entries.insert(*process, EntryVersion { left, forgotten, links_version });
+            news.push(node.clone());
+        }
+        if self.entries.len() > all.len() {
+            self.entries.retain(|sent, _| all.iter().any(|(process, _)| process == sent));
+        }
+        news
+    }
+}
+
+impl Gossip {
+    pub(crate) fn linked(&mut self, peer: Incarnation) {
+        self.0.insert(peer, SentEntries::default());
+    }
+
+    pub(crate) fn unlinked(&mut self, peer: Incarnation) {
+        self.0.remove(&peer);
+    }
+
+    /// Sends every peer the member entries that it has not received yet.
+    pub(crate) fn announce(&mut self, cx: &mut Context<impl TableHost>) {
+        // Operator commands carry no time. The time of the last round of reports is recent enough.
+        let now = cx.active_tables.last_round();
+        let version = cx.nodes.version();
+        if !self.0.values().any(|sent| sent.is_due(version, now)) {
+            return;
+        }
+        let me = cx.me();
+        let pause = self.0.len() as u64 / PEERS_PER_INTERVAL * cx.settings.report_interval;
+        let nodes = cx.nodes.to_gossip().into_iter();
+        let all: Vec<_> = nodes.map(|node| (node.id.incarnation(), node)).collect();
+        let summary: ListSummary =
+            all.iter().map(|(id, it)| (*id, it.left, it.forgotten)).collect();
+        for (to, sent) in self.0.iter_mut().filter(|(_, sent)| sent.is_due(version, now)) {
+            sent.version = version;
+            // Only links have changed, and they would be deferred. This test is much faster than a
+            // comparison of each entry.
+            if now < sent.quiet_until && sent.summary == summary {
+                sent.lacks_links = true;
+                continue;
+            }
+            sent.summary.clone_from(&summary);
+            let peer = all.iter().find(|(process, _)| process == to);
+            let linked = peer.map_or(&[][..], |(_, node)| &node.linked_to);
+            let learns_directly =
+                |process| process == *to || process != me && linked.contains(&process);
+            let news = sent.take_news(&all, learns_directly, now);
+            if news.is_empty() {
+                continue;
+            }
+            if now >= sent.quiet_until {
+                sent.quiet_until = now.plus(pause);
+            }
+            cx.effects.send(*to, Message::Membership(news));
+        }
+    }
+}
+
+// MERGED: Reports of peers about members, and the limits of what a node believes.
+
+/// The members that this node has heard of, by link.
+#[derive(Default, Debug)]
+pub(crate) struct FloodGuard(BTreeMap<Incarnation, ReportedNames>);
+
+#[derive(Default, Debug)]
+struct ReportedNames {
+    /// Names of the members that the link reported first, at most [`MAX_REJECTED_NODES`].
+    introduced: BTreeSet<String>,
+    /// Reported members that were turned down since the member list became full.
+    turned_down: BTreeSet<Incarnation>,
+}
+
+impl FloodGuard {
+    /// Takes in what the process `from` reports about itself and about other members. Returns true
+    /// if the members have changed.
+    pub(crate) fn learn(
+        &mut self,
+        cx: &mut Context<impl TableHost>,
+        dials: &mut Dials,
+        now: Millis,
+        from: Incarnation,
+        nodes: &[NodeInfo],
+    ) -> bool {
+        // A start time in the far future would supersede all later processes of its name.
+        let latest = latest_believed_start(cx.clocks.time().time(now));
+        let mut changed = false;
+        for node in nodes.iter().filter(|node| node.id.started <= latest) {
+            let is_new = cx.nodes.named(&node.id.name).is_none();
+            changed |= match node.id.incarnation() == from {
+                true => cx.nodes.learn(node),
+                false => cx.nodes.learn_from_others(node),
+            };
+            // Nobody is expected at the address of a former member.
+            match cx.nodes.named(&node.id.name) {
+                Some(known) => dials.add_node(&known.node, now),
+                None => dials.forget(&node.id),
+            }
+            if is_new && cx.links.get(from).is_some() {
+                self.0.entry(from).or_default().note(&cx.nodes, node);
+            }
+        }
+        changed |= self.end_flood(cx, from);
+        if let Some(by) = cx.nodes.superseded_by() {
+            cx.effects.notify(Notice::Superseded { by: by.clone() });
+        }
+        changed
+    }
+
+    /// Reports a peer that floods this node with members, and forgets those that it introduced.
+    /// Returns true if there was a flood.
+    fn end_flood(&mut self, cx: &mut Context<impl TableHost>, from: Incarnation) -> bool {
+        let reported = self
+            .0
+            .get_mut(&from)
+            .filter(|reported| reported.turned_down.len() > MAX_REJECTED_NODES);
+        let Some((reported, link)) = reported.zip(cx.links.get(from)) else { return false };
+        let peer = link.peer.clone();
+        for name in core::mem::take(reported).introduced {
+            // This fails for a member that is up, which therefore is no invention.
+            let _ = cx.forget_node(&name);
+        }
+        cx.effects.notify(Notice::Flood { peer });
+        true
+    }
+
+    /// Forgets what `peer` has reported, because its link is gone or new.
+    pub(crate) fn forget(&mut self, peer: Incarnation) {
+        self.0.remove(&peer);
+    }
+}
+
+impl ReportedNames {
+    /// Notes the report of a process whose name was unknown.
+    fn note(&mut self, nodes: &MembershipList, node: &NodeInfo) {
+        if nodes.named(&node.id.name).is_some() {
+            if self.introduced.len() < MAX_REJECTED_NODES {
+                self.introduced.insert(node.id.name.clone());
+            }
+        } else if !nodes.is_full() {
+            self.turned_down.clear();
+        } else if !node.left && !node.is_forgotten() {
+            self.turned_down.insert(node.id.incarnation());
+        }
+    }
+}

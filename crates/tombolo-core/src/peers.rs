@@ -1,0 +1,412 @@
+//! Replication progress of each linked peer (rules 3 and 6).
+
+use crate::causality::{Dot, VersionVector};
+use crate::id::Incarnation;
+use crate::replica::Replica;
+use crate::store::Store;
+use alloc::collections::{BTreeMap, BTreeSet};
+
+/// Number of origins for which a link remembers the ops that were passed on.
+const MAX_RELAYED_ORIGINS: usize = 64;
+
+/// The linked peers of one table.
+#[derive(Default, Debug)]
+pub struct PeerSet {
+    /// The peers that our ops go to.
+    attached: BTreeMap<Incarnation, PeerProgress>,
+    /// Peers that have attached to this node before this node attached to them.
+    not_yet_attached: BTreeMap<Incarnation, PeerProgress>,
+    /// Peers that no writer waits for, because they are silent or their links keep breaking.
+    skipped: BTreeSet<Incarnation>,
+    /// Peers in other sites, if the table is zonal (rule 21).
+    remote: BTreeSet<Incarnation>,
+    /// True while a linked peer may have another leader, because their merge has not ended.
+    has_merging_peers: bool,
+    /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
+    /// once all peers have reported it.
+    gap: VersionVector,
+}
+
+impl PeerSet {
+    /// Sends our ops after `base` to `peer` from now on.
+    pub fn attach(&mut self, peer: Incarnation, base: u64) {
+        // The peer may have attached first. Keep its start number, or its first op would look like
+        // a gap.
+        let not_yet_attached = self.not_yet_attached.remove(&peer);
+        self.attached.insert(peer, not_yet_attached.unwrap_or_default().starting_at(base));
+    }
+
+    /// Forgets the progress of `peer`, whose link is gone.
+    pub fn detach(&mut self, peer: Incarnation) {
+        let attached = self.attached.remove(&peer);
+        let not_yet_attached = self.not_yet_attached.remove(&peer);
+        assert!(attached.is_none() || not_yet_attached.is_none(), "a peer has one progress");
+    }
+
+    /// The progress of `peer`, if our ops go there.
+    pub fn get(&self, peer: Incarnation) -> Option<&PeerProgress> {
+        self.attached.get(&peer)
+    }
+
+    /// Mutable access to the progress of `peer`.
+    pub fn get_mut(&mut self, peer: Incarnation) -> Option<&mut PeerProgress> {
+        self.attached.get_mut(&peer)
+    }
+
+    /// The peers that our ops go to, with their progress.
+    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
+        self.attached.iter().map(|(peer, progress)| (*peer, progress))
+    }
+
+    /// Notes the arrival of the op `dot` from `peer`, which is its origin or passes it on. Returns
+    /// true if the op is new, and `None` if the peer is not attached.
+    pub fn on_op<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        dot: Dot,
+        replica: &Replica<S>,
+    ) -> Option<bool> {
+        let progress = self.attached.get_mut(&peer)?.of_origin(peer, dot.origin);
+        // Check before recording the op, because afterwards the op always counts as known.
+        let is_known =
+            dot.seq <= replica.origins().seen(dot.origin) || progress.has_applied(dot.seq);
+        progress.on_op(dot.seq);
+        Some(!is_known)
+    }
+
+    /// Notes that the ops of `peer` on this link continue after `seq`. Returns true if ops were
+    /// dropped and a sync must bring them.
+    pub fn on_attach<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        seq: u64,
+        replica: &mut Replica<S>,
+    ) -> bool {
+        let Some(progress) = self.attached.get_mut(&peer) else {
+            // Keep the peer's start number until this node attaches too.
+            self.not_yet_attached.entry(peer).or_default().on_attach(seq);
+            return false;
+        };
+        let dropped = progress.on_attach(seq);
+        self.advance_seen(peer, peer, replica);
+        // A sync may have brought the dropped ops already.
+        dropped && replica.origins().seen(peer) < seq
+    }
+
+    /// Advances `seen` by the ops of `origin` that arrived on the link to `peer`. Returns the
+    /// origin's new component of `seen`.
+    pub fn advance_seen<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        origin: Incarnation,
+        replica: &mut Replica<S>,
+    ) -> u64 {
+        let seen = replica.origins().seen(origin);
+        let progress = self.attached.get_mut(&peer).map(|known| known.of_origin(peer, origin));
+        let seen_seq = progress.map_or(seen, |progress| progress.extend_seen(seen));
+        replica.advance(origin, seen_seq);
+        seen_seq
+    }
+
+    /// Advances `seen` by the ops that came in on all links.
+    pub fn advance_seen_for_all<S: Store>(&mut self, replica: &mut Replica<S>) {
+        for (peer, progress) in &mut self.attached {
+            // The sync may have filled the gap before ops that came in.
+            let seen_seq = progress.extend_seen(replica.origins().seen(*peer));
+            replica.advance(*peer, seen_seq);
+            for (origin, relayed) in &mut progress.relayed {
+                let seen_seq = relayed.extend_seen(replica.origins().seen(*origin));
+                replica.advance(*origin, seen_seq);
+            }
+        }
+    }
+
+    /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
+    pub fn has_applied<S: Store>(&self, dot: Dot, replica: &Replica<S>) -> bool {
+        dot.seq <= replica.origins().seen(dot.origin)
+            || self.get(dot.origin).is_some_and(|progress| progress.has_applied(dot.seq))
+    }
+
+    /// Returns true if the write `dot` may have come as an op, and not in a sync.
+    pub fn may_have_sent_as_op(&self, dot: Dot) -> bool {
+        self.iter().any(|(peer, progress)| {
+            let of_origin =
+                if peer == dot.origin { Some(progress) } else { progress.relayed.get(&dot.origin) };
+            let received = of_origin.and_then(|progress| progress.received.as_ref());
+            received.is_some_and(|received| received.first <= dot.seq)
+        })
+    }
+
+    /// Sets the peers that no writer waits for.
+    pub fn set_skipped(&mut self, peers: BTreeSet<Incarnation>) {
+        self.skipped = peers;
+    }
+
+    /// Notes whether a linked peer may have another leader.
+    pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
+        self.has_merging_peers = has_merging_peers;
+    }
+
+    /// Returns true while a linked peer may have another leader.
+    #[inline]
+    pub(crate) fn has_merging_peers(&self) -> bool {
+        self.has_merging_peers
+    }
+
+    /// Sets the peers in other sites of a zonal table.
+    pub fn set_remote(&mut self, peers: BTreeSet<Incarnation>) {
+        self.remote = peers;
+    }
+
+    /// The peers in other sites of a zonal table.
+    #[inline]
+    pub fn remote(&self) -> &BTreeSet<Incarnation> {
+        &self.remote
+    }
+
+    /// Sets the writes that a peer may get only by a sync, behind later ops.
+    pub fn set_gap(&mut self, writes: VersionVector) {
+        self.gap = writes;
+    }
+
+    /// The writes that a peer may get only by a sync, behind later ops.
+    #[inline]
+    pub fn gap(&self) -> &VersionVector {
+        &self.gap
+    }
+
+    /// Returns true if writers wait for `peer` when it is linked.
+    pub fn is_awaited(&self, peer: Incarnation) -> bool {
+        let is_skipped = self.get(peer).is_some_and(|it| it.acked < it.skipped_until);
+        !is_skipped && !self.skipped.contains(&peer) && !self.remote.contains(&peer)
+    }
+
+    /// The last op that is acknowledged by every peer for which writers wait. `None` if there is no
+    /// such peer.
+    pub fn acked_by_all(&self) -> Option<u64> {
+        let awaited = self.iter().filter(|(peer, _)| self.is_awaited(*peer));
+        awaited.map(|(_, progress)| progress.acked()).min()
+    }
+}
+
+/// Replication progress of one peer: our ops that the peer acknowledged, and its ops that arrived
+/// here. The state lasts as long as the link.
+#[derive(Clone, Default, Debug)]
+pub struct PeerProgress {
+    /// Our last op before the peer was attached. The peer need not acknowledge ops up to this one.
+    base: u64,
+    /// The last op of ours that the peer acknowledged (rule 6).
+    acked: u64,
+    /// Our last op that the peer's reported `seen` covers.
+    reported: u64,
+    /// Writers do not wait for the peer until it has acknowledged this op.
+    skipped_until: u64,
+    /// Our last op at the last call of [`PeerProgress::has_caught_up`].
+    last_at_previous_check: u64,
+    /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
+    /// start.
+    received: Option<ReceivedRange>,
+    /// The origins whose ops the peer has passed on (rules 12 and 21), and those that arrived.
+    relayed: BTreeMap<Incarnation, PeerProgress>,
+}
+
+/// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
+#[derive(Clone, Debug)]
+struct ReceivedRange {
+    /// The start of the link's first interval. Unlike `from`, it stays when ops are dropped.
+    first: u64,
+    from: u64,
+    to: u64,
+    /// True if the interval reaches back to the start of the link, or to `seen`. Otherwise ops were
+    /// dropped, and the ops after the gap are not acknowledged yet.
+    is_contiguous: bool,
+    /// The last sequence number that was acknowledged to the peer.
+    ack: u64,
+}
+
+impl PeerProgress {
+    /// Starts tracking acknowledgements of our ops after `base`, and keeps the record of the peer's
+    /// ops.
+    fn starting_at(self, base: u64) -> PeerProgress {
+        // A sync brings the older ops, so no writer waits for their acknowledgement.
+        PeerProgress { base, acked: base, reported: 0, last_at_previous_check: base, ..self }
+    }
+
+    /// The record of the ops of `origin` that arrive from `peer`, whose progress this is.
+    fn of_origin(&mut self, peer: Incarnation, origin: Incarnation) -> &mut PeerProgress {
+        if origin == peer {
+            return self;
+        }
+        // Nothing but a sync is lost with an interval.
+        if self.relayed.len() >= MAX_RELAYED_ORIGINS && !self.relayed.contains_key(&origin) {
+            self.relayed.clear();
+        }
+        self.relayed.entry(origin).or_default()
+    }
+
+    /// Returns true if the peer has passed on ops of `origin`.
+    pub(crate) fn relays(&self, origin: Incarnation) -> bool {
+        self.relayed.contains_key(&origin)
+    }
+
+    /// Our last op that the peer has acknowledged, or that predates the link and needs no
+    /// acknowledgement.
+    pub fn acked(&self) -> u64 {
+        debug_assert!(self.base.max(self.reported) <= self.acked);
+        self.acked
+    }
+
+    /// Returns true if the peer is known to have our op `seq`.
+    pub fn has(&self, seq: u64) -> bool {
+        // `acked` starts at `base`, but the peer acknowledged nothing up to there.
+        seq <= self.reported || (self.base < seq && seq <= self.acked)
+    }
+
+    /// Returns true if the peer has acknowledged every op that existed at the previous call. `last`
+    /// is our latest op.
+    pub(crate) fn has_caught_up(&mut self, last: u64) -> bool {
+        let marked = core::mem::replace(&mut self.last_at_previous_check, last);
+        self.acked >= marked
+    }
+
+    /// Keeps writers from waiting for the peer until it has acknowledged our op `seq`.
+    pub(crate) fn skip_until(&mut self, seq: u64) {
+        self.skipped_until = seq;
+    }
+
+    /// Notes that the peer acknowledged our ops up to `seq`.
+    pub(crate) fn on_ack(&mut self, seq: u64) {
+        self.acked = self.acked.max(seq);
+    }
+
+    /// Notes that the peer has reported seeing our ops up to `seq`.
+    pub(crate) fn on_reported(&mut self, seq: u64) {
+        self.reported = self.reported.max(seq);
+        self.acked = self.acked.max(seq);
+    }
+
+    /// Notes that the peer's ops on this link continue after `seq`. Returns true if ops were
+    /// dropped.
+    fn on_attach(&mut self, seq: u64) -> bool {
+        match &mut self.received {
+            None => {
+                self.received = Some(ReceivedRange {
+                    first: seq.saturating_add(1),
+                    from: seq.saturating_add(1),
+                    to: seq,
+                    is_contiguous: true,
+                    ack: seq,
+                });
+                false
+            }
+            Some(received) => received.skip_to(seq),
+        }
+    }
+
+    /// Notes that the peer's op `seq` came in. Returns true if ops before it were dropped.
+    fn on_op(&mut self, seq: u64) -> bool {
+        let Some(received) = &mut self.received else {
+            // No `Attach` precedes ops that are passed on. Treating all earlier ops as dropped is
+            // always safe.
+            self.received = Some(ReceivedRange {
+                first: seq,
+                from: seq,
+                to: seq,
+                is_contiguous: false,
+                ack: 0,
+            });
+            return true;
+        };
+        let dropped = received.skip_to(seq.saturating_sub(1));
+        received.to = received.to.max(seq);
+        dropped
+    }
+
+    /// Returns true if the peer's op `seq` is in the interval that arrived on this link.
+    fn has_applied(&self, seq: u64) -> bool {
+        self.received.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
+    }
+
+    /// Extends `seen` by the interval of arrived ops, if no gap lies between them. Returns the new
+    /// `seen`.
+    fn extend_seen(&mut self, seen: u64) -> u64 {
+        match &mut self.received {
+            // The interval adjoins or overlaps `seen`, so no op is missing in between.
+            Some(received) if received.from <= seen.saturating_add(1) => {
+                received.is_contiguous = true;
+                seen.max(received.to)
+            }
+            _ => seen,
+        }
+    }
+
+    /// Returns true if no gap precedes the ops that arrived, so that no sync is needed.
+    pub fn is_contiguous(&self) -> bool {
+        self.received.as_ref().is_some_and(|received| received.is_contiguous)
+    }
+
+    /// Returns true if no op of the peer is missing between `seen` and those of this link.
+    pub(crate) fn continues(&self, seen: u64) -> bool {
+        self.received.as_ref().is_some_and(|received| received.from <= seen.saturating_add(1))
+    }
+
+    /// The sequence number to acknowledge to the peer.
+    pub(crate) fn ack(&mut self) -> u64 {
+        self.received.as_mut().map_or(0, |received| {
+            debug_assert!(received.ack <= received.to, "an acknowledgement is never taken back");
+            // After a gap, the last acknowledgement is repeated until a sync has filled the gap
+            // (rule 6).
+            if received.is_contiguous {
+                received.ack = received.to;
+            }
+            received.ack
+        })
+    }
+}
+
+impl ReceivedRange {
+    /// Notes that the next op comes after `seq`. If that leaves a gap, the interval restarts after
+    /// the gap, which a sync must fill. Returns true for a gap.
+    fn skip_to(&mut self, seq: u64) -> bool {
+        debug_assert!(self.from <= self.to.saturating_add(1), "the interval is at worst empty");
+        let is_gap = seq > self.to;
+        if is_gap {
+            // One interval is enough: the sync that fills this gap also covers the ops before it.
+            self.from = seq.saturating_add(1);
+            self.to = seq;
+            self.is_contiguous = false;
+        }
+        is_gap
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ops_after_a_gap_are_acknowledged_once_the_prefix_reaches_them() {
+        let mut progress = PeerProgress::default();
+        assert!(!progress.on_attach(10));
+        assert!(!progress.on_op(11));
+        assert_eq!(progress.ack(), 11);
+        assert!(progress.on_attach(20));
+        assert!(!progress.on_op(21));
+        assert_eq!(progress.ack(), 11, "12 to 20 never came");
+        assert_eq!(progress.extend_seen(15), 15);
+        assert_eq!(progress.ack(), 11);
+        assert_eq!(progress.extend_seen(20), 21);
+        assert_eq!(progress.ack(), 21);
+    }
+
+    #[test]
+    fn a_peer_that_linked_later_is_not_taken_for_one_that_has_the_write() {
+        let mut progress = PeerProgress::default().starting_at(7);
+        assert!(progress.acked() >= 7, "nobody waits for it");
+        assert!(!progress.has(7), "but it does not count as a copy");
+        progress.on_ack(8);
+        assert!(progress.has(8));
+        progress.on_reported(9);
+        assert!(progress.has(7) && progress.has(9));
+    }
+}

@@ -1,0 +1,146 @@
+//! The rules by which one event of a key removes another (rule 7).
+
+use crate::causality::{Dot, DotSet, Dots};
+use crate::config::{ConfigHistory, TableConfig};
+use crate::entry::EntryRef;
+use crate::id::Incarnation;
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+/// The order of events, with the epochs in which the last writer wins.
+#[derive(Debug)]
+pub(super) struct Precedence {
+    history: ConfigHistory,
+    /// True if the last writer wins in the current epoch.
+    last_writer_wins: bool,
+}
+
+impl Precedence {
+    pub(super) fn new(config: &TableConfig, history: ConfigHistory) -> Precedence {
+        Precedence { history, last_writer_wins: config.policy.is_last_writer_wins() }
+    }
+
+    /// The epoch that events written now belong to.
+    #[inline]
+    pub(super) fn config_version(&self) -> u8 {
+        self.history.current()
+    }
+
+    /// Returns true if the last writer wins in the current epoch.
+    #[inline]
+    pub(super) fn last_writer_wins(&self) -> bool {
+        self.last_writer_wins
+    }
+
+    /// Returns true if `one` removes `other`.
+    pub(super) fn beats(&self, one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
+        // A higher rank alone removes nothing: siblings stay side by side (rule 8).
+        one.wins_over(other)
+            && self.last_writer_won(other.meta.config_version, one.meta.config_version)
+    }
+
+    /// Returns true if an event written now removes the events of `config_version`, even those that its
+    /// writer has not seen.
+    pub(super) fn removes_unseen(&self, config_version: u8) -> bool {
+        self.last_writer_won(config_version, self.history.current())
+    }
+
+    /// Returns true if events of `config_version` remove older events.
+    pub(super) fn removes_older(&self, config_version: u8) -> bool {
+        self.last_writer_won(0, config_version)
+    }
+
+    /// Returns the event if a replica must store it. A delete is stored only where it must remove
+    /// older events that arrive later.
+    pub(super) fn to_keep<'a>(&self, version: EntryRef<'a>) -> Option<EntryRef<'a>> {
+        let keeps = version.value.is_some() || self.removes_older(version.meta.config_version);
+        keeps.then_some(version)
+    }
+
+    fn last_writer_won(&self, first: u8, last: u8) -> bool {
+        self.history.last_writer_won(first, last, self.last_writer_wins)
+    }
+}
+
+// MERGED: Tombstones: the deletes and expired values that a table remembers until they are stable
+// (rule 7).
+
+/// The tombstones of a table.
+#[derive(Default, Debug)]
+pub struct Tombstones {
+    /// The key of each tombstone, to find the tombstone in the store once it is stable.
+    keys: BTreeMap<Dot, Box<[u8]>>,
+    /// The dots of all tombstones, as sets that are quickly compared with those of a peer.
+    all: Dots,
+    /// The tombstones of values that expired.
+    expired: Dots,
+}
+
+impl Tombstones {
+    /// Adds the tombstone `dot` of `key`.
+    pub(super) fn insert(&mut self, dot: Dot, key: &[u8], is_expired: bool) {
+        self.keys.insert(dot, key.into());
+        self.all.entry(dot.origin).or_default().insert(dot.seq);
+        if is_expired {
+            self.expired.entry(dot.origin).or_default().insert(dot.seq);
+        }
+    }
+
+    /// Forgets `dot`. Returns true if the dot was a tombstone.
+    pub(super) fn remove(&mut self, dot: Dot) -> bool {
+        let known = take(&mut self.all, dot);
+        if known {
+            let key = self.keys.remove(&dot);
+            debug_assert!(key.is_some(), "every tombstone has its key");
+            take(&mut self.expired, dot);
+        }
+        known
+    }
+
+    /// Number of tombstones.
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// The tombstones that `origin` wrote.
+    pub fn of(&self, origin: Incarnation) -> Option<&DotSet> {
+        self.all.get(&origin)
+    }
+
+    /// The tombstones that `origin` wrote as values, and that then expired.
+    pub fn expired_of(&self, origin: Incarnation) -> Option<&DotSet> {
+        self.expired.get(&origin)
+    }
+
+    /// At most `limit` tombstones that are stable. `stable` returns the sequence number up to which
+    /// the dots of an origin are stable.
+    pub fn stable(
+        &self,
+        stable: impl Fn(Incarnation) -> u64,
+        limit: usize,
+    ) -> Vec<(Box<[u8]>, Dot)> {
+        let mut found = Vec::new();
+        for origin in self.all.keys().copied() {
+            // Dots are sorted by origin first, so the stable ones of an origin lie side by side.
+            let range = Dot { origin, seq: 0 }..=Dot { origin, seq: stable(origin) };
+            let remaining = limit - found.len();
+            let old = self.keys.range(range).take(remaining);
+            found.extend(old.map(|(dot, key)| (key.clone(), *dot)));
+            if found.len() == limit {
+                break;
+            }
+        }
+        found
+    }
+}
+
+/// Removes `dot` from `dots`. Returns true if the dot was present.
+fn take(dots: &mut Dots, dot: Dot) -> bool {
+    let Some(of_origin) = dots.get_mut(&dot.origin) else { return false };
+    let known = of_origin.remove(dot.seq);
+    if of_origin.is_empty() {
+        dots.remove(&dot.origin);
+    }
+    known
+}

@@ -1,0 +1,475 @@
+//! The store of a table's records.
+
+pub(crate) mod page;
+pub(crate) mod visible_owners;
+
+use crate::causality::{Dot, VersionVector};
+use crate::client_lease::LeaseId;
+use crate::entry::{Entry, EntryRef, OriginalWrite};
+use crate::id::Incarnation;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::ControlFlow;
+use page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
+use visible_owners::VisibleOwners;
+
+pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
+
+/// Bytes that a record which lies by itself takes at least, beside its key and value.
+const SINGLE_RECORD_OVERHEAD: usize = 48;
+
+/// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
+const LEASE_OVERHEAD: usize = 64;
+
+/// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes one or
+/// two milliseconds.
+const MAX_SHORT_BATCH: usize = 1_024;
+
+/// Bytes of values up to which a batch is [short](BatchKind::Short).
+const MAX_SHORT_BATCH_BYTES: usize = 1 << 20;
+
+/// Number of steps of a walk over the reference store: few, so that a simulated walk ends soon.
+const REFERENCE_STEPS: u64 = 4;
+
+/// A change of one key that a sync would make.
+#[derive(Debug)]
+pub struct Replacement<'a> {
+    /// The key of the record.
+    pub key: &'a [u8],
+    /// The entries that go.
+    pub gone: Vec<Dot>,
+    /// The entries that come.
+    pub new: Vec<EntryRef<'a>>,
+}
+
+impl Replacement<'_> {
+    /// Returns about the bytes that `store` gains, if each entry of the key lies by itself.
+    pub fn growth_as_record<S: Store + ?Sized>(&self, store: &S) -> i64 {
+        let size = |entry: &EntryRef<'_>| {
+            let indexed = LeaseId::of_entry(entry).map_or(0, |_| self.key.len() + LEASE_OVERHEAD);
+            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + SINGLE_RECORD_OVERHEAD + indexed)
+                as i64
+        };
+        let mut growth = self.new.iter().map(size).sum();
+        store.entries(self.key, &mut |entry| {
+            growth -= if self.gone.contains(&entry.dot) { size(&entry) } else { 0 };
+        });
+        growth
+    }
+}
+
+/// The place at which a walk over a store goes on. The default is the beginning.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct WalkCursor {
+    /// A number that never falls during a walk. Only the store knows its meaning.
+    pub position: u64,
+    /// The last key that was visited at that place, if more may follow there.
+    pub after: Option<Box<[u8]>>,
+}
+
+impl WalkCursor {
+    /// The beginning of a walk.
+    pub const START: WalkCursor = WalkCursor::at(0);
+
+    /// Returns the cursor before the first key at `position`.
+    pub const fn at(position: u64) -> WalkCursor {
+        WalkCursor { position, after: None }
+    }
+}
+
+/// The way in which a store makes the changes of a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BatchKind {
+    /// Edits collections in place, so their readers wait until the commit. Readers of its strings
+    /// wait during the commit.
+    Short,
+    /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
+    Long,
+    /// A short batch that can be rolled back. It must not write a clear marker.
+    Direct,
+}
+
+impl BatchKind {
+    /// Returns the kind for a batch that never rolls back, and changes this number of `records`
+    /// with values of so many `bytes`.
+    #[inline]
+    pub fn of(records: usize, bytes: usize) -> BatchKind {
+        let is_under_pressure = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
+        if is_under_pressure { BatchKind::Short } else { BatchKind::Long }
+    }
+
+    /// Does [`BatchKind::of`] for a batch that writes these values. `None` is a delete.
+    pub(crate) fn of_values<'v>(values: impl Iterator<Item = Option<&'v [u8]>>) -> BatchKind {
+        let sizes = values.take(MAX_SHORT_BATCH + 1).map(|value| value.map_or(0, <[u8]>::len));
+        let (records, bytes) =
+            sizes.fold((0, 0), |(records, bytes), size| (records + 1, bytes + size));
+        BatchKind::of(records, bytes)
+    }
+}
+
+/// A function that gets the key of a record and one of its entries, and may end the walk.
+pub type EntryVisitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
+
+/// The in-memory store of one table, with a single writer.
+///
+/// A walk over all records is made of steps that are short however many records there are, and the
+/// store may change between two of them.
+pub trait Store {
+    /// Calls `visit` for every entry of `key`.
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
+
+    /// Splits the encoded key of a record into the key of clients, a role and a name.
+    fn locate(encoded: &[u8]) -> RecordKey<'_>
+    where
+        Self: Sized,
+    {
+        RecordKey::string(encoded)
+    }
+
+    /// Opens a key of clients, to change its records. Within a batch, opening the same key again
+    /// needs no lookup.
+    fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's
+    where
+        Self: Sized;
+
+    /// Begins a batch. Readers see none of its changes before [`Store::commit`], whereas the other
+    /// functions of this trait see them at once. Until the commit, the calling thread must not use
+    /// the store as a reader, because it might wait for itself.
+    fn begin(&mut self, _kind: BatchKind) {}
+
+    /// Returns true if the store supports [`BatchKind::Direct`].
+    fn can_roll_back(&self) -> bool {
+        false
+    }
+
+    /// Returns the length of the undo journal of a [direct](BatchKind::Direct) batch.
+    fn savepoint(&self) -> usize {
+        0
+    }
+
+    /// Undoes the edits since [`Store::savepoint`] has returned `savepoint`.
+    fn roll_back(&mut self, _savepoint: usize) {}
+
+    /// Shows all changes since [`Store::begin`] at once. A reader that has seen one of them sees
+    /// all of them from then on.
+    fn commit(&mut self) {}
+
+    /// Notes that `key` has got `value`, or else has lost an entry, and that no rollback can undo
+    /// this any more. The store wakes the clients that wait for the key.
+    fn note_change(&mut self, _key: &[u8], _value: Option<&[u8]>) {}
+
+    /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries of
+    /// a key in a row. Returns the start of the next step, or `None` at the end.
+    ///
+    /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
+    /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor>;
+
+    /// Does [`Store::walk`], but first passes some pages of collections to `offer`, which chooses
+    /// if `visit` gets their records too. No record of such a page has a sibling.
+    fn walk_pages(
+        &self,
+        from: &WalkCursor,
+        _offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
+        self.walk(from, visit)
+    }
+
+    /// Replaces the content of `records` by the records of `page`.
+    ///
+    /// # Errors
+    ///
+    /// If no store of this type can have made `page`. The content of `records` is arbitrary then.
+    fn unpack_page(_page: &ChunkPage, _records: &mut PageRecords) -> Result<(), MalformedPage>
+    where
+        Self: Sized,
+    {
+        Err(MalformedPage)
+    }
+
+    /// Gives the first row of a [prebuilt](crate::PrebuiltPages) page the dot and the timestamp of
+    /// `first`. The other rows keep their distances from the first. A store that adopts pages must
+    /// implement this.
+    fn rebase_page(_page: &mut ChunkPage, _first: &EntryRef<'_>)
+    where
+        Self: Sized,
+    {
+    }
+
+    /// Does all steps of a walk at once. The time grows with the size of the store.
+    fn walk_all(&self, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
+        let mut next = Some(WalkCursor::START);
+        while let Some(from) = next {
+            next = self.walk(&from, visit);
+        }
+    }
+
+    /// Calls `visit` for the entries of all records of the clients' key `key`, until it breaks. The
+    /// entries of one record come in a row, and a TTL record comes before the elements.
+    fn walk_key(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
+        let mut flow = ControlFlow::Continue(());
+        self.entries(key, &mut |entry| {
+            if flow.is_continue() {
+                flow = visit(key, entry);
+            }
+        });
+        flow
+    }
+
+    /// Returns the bytes that the store would gain by `changes`, which are in the order of a walk.
+    /// That is less than 0 if it would shrink. Takes about as long as the changes themselves.
+    ///
+    /// `structure` gets the key of each collection that they concern, with the bytes that it would
+    /// gain beside its members. These are not in the result: other changes may save or share them.
+    fn growth(&self, changes: &[Replacement<'_>], _structure: &mut dyn FnMut(&[u8], i64)) -> i64 {
+        changes.iter().map(|change| change.growth_as_record(self)).sum()
+    }
+
+    /// The keys of the clear markers: records that delete the events of other records (rule 15).
+    /// The store knows which events those are, and hides them from readers.
+    fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
+        NO_KEYS
+    }
+
+    /// For each origin, the last dot that the clear marker with this key deletes.
+    fn tombstone_range(&self, _range_tombstone: &[u8]) -> VersionVector {
+        VersionVector::default()
+    }
+
+    /// Returns true if a clear marker deletes this entry of `key`.
+    fn is_cleared(&self, _key: &[u8], _entry: &EntryRef<'_>) -> bool {
+        false
+    }
+
+    /// Takes the next key that may hold a cleared entry. Every key that does is returned.
+    fn take_cleared(&mut self) -> Option<Box<[u8]>> {
+        None
+    }
+
+    /// Returns true if the record with this key may hide others from readers, as the expiry of a
+    /// collection does. A sync removes such a record after all others (rule 4d).
+    fn may_hide_others(&self, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// The key of clients that gains something when the record `key` gets `value`. `None` if no
+    /// client that watches a key would count that as a write.
+    fn key_gaining_from<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
+        Some(key)
+    }
+
+    /// The key of the record that may hide the member with this key. `None` if it is no member.
+    fn ttl_record_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+        None
+    }
+
+    /// Returns the entry that counts among those of the record `ttl_record`, as its dot and original.
+    /// `None` if that has expired at `time`, or hides `element`.
+    fn ttl_record_showing(
+        &self,
+        _ttl_record: &[u8],
+        _node: &EntryRef<'_>,
+        _time: Millis,
+    ) -> Option<(Dot, OriginalWrite)> {
+        None
+    }
+
+    /// Returns the entry that counts among those of the record `ttl_record`, if it has siblings.
+    fn winner_of(&self, _ttl_record: &[u8]) -> Option<Dot> {
+        None
+    }
+
+    /// Returns the latest reset among the entries of `key`, if `value` is a sum that its writer
+    /// may still extend.
+    fn reset_beside(&self, _key: &[u8], _value: &[u8]) -> Option<Dot> {
+        None
+    }
+
+    /// Returns true if the record `ttl_record` hides a member at `time`, or will at its deadline.
+    fn hides_elements(&self, _ttl_record: &[u8], _time: Millis) -> bool {
+        false
+    }
+
+    /// Returns the record with the lifetime of the collection that a write of `key` may replace.
+    fn ttl_record_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+        None
+    }
+
+    /// Stops counting the collection of the record `ttl_record` as a key, if it has expired at
+    /// `time`. Returns true only once for each expiry, and only if the collection had members and
+    /// no string lasted as long, which has an expiry of its own.
+    fn note_expiry(&mut self, _ttl_record: &[u8], _time: Millis) -> bool {
+        false
+    }
+
+    /// The key of clients that `record` belongs to.
+    fn key_of(record: &[u8]) -> &[u8]
+    where
+        Self: Sized,
+    {
+        record
+    }
+
+    /// Returns true if `record` belongs to a field of a hash, which may expire by itself.
+    fn is_field(_record: &[u8]) -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// The keys of clients that the announcements of a transaction name.
+    fn announced_keys(_announcements: &[u8]) -> Vec<&[u8]>
+    where
+        Self: Sized,
+    {
+        Vec::new()
+    }
+
+    /// Returns the announcement that fields of `hash` have expired by `time`, which also says if
+    /// that has deleted the key. It is empty if readers did not see these `records` anyway, and
+    /// `None` if they still see all their fields.
+    fn announce_expiry(&self, _hash: &[u8], _records: &[&[u8]], _time: Millis) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Restricts readers to the records of these owners; `None` shows all records. This affects
+    /// only concurrent readers: the table's own steps track the owners themselves.
+    ///
+    /// `turned` are the owners that became hidden or visible since the last call. In a batch, the
+    /// change takes effect at the commit.
+    fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
+
+    /// Tells concurrent readers the number of keys whose values all belong to hidden owners:
+    /// processes that are down, and leases that are not live. `None` while the table has not
+    /// counted the keys of a lease that has ended or returned.
+    fn show_hidden_keys(&mut self, _count: Option<usize>) {}
+
+    /// Tells concurrent readers if the table is catching up (rule 16).
+    fn show_catching_up(&mut self, _is_catching_up: bool) {}
+
+    /// Updates the store's own indexes for up to `limit` records whose owners were hidden or shown.
+    /// Returns true if more such records are left.
+    fn reindex_step(&mut self, _most: usize) -> bool {
+        false
+    }
+}
+
+/// The reference store: ordered, single-threaded, obviously right.
+#[derive(Default, Debug)]
+pub struct BTreeStore {
+    keys: BTreeMap<Box<[u8]>, Vec<Entry>>,
+}
+
+fn reference_step(key: &[u8]) -> u64 {
+    // The step depends on the key alone, so a key that stays in the store is visited exactly once.
+    key.iter().map(|byte| u64::from(*byte)).sum::<u64>() % REFERENCE_STEPS
+}
+
+/// The reference store keeps each record by itself, so it is the cursor of all its keys.
+impl KeyCursor for &mut BTreeStore {
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.entries(record.encoded, visit);
+    }
+
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        mut should_remove: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let mut entries = self.keys.remove(record.encoded).unwrap_or_default();
+        entries.retain(|entry| !should_remove(&entry.as_ref()));
+        entries.extend(new.map(|entry| entry.to_entry()));
+        if !entries.is_empty() {
+            self.keys.insert(record.encoded.into(), entries);
+        }
+    }
+}
+
+impl Store for BTreeStore {
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        for entry in self.keys.get(key).into_iter().flatten() {
+            visit(entry.as_ref());
+        }
+    }
+
+    fn open_key<'s>(&'s mut self, _key: &'s [u8]) -> impl KeyCursor + 's {
+        self
+    }
+
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
+        for (key, entries) in
+            self.keys.iter().filter(|(key, _)| reference_step(key) == from.position)
+        {
+            for entry in entries {
+                visit(key, entry.as_ref());
+            }
+        }
+        Some(from.position + 1).filter(|next| *next < REFERENCE_STEPS).map(WalkCursor::at)
+    }
+}
+
+// MERGED: The interface through which the core changes the records of one key.
+//
+// The core replicates *records*, and knows each by its encoded key. A store groups them by the
+// key of clients. For example, the field `f` of the hash `h` is one record, and the store keeps it
+// with the other records of `h`. To change the field, the core [opens](crate::Store::open_key)
+// `h`, and names the record by its role (a field) and its name (`f`).
+
+/// The key of a record, both encoded and split into its parts.
+///
+/// Invariant: it equals the result of [`Store::locate`](crate::Store::locate) for `encoded`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RecordKey<'a> {
+    /// The form that ops, syncs and fingerprints use.
+    pub encoded: &'a [u8],
+    /// The key of clients that the record belongs to.
+    pub key: &'a [u8],
+    /// The role of the record in the collection under `key`, and its name there. Only the store
+    /// knows what a role means. `None` for the string under `key`.
+    pub part: Option<(u8, &'a [u8])>,
+}
+
+impl<'a> RecordKey<'a> {
+    /// Returns the key of a record that belongs to no collection.
+    #[inline]
+    pub fn string(key: &'a [u8]) -> RecordKey<'a> {
+        RecordKey { encoded: key, key, part: None }
+    }
+}
+
+/// An open key of a store. Every `record` that it gets must belong to that key.
+///
+/// Outside of a batch, readers see the changes once the cursor is dropped, or earlier.
+pub trait KeyCursor {
+    /// Calls `visit` for every version of `record`.
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>));
+
+    /// Removes the versions of `record` that `should_remove` chooses and adds `new`, atomically: readers
+    /// see either the old versions or the new ones. `should_remove` gets each version once.
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        should_remove: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    );
+
+    /// Adds all `records` at once, by keeping the `page` that they were
+    /// [unpacked](crate::Store::unpack_page) from. Returns false, and changes no record, if the
+    /// store cannot do that, or may have a version of one of these records already.
+    fn adopt(&mut self, _page: &ChunkPage, _records: &PageRecords) -> bool {
+        false
+    }
+}

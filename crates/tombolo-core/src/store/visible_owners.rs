@@ -1,0 +1,197 @@
+//! The owners whose records readers see, in a table with `owner_down=hide`.
+//!
+//! An owner is a process or a client lease. A process is visible while it is up, and a lease while
+//! its term runs. The table passes a [`VisibleOwners`] to its store after each change, and every
+//! read uses one such snapshot from start to end. So all records of an owner appear and disappear
+//! at one moment, without a change of the records themselves.
+
+use crate::client_lease::LeaseId;
+use crate::id::Incarnation;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+/// Number of the bits of a key that one level uses.
+const LEVEL_BITS: u32 = 4;
+
+const CHILDREN: usize = 1 << LEVEL_BITS;
+
+/// Number of entries above which a leaf becomes a branch.
+const MAX_LEAF_ENTRIES: usize = 32;
+
+/// A snapshot of the processes that are up and the leases that are live. A clone takes constant
+/// time.
+#[derive(Clone, Default, Debug)]
+pub struct VisibleOwners {
+    /// In ascending order.
+    processes: Arc<[Incarnation]>,
+    /// The live leases as owners, each with its user.
+    leases: RadixMap<u64>,
+    /// Invariant: the count of a user is the number of `leases` with that user, and is never 0.
+    lease_counts: RadixMap<usize>,
+}
+
+impl VisibleOwners {
+    /// Returns true if readers see the records of `owner`.
+    #[inline]
+    pub fn contains(&self, owner: Incarnation) -> bool {
+        match LeaseId::of_owner(owner) {
+            Some(_) => self.leases.get(owner.0).is_some(),
+            None => self.processes.binary_search(&owner).is_ok(),
+        }
+    }
+
+    /// Returns the number of live leases that `user` has.
+    pub fn live_leases_of(&self, user: u64) -> usize {
+        self.lease_counts.get(user).unwrap_or(0)
+    }
+
+    /// Returns the user of a lease, if the lease is live.
+    pub fn user_of(&self, id: LeaseId) -> Option<u64> {
+        self.leases.get(id.owner().0)
+    }
+
+    /// Replaces the processes by `up`, which must be in ascending order.
+    pub(crate) fn set_processes(&mut self, up: impl Iterator<Item = Incarnation>) {
+        self.processes = up.collect();
+        debug_assert!(self.processes.is_sorted());
+    }
+
+    /// Shows the lease `id`, which belongs to `user`. `None` hides the lease.
+    pub(crate) fn set_lease(&mut self, id: LeaseId, user: Option<u64>) {
+        if let Some(before) = self.leases.get(id.owner().0) {
+            let count = self.live_leases_of(before) - 1;
+            self.lease_counts.set(before, Some(count).filter(|count| *count > 0));
+        }
+        if let Some(user) = user {
+            self.lease_counts.set(user, Some(self.live_leases_of(user) + 1));
+        }
+        self.leases.set(id.owner().0, user);
+    }
+}
+
+/// Collects processes and the owners of leases, in any order. The leases belong to user 0.
+impl FromIterator<Incarnation> for VisibleOwners {
+    fn from_iter<I: IntoIterator<Item = Incarnation>>(owners: I) -> VisibleOwners {
+        let mut visible = VisibleOwners::default();
+        let mut processes = alloc::collections::BTreeSet::new();
+        for owner in owners {
+            match LeaseId::of_owner(owner) {
+                Some(id) => visible.set_lease(id, Some(0)),
+                None => _ = processes.insert(owner),
+            }
+        }
+        visible.set_processes(processes.into_iter());
+        visible
+    }
+}
+
+// MERGED: A persistent map with `u64` keys: a clone takes constant time, and shares its memory.
+//
+// The table publishes the set of live leases to its readers after each grant and revocation. A
+// copy of the entire set would make 100,000 grants cost 100,000² steps. This map is a trie that
+// copies only the path to the changed key
+// ([path copying](https://en.wikipedia.org/wiki/Persistent_data_structure#Path_copying)). With
+// 100,000 keys, that is three branches and one leaf, or about 1 KB.
+//
+// Each level of the trie uses four bits of the key, the lowest first. So the depth is at most 16.
+
+/// A map whose clones do not see later changes.
+#[derive(Clone, Debug)]
+pub(crate) struct RadixMap<V>(Subtree<V>);
+
+/// Invariant: no node is empty. An empty subtree is `None`.
+type Subtree<V> = Option<Arc<Node<V>>>;
+
+#[derive(Clone, Debug)]
+enum Node<V> {
+    /// Entries in the order of their keys.
+    Leaf(Vec<(u64, V)>),
+    Branch([Subtree<V>; CHILDREN]),
+}
+
+impl<V> Default for RadixMap<V> {
+    fn default() -> Self {
+        RadixMap(None)
+    }
+}
+
+impl<V: Copy> RadixMap<V> {
+    pub(crate) fn get(&self, key: u64) -> Option<V> {
+        let mut node = self.0.as_deref()?;
+        let mut depth = 0;
+        loop {
+            match node {
+                Node::Leaf(entries) => return find(entries, key).ok().map(|at| entries[at].1),
+                Node::Branch(children) => node = children[child_of(key, depth)].as_deref()?,
+            }
+            depth += 1;
+        }
+    }
+
+    /// Sets the value of `key`. `None` removes the key.
+    pub(crate) fn set(&mut self, key: u64, value: Option<V>) {
+        set_in(&mut self.0, 0, key, value);
+    }
+}
+
+fn find<V>(entries: &[(u64, V)], key: u64) -> Result<usize, usize> {
+    entries.binary_search_by_key(&key, |entry| entry.0)
+}
+
+fn child_of(key: u64, depth: u32) -> usize {
+    (key >> (depth * LEVEL_BITS)) as usize % CHILDREN
+}
+
+fn set_in<V: Copy>(subtree: &mut Subtree<V>, depth: u32, key: u64, value: Option<V>) {
+    let node = Arc::make_mut(subtree.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new()))));
+    let is_empty = match node {
+        Node::Branch(children) => {
+            set_in(&mut children[child_of(key, depth)], depth + 1, key, value);
+            children.iter().all(Option::is_none)
+        }
+        Node::Leaf(entries) => {
+            match (find(entries, key), value) {
+                (Ok(at), Some(value)) => entries[at].1 = value,
+                (Ok(at), None) => _ = entries.remove(at),
+                (Err(at), Some(value)) => entries.insert(at, (key, value)),
+                (Err(_), None) => {}
+            }
+            entries.is_empty()
+        }
+    };
+    if let Node::Leaf(entries) = node
+        && entries.len() > MAX_LEAF_ENTRIES
+    {
+        let mut children: [Subtree<V>; CHILDREN] = Default::default();
+        for &(key, value) in entries.iter() {
+            set_in(&mut children[child_of(key, depth)], depth + 1, key, Some(value));
+        }
+        *node = Node::Branch(children);
+    }
+    if is_empty {
+        *subtree = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clone_keeps_its_entries_while_the_map_changes() {
+        // With the large shift, all keys share their low bits, and the trie gets its full depth.
+        for shift in [0, 54] {
+            let keys = || (0..1_000_u64).map(|number| (number << shift, number));
+            let mut map = RadixMap::default();
+            keys().for_each(|(key, number)| map.set(key, Some(number)));
+            let clone = map.clone();
+            keys().for_each(|(key, number)| map.set(key, (number % 2 == 0).then_some(0)));
+            for (key, number) in keys() {
+                assert_eq!(clone.get(key), Some(number));
+                assert_eq!(map.get(key), (number % 2 == 0).then_some(0));
+            }
+            keys().for_each(|(key, _)| map.set(key, None));
+            assert!(map.0.is_none(), "an empty map has no nodes");
+        }
+    }
+}

@@ -1,0 +1,463 @@
+//! The sink that measures a response which may not fit into the memory (rule 19).
+//!
+//! A join removes dead records last. So it needs room for the old and the new ones together. A
+//! survey finds what the merged table needs, and can then remove the dead records first.
+
+use super::merge;
+use super::removals::{self, DeadVersion, KeyRemovals, Removals};
+use crate::causality::{Dot, Dots, VersionVector, unite};
+use crate::content::TableContent;
+use crate::entry::{Entry, EntryRef};
+use crate::message::{Chunk, ChunkKey, SyncEnd};
+use crate::replica::{Reclaimer, Replica};
+use crate::store::page::RECORD_OVERHEAD;
+use crate::store::{Replacement, Store};
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec;
+use alloc::vec::Vec;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Bytes that a record takes at most beside its key and value, with its share of its collection.
+const MAX_RECORD_OVERHEAD: u64 = 512;
+
+/// Further bytes to allow for a record that turns the page of its collection into a tree.
+const NEW_TREE_BYTES: u64 = 2_048;
+
+/// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
+const SMALL_SYNC_BYTES: u64 = 1 << 20;
+
+/// The memory of a node that has a limit.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryUse {
+    /// Bytes that the data takes.
+    pub used: u64,
+    /// Bytes from which on the node refuses writes.
+    pub limit: u64,
+}
+
+impl MemoryUse {
+    /// Returns the bytes that are left until `beyond` 32nds of the limit are used above it.
+    fn free_bytes(self, beyond: u64) -> u64 {
+        self.limit.saturating_add(self.limit / 32 * beyond).saturating_sub(self.used)
+    }
+
+    fn is_small(self, bytes: u64) -> bool {
+        bytes <= SMALL_SYNC_BYTES.min(self.limit / 128)
+    }
+
+    /// Returns true if `bytes` more stay within the limit itself, so that no key needs to go.
+    pub(crate) fn has_space_for(self, bytes: u64) -> bool {
+        bytes <= self.free_bytes(0)
+    }
+
+    /// Returns true if a join that evicts must do so now. Writes begin to evict at the same level.
+    pub(crate) fn is_under_pressure(self) -> bool {
+        self.used >= self.limit - self.limit / 32
+    }
+
+    /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
+    /// the join goes at most a 16th above the limit.
+    pub(crate) fn missing(self, bytes: u64) -> u64 {
+        let fits = bytes <= self.free_bytes(2) || self.is_small(bytes);
+        if fits { 0 } else { self.used.saturating_add(bytes).saturating_sub(self.limit) }
+    }
+}
+
+/// The growth of a table by the keys of a response.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Growth {
+    bytes: i64,
+    entries: u64,
+}
+
+impl Growth {
+    /// Returns true if a join may merge the entries of `chunk`, after which `later` ones follow.
+    /// The rest of the response must fit too, unless the join `is_admitted`.
+    pub(super) fn allows<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        (chunk, later): (&Chunk, u64),
+        (seen, reclaimed): (&VersionVector, &Dots),
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) -> bool {
+        let entries = chunk.entries();
+        let count = if is_admitted { entries } else { entries + later };
+        let free = memory.free_bytes(2);
+        let sent = chunk.size() as u64;
+        let trees = NEW_TREE_BYTES * (chunk.keys.len() + chunk.pages.len()) as u64;
+        // Most syncs are far from the limit, and need not look up each key twice.
+        let upper_bound = (sent / entries + MAX_RECORD_OVERHEAD).saturating_mul(count);
+        let surely_fits = upper_bound <= free.saturating_sub(trees);
+        // The first of several chunks is always measured, because `expected` needs a sample.
+        if surely_fits && (self.entries > 0 || later == 0) {
+            return true;
+        }
+        // The join finds a malformed page too, and ends.
+        let Ok(chunk) = chunk.without_pages::<S>() else { return true };
+        let before = self.bytes.max(0) as u64;
+        let mut structure = 0;
+        let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
+        let of_records =
+            growth(replica, &chunk.keys, &BTreeSet::new(), seen, &stays, &mut |_, bytes| {
+                structure += bytes
+            });
+        let of_chunk = of_records + structure;
+        *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
+        let of_chunk = of_chunk.max(0) as u64;
+        if surely_fits || is_admitted {
+            return surely_fits || of_chunk <= memory.free_bytes(3);
+        }
+        // One large value may follow many small ones.
+        let rest = self.expected(count).max(of_chunk);
+        rest <= free || memory.is_small(before.saturating_add(rest))
+    }
+
+    /// Estimates the bytes that `count` further entries add, from the chunks that were measured.
+    pub(super) fn expected(&self, count: u64) -> u64 {
+        (self.bytes.max(0) as u64 / self.entries.max(1)).saturating_mul(count)
+    }
+}
+
+/// Returns true if a survey could free at most a 16th of the memory limit. A responder that has
+/// `seen` can have deleted only the records that it knows. Their sizes are unknown without a walk,
+/// so each counts as much as the largest record.
+pub(super) fn has_little_to_prune<S: Store>(
+    replica: &Replica<S>,
+    seen: &VersionVector,
+    memory: MemoryUse,
+) -> bool {
+    let origins = replica.origins();
+    let all: u64 = origins.iter().map(|origin| origins.live_count(origin)).sum();
+    let unknown =
+        origins.iter().map(|origin| origins.live_above(origin, seen.seq_of(origin)).len());
+    let unknown_count: u64 = unknown.sum();
+    let record_bytes = (replica.largest_record() + RECORD_OVERHEAD) as u64;
+    unknown_count > 0 && (all - unknown_count).saturating_mul(record_bytes) <= memory.limit / 16
+}
+
+/// The result of a survey.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemoryNeed {
+    /// Bytes by which the rest of the join would make the table grow at its peak, at least.
+    pub bytes: u64,
+    /// True if this table holds records that the peer has not seen.
+    pub has_own_records: bool,
+    /// True if the join had merged a part of the response before the memory was full.
+    pub has_merged: bool,
+}
+
+/// A sync response that is being measured.
+#[derive(Default)]
+pub(super) struct SizeEstimate {
+    bytes: i64,
+    /// Bytes that the chunks after the peak of the growth free. The join needs them until then.
+    freed_late: i64,
+    /// Further bytes for the structure of collections, by a hash of their keys. Each chunk is
+    /// measured as if it were the only one, so only the first of a collection counts. None does if
+    /// the collection has dead members, whose room the new ones may take.
+    structures: BTreeMap<u64, i64>,
+    /// The dots that the chunks have named as reclaimed. No new entry replaces them.
+    reclaimed: Dots,
+    /// The other events of the records and small keys that the response has new entries for. They
+    /// must stay until these arrive.
+    protected: Dots,
+    /// The dots that were live at the first chunk. All others stay too: another peer may have
+    /// brought them after the chunk of their key.
+    present: Option<Dots>,
+    /// All writes that the response may reflect.
+    high_water_mark: VersionVector,
+    /// The last TTL record of the response so far.
+    last_ttl_record: Option<Box<[u8]>>,
+    has_merged: bool,
+    pass: EstimatePass,
+}
+
+/// A walk over the records that are dead at the responder.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum EstimatePass {
+    #[default]
+    Counting,
+    /// Removes all but lifetimes.
+    Pruning,
+    /// Removes the lifetimes that hide nothing any more.
+    PruningTtlRecords,
+}
+
+impl SizeEstimate {
+    /// Continues a join whose response reflects `high_water_mark`, and has named dots as `reclaimed`.
+    pub(super) fn after(
+        high_water_mark: VersionVector,
+        reclaimed: Dots,
+        has_merged: bool,
+    ) -> SizeEstimate {
+        SizeEstimate { high_water_mark, reclaimed, has_merged, ..SizeEstimate::default() }
+    }
+
+    pub(super) fn on_chunk<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        chunk: &Chunk,
+        seen: &VersionVector,
+    ) {
+        self.high_water_mark.join(&chunk.seen_since);
+        self.high_water_mark.join(&chunk.ahead);
+        unite(&mut self.reclaimed, &chunk.reclaimed);
+        self.on_keys(replica, &chunk.keys, seen);
+    }
+
+    pub(super) fn on_keys<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        keys: &[ChunkKey],
+        seen: &VersionVector,
+    ) {
+        self.present.get_or_insert_with(|| replica.origins().all_live());
+        let mut of_structures = 0;
+        let refused = keys.iter().filter(|found| self.is_refused(replica, found));
+        let refused: BTreeSet<&[u8]> = refused.map(|found| &*found.key).collect();
+        let stays = |dot: Dot| dot.is_in(&self.reclaimed);
+        let of_records = growth(replica, keys, &refused, seen, &stays, &mut |key, bytes| {
+            if bytes > 0 {
+                self.structures.entry(xxh3_64(key)).or_insert_with(|| {
+                    of_structures += bytes;
+                    bytes
+                });
+            }
+        });
+        self.bytes += of_records;
+        self.freed_late = (self.freed_late - of_records - of_structures).max(0);
+        for found in keys {
+            replica.store().entries(&found.key, &mut |entry| {
+                if !stays(entry.dot) {
+                    self.protected.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+                }
+            });
+        }
+        for records in removals::by_key::<S>(keys) {
+            for DeadVersion { dot, .. } in KeyRemovals::find(replica, records, seen, &stays).dead()
+            {
+                self.protected.entry(dot.origin).or_default().insert(dot.seq);
+            }
+        }
+    }
+
+    /// Returns true if the join would not restore `found`, the next record of the response, because
+    /// no TTL record keeps it alive. A peer sends all collections that this node has evicted, until
+    /// the peer has learned that their TTL records are deleted.
+    fn is_refused<S: Store>(&mut self, replica: &Replica<S>, found: &ChunkKey) -> bool {
+        let store = replica.store();
+        if store.may_hide_others(&found.key) {
+            self.last_ttl_record = Some(found.key.clone());
+            return false;
+        }
+        let is_missing = |ttl_record: Box<[u8]>| {
+            let mut is_stored = false;
+            store.entries(&ttl_record, &mut |_| is_stored = true);
+            !is_stored && self.last_ttl_record != Some(ttl_record)
+        };
+        found.entries.iter().all(|entry| replica.reclaimed().contains(entry.dot))
+            && store.ttl_record_of(&found.key).is_some_and(is_missing)
+    }
+
+    pub(super) fn is_pruning(&self) -> bool {
+        self.pass != EstimatePass::Counting
+    }
+
+    /// Makes the further steps remove the dead records.
+    pub(super) fn prune<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        removals: &mut Removals,
+    ) {
+        self.pass = EstimatePass::Pruning;
+        content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
+        removals.restart();
+    }
+
+    /// Counts or removes some dead records. Returns false if there are no more. `seen` is that of
+    /// the responder.
+    pub(super) fn step<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        seen: &VersionVector,
+        removals: &mut Removals,
+    ) -> bool {
+        let Some(found) = removals.step(seen, content.replica(), false) else {
+            let goes_on = self.pass == EstimatePass::Pruning;
+            if goes_on {
+                self.pass = EstimatePass::PruningTtlRecords;
+                removals.restart();
+            }
+            return goes_on;
+        };
+        let present = self.present.as_ref();
+        let is_late = |dead: &DeadVersion| present.is_some_and(|dots| !dead.dot.is_in(dots));
+        let steps = removals::by_step::<S>(&found).filter(|step| !step.iter().any(is_late));
+        let may_go = |dead: &&DeadVersion| !dead.dot.is_in(&self.protected);
+        if self.pass == EstimatePass::Counting {
+            let found = steps.flatten().filter(may_go);
+            let removals = prunable(content.replica(), found, seen, removals.end());
+            let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
+            self.bytes += content.replica().store().growth(&removals, saved);
+            return true;
+        }
+        for step in steps {
+            content.in_one_step(step.len(), |content| {
+                for dead in step.iter().filter(may_go) {
+                    self.prune_version(content, dead, seen, removals.end());
+                }
+            });
+        }
+        true
+    }
+
+    /// Removes `dead`, unless it still has to hide other records.
+    fn prune_version<S: Store>(
+        &self,
+        content: &mut TableContent<S>,
+        dead: &DeadVersion,
+        seen: &VersionVector,
+        end: &SyncEnd,
+    ) {
+        let store = content.replica().store();
+        let time = content.replica().time();
+        let is_free = !store.may_hide_others(&dead.key)
+            || self.pass == EstimatePass::PruningTtlRecords
+                && !store.hides_elements(&dead.key, time);
+        if is_free && !content.replica().awaits_elements(&dead.key) {
+            // The table may have stopped catching up meanwhile.
+            content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
+            merge::remove(content, dead, seen, end);
+        }
+    }
+
+    pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> MemoryNeed {
+        let at_end = self.bytes + self.structures.values().sum::<i64>();
+        MemoryNeed {
+            bytes: (at_end + self.freed_late).max(0) as u64,
+            has_own_records: replica.origins().has_live_above(|origin| seen.seq_of(origin)),
+            has_merged: self.has_merged,
+        }
+    }
+}
+
+/// Returns the removals that pruning may make among `found`.
+///
+/// A lifetime goes only after its members, so it counts if some of them do. If others stay, the
+/// survey after the pruning finds it alone.
+fn prunable<'a, S: Store>(
+    replica: &Replica<S>,
+    found: impl Iterator<Item = &'a DeadVersion>,
+    seen: &VersionVector,
+    end: &SyncEnd,
+) -> Vec<Replacement<'a>> {
+    let store = replica.store();
+    let time = replica.time();
+    let by = Reclaimer::Responder(seen, end);
+    let is_free = |DeadVersion { key, dot, .. }: &DeadVersion| {
+        let hides = store.may_hide_others(key) && store.hides_elements(key, time);
+        let is_kept = || replica.keeps_held(key, *dot, time, by) == Some(true);
+        !(hides || dot.is_in(&end.reclaimed) && is_kept())
+    };
+    let classified: Vec<_> = found.map(|dead| (dead, is_free(dead))).collect();
+    let free = classified.iter().filter(|(_, is_free)| *is_free);
+    let shrinking: BTreeSet<_> = free.filter_map(|(it, _)| store.ttl_record_of(&it.key)).collect();
+    let counted =
+        classified.iter().filter(|(dead, is_free)| *is_free || shrinking.contains(&dead.key));
+    counted.map(|(it, _)| Replacement { key: &it.key, gone: vec![it.dot], new: vec![] }).collect()
+}
+
+/// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not
+/// replaced, and the `refused` keys add nothing.
+fn growth<S: Store>(
+    replica: &Replica<S>,
+    keys: &[ChunkKey],
+    refused: &BTreeSet<&[u8]>,
+    seen: &VersionVector,
+    stays: &dyn Fn(Dot) -> bool,
+    structure: &mut dyn FnMut(&[u8], i64),
+) -> i64 {
+    let with_removals = |records| (records, KeyRemovals::find(replica, records, seen, stays));
+    let runs: Vec<_> = removals::by_key::<S>(keys).map(with_removals).collect();
+    let mut changes = Vec::new();
+    for (records, removals) in &runs {
+        let first = changes.len();
+        let merged = records.iter().filter(|found| !refused.contains(&*found.key));
+        changes.extend(merged.filter_map(|found| change_by(replica, found, seen, stays)));
+        for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
+            if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
+                changes.push(Replacement { key: &dead.key, gone: vec![dead.dot], new: vec![] });
+            }
+        }
+        // The store measures the changes of a collection together only if they are adjacent.
+        changes[first..].sort_by_key(|change| S::locate(change.key).part.is_some());
+    }
+    replica.store().growth(&changes, structure)
+}
+
+/// Returns the change of a key, if it gains an entry. Concurrent values stay side by side until the
+/// merge is over, unless the last writer wins.
+fn change_by<'a, S: Store>(
+    replica: &Replica<S>,
+    found: &'a ChunkKey,
+    seen: &VersionVector,
+    stays: &dyn Fn(Dot) -> bool,
+) -> Option<Replacement<'a>> {
+    let origins = replica.origins();
+    let is_new =
+        |dot| !origins.refuses(dot) && !origins.is_live(dot) || replica.reclaimed().contains(dot);
+    let new: Vec<_> =
+        found.entries.iter().filter(|entry| is_new(entry.dot)).map(Entry::as_ref).collect();
+    if new.is_empty() {
+        return None;
+    }
+    let mut gone = Vec::new();
+    replica.store().entries(&found.key, &mut |EntryRef { dot, .. }| {
+        let may_go = seen.covers(dot) || replica.remembers_deletes();
+        let comes_again = new.iter().any(|entry| entry.dot == dot);
+        gone.extend((may_go && !found.lists(dot) && !stays(dot) || comes_again).then_some(dot));
+    });
+    Some(Replacement { key: &found.key, gone, new })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigHistory, Consistency, TableConfig};
+    use crate::entry::WriteMeta;
+    use crate::id::Incarnation;
+    use crate::{BTreeStore, Timestamp};
+
+    #[test]
+    fn a_new_entry_does_not_take_the_memory_of_a_reclaimed_one() {
+        let origin = Incarnation(2);
+        let [old, new] = [1, 2].map(|seq| Entry {
+            dot: Dot { origin, seq },
+            timestamp: Timestamp(seq),
+            meta: WriteMeta::default(),
+            expires: None,
+            value: Some([7; 1_000].into()),
+        });
+        let config = TableConfig::database(Consistency::Ordered);
+        let store = BTreeStore::default();
+        let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
+        replica.merge(b"k", &[], Some(old.as_ref()), false);
+        let found = ChunkKey::new((*b"k").into(), Vec::new(), [new].into());
+        let seen = [(origin, 2)].into_iter().collect();
+        let memory = MemoryUse { used: 1_000, limit: 1_000 };
+        for is_reclaimed in [false, true] {
+            let mut chunk = Chunk { keys: vec![found.clone()], ..Chunk::default() };
+            chunk.reclaimed.extend(is_reclaimed.then(|| (origin, [1].into_iter().collect())));
+            let known = (&seen, &Dots::new());
+            let fits = Growth::default().allows(&replica, (&chunk, 0), known, memory, false);
+            assert_eq!(fits, !is_reclaimed);
+            let mut estimate = SizeEstimate::default();
+            estimate.on_chunk(&replica, &chunk, &seen);
+            assert_eq!(estimate.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
+            // Only pruning can make that room.
+            assert_eq!(old.dot.is_in(&estimate.protected), !is_reclaimed);
+        }
+    }
+}

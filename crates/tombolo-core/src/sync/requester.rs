@@ -1,0 +1,775 @@
+//! The requesting side of a sync (rule 4a, and what the asker does with 4b to 4d).
+
+use super::estimate::{self, MemoryNeed, MemoryUse, SizeEstimate};
+use super::merge::{self, DamagedOrigins, MergeSink, SyncReport};
+use super::overriding::{ExclusiveWrite, Overriding};
+use super::preview::{Preview, PreviewSink};
+use super::removals::{DeadVersion, Removals};
+use crate::causality::{Dot, Dots, VersionVector, digest_part};
+use crate::client_lease::LeaseId;
+use crate::content::TableContent;
+use crate::entry::Entry;
+use crate::id::Incarnation;
+use crate::message::{
+    Chunk, OpRef, OriginDigest, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
+};
+use crate::peers::PeerSet;
+use crate::replica::LocalWrite;
+use crate::stability::Stability;
+use crate::store::Store;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// Number of origins up to which a request names all of them.
+const MAX_NAMED_ORIGINS: usize = 256;
+
+/// Number of responses, running or broken off, whose [`PartialKeys`] are remembered.
+const MAX_REMEMBERED_RESPONSES: usize = 64;
+
+/// The aim of a sync.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SyncGoal {
+    /// Merge the peer's table into this one.
+    Merge,
+    /// Fetch one part of the peer's table, before a join asks for the rest.
+    InitialSync {
+        /// Number of the part, from 0.
+        index: u32,
+        /// Number of parts.
+        of: u32,
+    },
+    /// Show what a join would change.
+    Preview,
+    /// Find the writes that only the peer's island made, so that this island can override them.
+    Override,
+    /// Find the memory that a join would need.
+    Estimate,
+}
+
+impl SyncGoal {
+    fn purpose(self) -> SyncPurpose {
+        match self {
+            SyncGoal::Merge => SyncPurpose::Merge,
+            SyncGoal::InitialSync { index, of } => SyncPurpose::InitialSync { index, of },
+            SyncGoal::Preview | SyncGoal::Override | SyncGoal::Estimate => SyncPurpose::Preview,
+        }
+    }
+}
+
+/// Progress of a sync response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SyncProgress {
+    /// Number of entries that the responder announced.
+    pub expected: u64,
+    /// Number of entries received so far.
+    pub received: u64,
+    /// The time at which the request was sent.
+    pub since: Millis,
+}
+
+/// Stages of a sync at the asker. A sync may break off after any stage. Entries that have arrived
+/// then stay, and `seen` advances only in the last step.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum SyncStage {
+    /// The request was sent, and no response has arrived yet.
+    Requested,
+    /// The response has begun with the responder's `seen`.
+    Begun,
+    /// Some of the entries have arrived.
+    Receiving,
+    /// All entries have arrived, and the live dots of the responder. Nothing was removed yet.
+    Ended,
+    /// Events that are dead at the responder are being removed.
+    Removing,
+    /// No sync is open: the last sync completed, or was abandoned.
+    Closed,
+}
+
+/// The result of one step of a sync's final phase (rule 4d).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum FinishStep {
+    /// No complete response from the peer is waiting to be applied.
+    Nothing,
+    /// Some keys were scanned, and more steps follow.
+    Walked,
+    /// The response reflects writes that are still on their way. Try again later (rule 16).
+    Waits,
+    /// The join is complete: `seen` includes that of the peer at its capture.
+    Complete(SyncReport),
+    /// One part of the peer's table has arrived.
+    PartReceived(SyncReport),
+    /// The preview of a join.
+    Previewed(Preview),
+    /// Keys that only the peer's island deleted.
+    Exclusive(Vec<ExclusiveWrite>),
+    /// All exclusive writes and deletes of the peer were returned.
+    Overridden,
+    /// The response was measured and not merged. Abandon the sync, or
+    /// [prune](crate::Table::prune) (rule 19).
+    Estimated(MemoryNeed),
+    /// The records that are dead at the peer were removed. The join must be requested again.
+    Pruned,
+}
+
+/// The syncs that a table requested, by peer.
+#[derive(Default)]
+pub struct Syncs {
+    open: BTreeMap<Incarnation, OpenSync>,
+    /// The peers that may hold reclaimed records, and were not asked since that became known.
+    offers: BTreeSet<Incarnation>,
+    /// The peers whose last response had a member that was not taken back.
+    refused: BTreeSet<Incarnation>,
+    /// By the session number of each response that is still arriving, or has broken off.
+    partial_keys: BTreeMap<u64, PartialKeys>,
+    last_session: u64,
+    damage: DamagedOrigins,
+    overriding: Overriding,
+}
+
+/// The collections of which one response may have brought only a part.
+///
+/// The responder walks one key after the other. Each step of that walk sends a chunk with the pages
+/// that it has met, and then chunks with the other records. So a collection is incomplete only if
+/// the last chunk of records has ended with it, or one of the last two chunks of pages had a part.
+#[derive(Default)]
+struct PartialKeys {
+    of_records: Option<Box<[u8]>>,
+    of_pages: [Vec<Box<[u8]>>; 2],
+}
+
+impl PartialKeys {
+    fn follow<S: Store>(&mut self, chunk: &Chunk) {
+        if chunk.pages.is_empty() {
+            let last = chunk.keys.last().map(|last| S::locate(&last.key));
+            self.of_records = last.filter(|last| last.part.is_some()).map(|last| last.key.into());
+            return;
+        }
+        let parts = chunk.pages.iter().filter(|page| !page.is_entire_key);
+        self.of_pages.swap(0, 1);
+        self.of_pages[1] = parts.map(|page| page.key.clone()).collect();
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        self.of_pages.iter().flatten().chain(&self.of_records).any(|partial| **partial == *key)
+    }
+}
+
+/// A sync that was requested, and is not complete.
+struct OpenSync {
+    session: u64,
+    goal: SyncGoal,
+    sink: Sink,
+    /// The time at which the last message of the response arrived.
+    last_activity: Millis,
+    /// The `seen` that the request carried. The response names only the components that differ.
+    requested_seen: VersionVector,
+    /// `seen` of the responder at its capture, once the response has begun.
+    seen: Option<VersionVector>,
+    progress: SyncProgress,
+    /// The pending removals, once all entries have arrived.
+    removals: Option<Removals>,
+}
+
+impl OpenSync {
+    /// The writes that the response brings, if it is being merged and has not ended.
+    fn arriving_writes(&self) -> Option<&VersionVector> {
+        self.seen
+            .as_ref()
+            .filter(|_| matches!(self.sink, Sink::Merge(_)) && self.removals.is_none())
+    }
+
+    fn entries_left(&self) -> u64 {
+        self.progress.expected.saturating_sub(self.progress.received)
+    }
+
+    /// Returns true if `other` brings at least three quarters of the writes of this join, has at
+    /// most twice as many entries left, and arrives at least half as fast.
+    fn is_duplicate_of(&self, other: &OpenSync, now: Millis) -> bool {
+        let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
+        else {
+            return false;
+        };
+        let mut lacking = 0_u128;
+        let mut exclusive = 0_u128;
+        for (origin, seq) in writes.iter() {
+            let here = self.requested_seen.seq_of(origin);
+            lacking += u128::from(seq.saturating_sub(here));
+            exclusive += u128::from(seq.saturating_sub(here.max(other_writes.seq_of(origin))));
+        }
+        let rate = |open: &OpenSync| {
+            open.progress.received as f64 / (now.since(open.progress.since) as f64 + 1.0)
+        };
+        4 * exclusive <= lacking
+            && other.entries_left() / 2 <= self.entries_left()
+            && 2.0 * rate(other) >= rate(self)
+    }
+}
+
+/// The consumer of a sync response.
+enum Sink {
+    Merge(MergeSink),
+    InitialSync(MergeSink),
+    Preview(PreviewSink),
+    Estimate(SizeEstimate),
+    /// Finds writes to override. The state is in [`Overriding`], because it outlives a single sync.
+    Override,
+}
+
+impl Syncs {
+    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
+    /// request.
+    ///
+    /// If there are many origins, those that are gone for good are sent only as a digest, except
+    /// for the digest parts listed in `named_parts`.
+    pub fn request<S: Store>(
+        &mut self,
+        content: &TableContent<S>,
+        stability: &Stability,
+        peer: Incarnation,
+        goal: SyncGoal,
+        named_parts: Vec<u8>,
+        now: Millis,
+    ) -> (u64, SyncBody) {
+        assert!(
+            !matches!(goal, SyncGoal::InitialSync { index, of } if index >= of),
+            "{goal:?} names no part"
+        );
+        // Use a new session number, so that late messages of an earlier response are recognised.
+        self.last_session += 1;
+        if goal == SyncGoal::Merge {
+            self.offers.remove(&peer);
+        }
+        let replica = content.replica();
+        let damaged = match goal {
+            SyncGoal::Merge => self.damage.take(peer, stability.difference(peer, replica)),
+            _ => BTreeSet::new(),
+        };
+        let seen = replica.origins().seen_vector();
+        let sink = match goal {
+            SyncGoal::Merge => {
+                Sink::Merge(MergeSink::new(!damaged.is_empty(), replica.lease_reclaims()))
+            }
+            SyncGoal::InitialSync { .. } => Sink::InitialSync(MergeSink::default()),
+            SyncGoal::Preview => Sink::Preview(PreviewSink::default()),
+            SyncGoal::Estimate => Sink::Estimate(SizeEstimate::default()),
+            SyncGoal::Override => {
+                self.overriding.begin(peer, replica.origins().seen(peer));
+                Sink::Override
+            }
+        };
+        // The responder assumes that omitted origins are equal, so name the digest parts of damaged
+        // origins in full.
+        let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
+        let named_parts: BTreeSet<u8> = parts.chain(named_parts).collect();
+        // The request omits the damaged origins, so that the responder sends all of their events
+        // again.
+        let requested_seen: VersionVector =
+            seen.iter().filter(|(origin, _)| !damaged.contains(origin)).collect();
+        let request = build_request(
+            content,
+            stability,
+            peer,
+            &requested_seen,
+            named_parts.into_iter().collect(),
+            goal,
+        );
+        let open = OpenSync {
+            session: self.last_session,
+            goal,
+            sink,
+            last_activity: now,
+            requested_seen,
+            seen: None,
+            progress: SyncProgress { since: now, ..SyncProgress::default() },
+            removals: None,
+        };
+        self.open.insert(peer, open);
+        (self.last_session, SyncBody::Request(request))
+    }
+
+    /// Notes that a sync with `peer` is due, even if one is open (rule 18).
+    pub fn on_offer(&mut self, peer: Incarnation) {
+        self.offers.insert(peer);
+    }
+
+    /// Forgets the offer of `peer`.
+    pub fn decline_offer(&mut self, peer: Incarnation) {
+        self.offers.remove(&peer);
+    }
+
+    /// Returns true if `peer` shows a member that is reclaimed and hidden here. It may renew it.
+    pub fn has_refused(&self, peer: Incarnation) -> bool {
+        self.refused.contains(&peer)
+    }
+
+    /// Returns true if `peer` has offered a sync that was not requested yet.
+    pub fn has_offer(&self, peer: Incarnation) -> bool {
+        self.offers.contains(&peer)
+    }
+
+    /// Returns true if no sync is open or offered.
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.offers.is_empty()
+    }
+
+    /// Returns true if a response, running or broken off, may have brought only a part of the
+    /// collection `key`.
+    pub fn may_have_cut(&self, key: &[u8]) -> bool {
+        self.partial_keys.values().any(|keys| keys.contains(key))
+    }
+
+    /// The number of the last session.
+    pub fn last_session(&self) -> u64 {
+        self.last_session
+    }
+
+    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
+    pub fn last_activity(&self, peer: Incarnation) -> Option<Millis> {
+        self.open.get(&peer).map(|open| open.last_activity)
+    }
+
+    /// Notes that a message of `peer` is arriving, which may belong to the open sync.
+    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
+        if let Some(open) = self.open.get_mut(&peer) {
+            open.last_activity = now;
+        }
+    }
+
+    /// The aim of the open sync with `peer`, if it has that session number.
+    pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
+        self.open.get(&peer).filter(|open| open.session == session).map(|open| open.goal)
+    }
+
+    /// The writes that the open join with `peer` brings. `None` before the response has begun, and
+    /// after all of it has arrived.
+    pub(crate) fn merging_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
+        let open = self.open.get(&peer)?;
+        open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
+    }
+
+    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
+    /// at least `min_entries` of that join are still to come.
+    pub(crate) fn find_source(
+        &self,
+        (peer, session): (Incarnation, u64),
+        min_entries: u64,
+        now: Millis,
+    ) -> Option<Incarnation> {
+        let open = self.open.get(&peer).filter(|open| open.session == session)?;
+        if open.entries_left() < min_entries {
+            return None;
+        }
+        let mut others = self.open.iter().filter(|(other, _)| **other != peer);
+        others.find(|(_, other)| open.is_duplicate_of(other, now)).map(|(source, _)| *source)
+    }
+
+    /// The last step that the sync with `peer` reached.
+    pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
+        let Some(open) = self.open.get(&peer) else { return SyncStage::Closed };
+        match &open.removals {
+            Some(removals) if removals.is_begun() => SyncStage::Removing,
+            Some(_) => SyncStage::Ended,
+            None if open.progress.received > 0 => SyncStage::Receiving,
+            None if open.seen.is_some() => SyncStage::Begun,
+            None => SyncStage::Requested,
+        }
+    }
+
+    /// The open syncs that change the table, with their progress.
+    pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
+        let merges =
+            self.open.iter().filter(|(_, open)| open.goal.purpose() != SyncPurpose::Preview);
+        merges.map(|(peer, open)| (*peer, open.progress))
+    }
+
+    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
+    /// 4e).
+    pub fn abandon(&mut self, peer: Incarnation) {
+        self.open.remove(&peer);
+    }
+
+    /// Abandons all open syncs.
+    pub fn abandon_all(&mut self) {
+        self.open.clear();
+    }
+
+    /// Forgets `peer`, whose link is gone.
+    pub fn forget(&mut self, peer: Incarnation) {
+        self.open.remove(&peer);
+        self.offers.remove(&peer);
+        self.refused.remove(&peer);
+        self.overriding.forget(peer);
+        self.damage.forget(peer);
+    }
+
+    /// Notes the beginning of a response. Returns `seen` of the responder at its capture, if the
+    /// sync is open.
+    pub fn on_begin(
+        &mut self,
+        peer: Incarnation,
+        session: u64,
+        begin: &SyncBegin,
+        now: Millis,
+    ) -> Option<VersionVector> {
+        let open = self.session(peer, session, now)?;
+        open.progress.expected = begin.lacking;
+        let seen = open.requested_seen.with_changes(&begin.seen);
+        if let Sink::Merge(sink_merge) | Sink::InitialSync(sink_merge) = &mut open.sink {
+            sink_merge.on_begin(&seen);
+        }
+        open.seen = Some(seen.clone());
+        Some(seen)
+    }
+
+    /// Turns the join with `peer` into a survey, if `chunk` or the rest of the response does not
+    /// fit `memory`. Of a join that `is_admitted`, only the chunk must fit.
+    ///
+    /// Returns the bytes that the join is expected to add after `chunk`, or 0 if there is no join.
+    pub fn check_memory<S: Store>(
+        &mut self,
+        content: &TableContent<S>,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) -> u64 {
+        let open = self.open.get_mut(&peer).filter(|open| open.session == session);
+        let Some(OpenSync { sink, progress, seen: Some(seen), .. }) = open else { return 0 };
+        let Sink::Merge(sink_merge) = sink else { return 0 };
+        let later = progress.expected.saturating_sub(progress.received + chunk.entries());
+        let replica = content.replica();
+        let known = (&*seen, &sink_merge.reclaimed);
+        if chunk.entries() > 0
+            && !sink_merge.growth.allows(replica, (chunk, later), known, memory, is_admitted)
+        {
+            *sink = Sink::Estimate(sink_merge.estimate(replica));
+            return 0;
+        }
+        sink_merge.growth.expected(later)
+    }
+
+    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
+    /// anything to prune. A table that can evict then skips the survey, which would transfer the
+    /// response twice. The table is catching up after `true`, so that no piece waits.
+    pub fn skip_estimate<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+    ) -> bool {
+        let open = self.open.get(&peer).filter(|open| open.session == session);
+        let Some(OpenSync { sink: Sink::Merge(sink_merge), progress, seen: Some(seen), .. }) = open
+        else {
+            return false;
+        };
+        let later = progress.expected.saturating_sub(progress.received + chunk.entries());
+        let replica = content.replica();
+        // `check_memory` adds the chunk to the join's own estimate.
+        let mut growth = sink_merge.growth;
+        let skips = chunk.entries() > 0
+            && !growth.allows(
+                replica,
+                (chunk, later),
+                (seen, &sink_merge.reclaimed),
+                memory,
+                false,
+            )
+            && estimate::has_little_to_prune(replica, seen, memory);
+        if skips {
+            content.replica_mut().raise_high_water_mark(sink_merge.high_water_mark().iter());
+        }
+        skips
+    }
+
+    /// Makes the complete survey of `peer` remove the records that are dead there.
+    pub fn prune<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) {
+        if let Some(OpenSync { sink: Sink::Estimate(estimate), removals: Some(removals), .. }) =
+            self.open.get_mut(&peer)
+        {
+            estimate.prune(content, removals);
+        }
+    }
+
+    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them. A
+    /// join keeps up to `buffer_bytes` bytes from the readers.
+    pub fn on_chunk<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        buffer_bytes: usize,
+        now: Millis,
+    ) -> Vec<ExclusiveWrite> {
+        let Some(open) = self.open.get_mut(&peer) else { return Vec::new() };
+        // Chunks of an earlier session may still arrive after a new request.
+        let Some(seen) = open.seen.as_ref().filter(|_| open.session == session) else {
+            return Vec::new();
+        };
+        open.last_activity = now;
+        open.progress.received += chunk.entries();
+        // The chunk was read after the capture, and may miss events that died since.
+        let mut seen = seen.clone();
+        seen.join(&chunk.seen_since);
+        if matches!(open.sink, Sink::Merge(_)) && chunk.entries() > 0 {
+            self.partial_keys.entry(session).or_default().follow::<S>(chunk);
+            if self.partial_keys.len() > MAX_REMEMBERED_RESPONSES {
+                self.partial_keys.pop_first();
+            }
+        }
+        let mut exclusive = Vec::new();
+        let merged = match &mut open.sink {
+            Sink::Merge(sink_merge) => sink_merge.on_chunk(content, chunk, seen, buffer_bytes),
+            Sink::InitialSync(sink_merge) => sink_merge.on_chunk(content, chunk, seen, 0),
+            Sink::Preview(preview) => (chunk.without_pages::<S>())
+                .map(|chunk| preview.on_chunk(content.replica(), &chunk, &seen)),
+            Sink::Estimate(estimate) => (chunk.without_pages::<S>())
+                .map(|chunk| estimate.on_chunk(content.replica(), &chunk, &seen)),
+            Sink::Override => (chunk.without_pages::<S>())
+                .map(|chunk| exclusive = self.overriding.on_chunk(content, &chunk)),
+        };
+        // The end of the response would claim the records of the malformed page.
+        if merged.is_err() {
+            self.abandon(peer);
+        }
+        exclusive
+    }
+
+    /// Notes the end of a response: the live dots of the responder, and the dots that it removed
+    /// ahead. [`Syncs::finish_step`] applies them.
+    pub fn on_done<S: Store>(
+        &mut self,
+        content: &TableContent<S>,
+        peer: Incarnation,
+        session: u64,
+        end: SyncEnd,
+        now: Millis,
+    ) {
+        let Some(open) = self.open.get_mut(&peer).filter(|open| open.session == session) else {
+            return;
+        };
+        open.last_activity = now;
+        if let (Some(seen), SyncGoal::Merge) = (&open.seen, open.goal) {
+            self.damage.search(peer, &open.requested_seen, seen, &end.live, content.replica());
+        }
+        open.removals = Some(Removals::new(end));
+    }
+
+    /// Returns true if the sync with `peer` is in its final phase, applying removals.
+    pub fn is_finishing(&self, peer: Incarnation) -> bool {
+        self.open.get(&peer).is_some_and(|open| open.removals.is_some())
+    }
+
+    /// Does a bounded step of the final phase of the sync with `peer`. `seen` advances in the last
+    /// step, once nothing is left to remove. So an interrupted sync leaves `seen` unchanged.
+    pub fn finish_step<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        peers: &mut PeerSet,
+        peer: Incarnation,
+        buffer_bytes: usize,
+    ) -> FinishStep {
+        let Some(open) = self.open.get_mut(&peer) else { return FinishStep::Nothing };
+        let (Some(seen), Some(removals)) = (&open.seen, &mut open.removals) else {
+            return FinishStep::Nothing;
+        };
+        match &mut open.sink {
+            // A first filling covers only one part of the keys, so it must neither remove entries
+            // nor advance `seen`.
+            Sink::InitialSync(_) => {}
+            Sink::Merge(sink_merge) => {
+                sink_merge.release(content, buffer_bytes, Some((seen, removals.end())));
+                if let Some(dead) = removals.step(seen, content.replica(), true) {
+                    sink_merge.buffer_dead(dead);
+                    sink_merge.release(content, buffer_bytes, Some((seen, removals.end())));
+                    return FinishStep::Walked;
+                }
+                if sink_merge.restore_surplus_grants(content, seen, removals.end()) {
+                    return FinishStep::Walked;
+                }
+                if sink_merge.on_end(content, seen, buffer_bytes) {
+                    return FinishStep::Waits;
+                }
+            }
+            Sink::Preview(preview) => {
+                if let Some(mut dead) = removals.step(seen, content.replica(), false) {
+                    // A join deletes nothing that only has expired there.
+                    dead.retain(|dead| !dead.dot.is_in(&removals.end().reclaimed));
+                    preview.on_dead(content.replica(), &dead);
+                    return FinishStep::Walked;
+                }
+            }
+            Sink::Estimate(estimate) => {
+                if estimate.step(content, seen, removals) {
+                    return FinishStep::Walked;
+                }
+                if !estimate.is_pruning() {
+                    return FinishStep::Estimated(estimate.need(content.replica(), seen));
+                }
+            }
+            Sink::Override => {
+                if let Some(dead) = removals.step(seen, content.replica(), false) {
+                    // A record that is live here and dead at the peer was deleted by the other
+                    // island, unless its lease has only timed out there.
+                    let deleted = dead.into_iter().filter(|DeadVersion { key, dot, .. }| {
+                        let has_timed_out = dot.is_in(&removals.end().reclaimed)
+                            && content.replica().lease_of_version(key, *dot).is_some();
+                        !has_timed_out && !key.starts_with(&LeaseId::RECORDS)
+                    });
+                    let exclusive =
+                        deleted.map(|dead| ExclusiveWrite { key: dead.key, writes: Vec::new() });
+                    return FinishStep::Exclusive(exclusive.collect());
+                }
+            }
+        }
+        self.close(content, peers, peer)
+    }
+
+    /// The `seen` and the horizon of the response of `peer`, if it [waits](FinishStep::Waits).
+    pub fn waiting(&self, peer: Incarnation) -> Option<(&VersionVector, &VersionVector)> {
+        let open = self.open.get(&peer)?;
+        let Sink::Merge(sink_merge) = &open.sink else { return None };
+        Some((open.seen.as_ref()?, sink_merge.high_water_mark()))
+    }
+
+    /// Adds the values of `ops` that are dead at `peer` to the removals of its waiting response.
+    /// The search could not find them, because the ops were waiting too.
+    pub fn on_late_ops(&mut self, peer: Incarnation, ops: &[OpRef<'_>]) {
+        if let Some(OpenSync {
+            sink: Sink::Merge(sink_merge),
+            seen: Some(seen),
+            removals: Some(removals),
+            ..
+        }) = self.open.get_mut(&peer)
+        {
+            sink_merge
+                .buffer_dead(ops.iter().filter_map(|op| removals.find_in(op, seen)).collect());
+        }
+    }
+
+    /// Makes the table catch up with the responses that have waited for `timeout` milliseconds.
+    pub fn end_waits<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        now: Millis,
+        timeout: u64,
+    ) {
+        for open in self.open.values_mut() {
+            if let Sink::Merge(sink_merge) = &mut open.sink {
+                sink_merge.end_wait(content, now, timeout);
+            }
+        }
+    }
+
+    /// Ends a complete sync with `peer`.
+    pub fn close<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        peers: &mut PeerSet,
+        peer: Incarnation,
+    ) -> FinishStep {
+        let Some(open) = self.open.remove(&peer) else { return FinishStep::Nothing };
+        match open.sink {
+            Sink::InitialSync(sink_merge) => FinishStep::PartReceived(sink_merge.report()),
+            Sink::Merge(mut sink_merge) => {
+                // Both are present: `finish_step` has checked that.
+                if let Some((seen, end)) =
+                    open.seen.as_ref().zip(open.removals.as_ref().map(Removals::end))
+                {
+                    sink_merge.merge_rest(content, Some((seen, end)));
+                    merge::claim(content, peers, seen, end);
+                    sink_merge.restore_grants(content, (seen, end), usize::MAX);
+                }
+                self.partial_keys.remove(&open.session);
+                if content.replica().is_consistent() && self.open.is_empty() {
+                    self.partial_keys.clear();
+                }
+                // This very sync may have removed the lifetime that hid the member.
+                if !sink_merge.has_refused {
+                    self.refused.remove(&peer);
+                } else if self.refused.insert(peer) {
+                    self.offers.insert(peer);
+                }
+                FinishStep::Complete(sink_merge.report())
+            }
+            Sink::Preview(preview) => FinishStep::Previewed(preview.into_preview()),
+            Sink::Estimate(_) => FinishStep::Pruned,
+            Sink::Override => {
+                self.overriding.end(peer);
+                FinishStep::Overridden
+            }
+        }
+    }
+
+    /// Overrides the exclusive writes `exclusive` of another island. See [`Overriding::write`].
+    pub fn override_writes<'c, S: Store>(
+        &mut self,
+        content: &'c mut TableContent<S>,
+        now: Millis,
+        key: &[u8],
+        exclusive: &[Dot],
+    ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
+        self.overriding.write(content, now, key, exclusive)
+    }
+
+    /// The open sync with `peer`, if it has this session number. Also records the time of the
+    /// activity.
+    fn session(&mut self, peer: Incarnation, session: u64, now: Millis) -> Option<&mut OpenSync> {
+        let open = self.open.get_mut(&peer).filter(|open| open.session == session)?;
+        open.last_activity = now;
+        Some(open)
+    }
+}
+
+/// Builds the sync request of a node that has seen `requested_seen`.
+fn build_request<S: Store>(
+    content: &TableContent<S>,
+    stability: &Stability,
+    peer: Incarnation,
+    requested_seen: &VersionVector,
+    named_parts: Vec<u8>,
+    goal: SyncGoal,
+) -> SyncRequest {
+    let purpose = goal.purpose();
+    let replica = content.replica();
+    let origins = replica.origins();
+    let live_beyond = origins.live_beyond_seen();
+    let checksums = origins.checksums();
+    let reclaimed = if matches!(goal, SyncGoal::Merge | SyncGoal::Estimate) {
+        replica.reclaimed().to_dots()
+    } else {
+        Dots::new()
+    };
+    // The digest takes 2 KiB, which only pays off with many origins.
+    if origins.len() <= MAX_NAMED_ORIGINS {
+        return SyncRequest {
+            seen: requested_seen.clone(),
+            rest: None,
+            live_beyond,
+            checksums,
+            reclaimed,
+            purpose,
+        };
+    }
+    // Name the origins whose state may still change. All others are gone for good, and usually
+    // equal on both sides.
+    let is_named = |origin: Incarnation| {
+        origin == replica.me()
+            || origin == peer
+            || stability.nodes().contains(&origin)
+            || live_beyond.contains_key(&origin)
+            || named_parts.contains(&(digest_part(origin) as u8))
+    };
+    let seen: VersionVector =
+        requested_seen.iter().filter(|(origin, _)| is_named(*origin)).collect();
+    // An origin with sequence number 0 is absent from `seen`, so the responder treats it as
+    // unnamed.
+    let digest = origins.digest(|origin| origin == peer || seen.seq_of(origin) > 0);
+    // The responder fills in the checksums of unnamed origins itself, once the digests match.
+    let mut named_checksums = checksums;
+    named_checksums.retain(|origin, _| seen.seq_of(*origin) > 0);
+    let rest = Some(OriginDigest { named_parts, checksums: digest });
+    SyncRequest { seen, rest, live_beyond, checksums: named_checksums, reclaimed, purpose }
+}

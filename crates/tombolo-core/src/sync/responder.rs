@@ -1,0 +1,692 @@
+//! The responding side of a sync (rules 4b to 4d).
+
+use super::removals;
+use crate::causality::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
+use crate::content::TableContent;
+use crate::entry::{Entry, EntryRef};
+use crate::id::Incarnation;
+use crate::message::{
+    Chunk, ChunkKey, LiveSet, OriginDigest, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
+    part_of,
+};
+use crate::replica::{Reclaimer, Replica};
+use crate::store::page::{PageChoice, StoredPage};
+use crate::store::{Store, WalkCursor};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::mem;
+
+/// Size limit in bytes up to which the siblings of a key travel in one chunk.
+const MAX_SIBLING_BYTES: usize = 8 << 20;
+
+/// The responses that a table is sending, by peer.
+#[derive(Default)]
+pub struct Responses(BTreeMap<Incarnation, Response>);
+
+/// A sync response that is being sent.
+struct Response {
+    session: u64,
+    purpose: SyncPurpose,
+    requester: RequesterContext,
+    /// `seen` of this table at the capture.
+    seen: VersionVector,
+    /// The final `Done` message, prepared at the capture. Only its reclaimed dots grow later.
+    end: SyncEnd,
+    /// The start of the next step of the walk; none when the walk is over.
+    next: Option<WalkCursor>,
+    /// Position in the list of executed requests up to which the list was sent.
+    requests: u64,
+    /// The clear markers of the capture that are still to be sent.
+    range_tombstones: Vec<ChunkKey>,
+    /// Keys that the walk found to have entries that the asker lacks.
+    todo: Vec<Box<[u8]>>,
+    /// The last key of clients that was found not to be small.
+    large_key: Option<Box<[u8]>>,
+    /// The writes beyond the capture that the last chunk must name (rule 16).
+    ahead: VersionVector,
+    /// The reclaimed dots of this table that chunks have named.
+    named: Dots,
+    /// The dots beyond `seen` that were reclaimed since the capture. A last chunk names them.
+    reclaimed_beyond: Dots,
+}
+
+/// The causal context of the asker.
+struct RequesterContext {
+    seen: VersionVector,
+    live_beyond: Dots,
+    reclaimed: Dots,
+}
+
+/// Result of one step of a response.
+#[derive(PartialEq, Debug)]
+pub enum ResponseStep {
+    /// No response to the peer is under way.
+    Nothing,
+    /// Some keys were scanned; there is nothing to send yet.
+    Walked,
+    /// A message to send to the asker, with its session number.
+    Send(u64, SyncBody),
+}
+
+impl Responses {
+    /// Returns true if a response to `peer` is under way.
+    pub fn is_open(&self, peer: Incarnation) -> bool {
+        self.0.contains_key(&peer)
+    }
+
+    /// Abandons the response to `peer`.
+    pub fn close(&mut self, peer: Incarnation) {
+        self.0.remove(&peer);
+    }
+
+    /// Abandons the response to `peer`, if it belongs to `session`.
+    pub fn cancel(&mut self, peer: Incarnation, session: u64) {
+        if self.0.get(&peer).is_some_and(|response| response.session == session) {
+            self.close(peer);
+        }
+    }
+
+    /// Makes the end of each response name the newly reclaimed dots that were live at its capture.
+    ///
+    /// The walk may miss such a member, and the asker would take it for dead. That is so even if
+    /// the member is restored or replaced behind the walk.
+    pub fn note_reclaimed<S: Store>(&mut self, content: &mut TableContent<S>) {
+        let news = content.replica_mut().reclaimed_mut().take_news();
+        for response in self.0.values_mut().filter(|_| !news.is_empty()) {
+            let Response { end, seen, reclaimed_beyond, .. } = response;
+            for LiveSet { origin, live } in &end.live {
+                let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
+                // The requester admits a dot beyond `seen`. If the end of the response named that
+                // dot, it would be both live and reclaimed there. So only a chunk names such a dot:
+                // the requester does not add a chunk's dots to its own reclaimed dots.
+                let mut beyond = since.clone();
+                beyond.remove_range(..=seen.seq_of(*origin));
+                if !beyond.is_empty() {
+                    since -= &beyond;
+                    *reclaimed_beyond.entry(*origin).or_default() |= beyond;
+                }
+                if !since.is_empty() {
+                    *end.reclaimed.entry(*origin).or_default() |= since;
+                }
+            }
+        }
+    }
+
+    /// Begins the response to a request of `peer`: captures `seen` and the live dots in one step.
+    /// An older response to the same peer is abandoned.
+    ///
+    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
+    /// origins.
+    pub fn begin<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        peer: Incarnation,
+        session: u64,
+        request: SyncRequest,
+    ) -> SyncBody {
+        self.0.remove(&peer);
+        // Dots that were reclaimed before the capture concern only the older responses.
+        self.note_reclaimed(content);
+        let replica = content.replica();
+        let SyncRequest { mut seen, rest, live_beyond, mut checksums, reclaimed, purpose } =
+            request;
+        if let Some(rest) = rest {
+            let mut parts = differing(replica, peer, &seen, &rest);
+            if !parts.is_empty() {
+                // The next request replaces this one, so it must again name the parts that were
+                // named in full.
+                parts.extend(&rest.named_parts);
+                return SyncBody::NeedOrigins { parts };
+            }
+            complete(replica, peer, &rest, &mut seen, &mut checksums);
+        }
+        let mine = replica.origins().seen_vector();
+        let mut requester = RequesterContext { seen, live_beyond, reclaimed };
+        // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
+        // remove a value that was overwritten behind the walk, and lack the newer one.
+        let end = match purpose {
+            // A partial filling neither removes entries nor advances `seen`, so it needs no live
+            // dots.
+            SyncPurpose::InitialSync { .. } => SyncEnd::default(),
+            SyncPurpose::Merge | SyncPurpose::Preview => SyncEnd {
+                live: live_sets(replica, &mine, &requester, &checksums),
+                pending_removals: replica.origins().pending_removals(),
+                reclaimed: replica.reclaimed().to_dots(),
+                leases: replica.lease_notes(),
+            },
+        };
+        let lacking = match purpose {
+            // An estimate is enough: the parts are of nearly equal size.
+            SyncPurpose::InitialSync { of, .. } => {
+                lacking(replica, &requester).div_ceil(u64::from(of))
+            }
+            SyncPurpose::Merge | SyncPurpose::Preview => lacking(replica, &requester),
+        };
+        let range_tombstones = match purpose {
+            SyncPurpose::InitialSync { .. } => Vec::new(),
+            SyncPurpose::Merge | SyncPurpose::Preview => {
+                range_tombstones_for(replica, &mut requester)
+            }
+        };
+        let changes = mine.changes_from(&requester.seen);
+        let response = Response {
+            session,
+            purpose,
+            requester,
+            seen: mine,
+            end,
+            // Skip the walk if the asker lacks no entry.
+            next: (lacking > 0).then_some(WalkCursor::START),
+            requests: 0,
+            range_tombstones,
+            todo: Vec::new(),
+            large_key: None,
+            ahead: replica.ahead(),
+            named: Dots::new(),
+            reclaimed_beyond: Dots::new(),
+        };
+        self.0.insert(peer, response);
+        let clock = replica.last_timestamp();
+        let fingerprint = replica.origins().fingerprint();
+        SyncBody::Begin(SyncBegin { seen: changes, clock, fingerprint, lacking })
+    }
+
+    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk of about
+    /// `chunk_bytes`.
+    pub fn step<S: Store>(
+        &mut self,
+        content: &mut TableContent<S>,
+        peer: Incarnation,
+        chunk_bytes: usize,
+    ) -> ResponseStep {
+        let Some(response) = self.0.get_mut(&peer) else {
+            return ResponseStep::Nothing;
+        };
+        // Executed requests go first, including new ones: the asker must know a request before it
+        // has its write. Keys that the walk found are sent before the walk continues.
+        let chunk = if response.requests < content.executed().learned() {
+            response.requests_chunk(content, chunk_bytes)
+        } else if !response.range_tombstones.is_empty() {
+            Some(response.range_tombstones_chunk(chunk_bytes))
+        } else if !response.todo.is_empty() {
+            let chunk = response.keys_chunk(content, chunk_bytes);
+            response.note_end_of_reads(content.replica());
+            chunk
+        } else if let Some(from) = response.next.take() {
+            let chunk = response.walk(content.replica(), &from, chunk_bytes);
+            response.note_end_of_reads(content.replica());
+            chunk
+        } else if response.purpose == SyncPurpose::Merge && !response.ahead.is_empty() {
+            Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
+        } else {
+            return self.end(content, peer);
+        };
+        match chunk {
+            Some(chunk) => ResponseStep::Send(response.session, SyncBody::Chunk(chunk)),
+            None => ResponseStep::Walked,
+        }
+    }
+
+    /// Returns the end of the response to `peer`, or the last chunk that must precede the end.
+    fn end<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) -> ResponseStep {
+        self.note_reclaimed(content);
+        let mut response = self.0.remove(&peer).expect("a response is under way");
+        let session = response.session;
+        let reclaimed = mem::take(&mut response.reclaimed_beyond);
+        // Only a join restores the grant of a lease, and must know if this table has kept it.
+        if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
+            return ResponseStep::Send(session, SyncBody::End(response.end));
+        }
+        self.0.insert(peer, response);
+        ResponseStep::Send(session, SyncBody::Chunk(Chunk { reclaimed, ..Chunk::default() }))
+    }
+}
+
+impl Response {
+    /// The next chunk of executed requests; `None` if no request is left to send.
+    fn requests_chunk<S: Store>(
+        &mut self,
+        content: &TableContent<S>,
+        limit: usize,
+    ) -> Option<Chunk> {
+        let (requests, next) = content.executed().after(self.requests, limit);
+        self.requests = next;
+        (!requests.is_empty()).then(|| Chunk { requests, ..Chunk::default() })
+    }
+
+    /// A chunk with the next clear markers, as they were at the capture.
+    fn range_tombstones_chunk(&mut self, limit: usize) -> Chunk {
+        let mut chunk = Chunk { ahead: self.ahead.clone(), ..Chunk::default() };
+        let mut bytes = 0;
+        while bytes < limit {
+            let Some(range_tombstone) = self.range_tombstones.pop() else { break };
+            bytes += range_tombstone.size();
+            chunk.keys.push(range_tombstone);
+        }
+        chunk
+    }
+
+    /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
+    /// lacks. Returns a chunk of about `max_bytes` with the pages that the asker lacks entirely, if
+    /// the step has met any. Pages have no names, so they cannot be read later, as keys are.
+    fn walk<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        from: &WalkCursor,
+        max_bytes: usize,
+    ) -> Option<Chunk> {
+        let Response { requester, todo, purpose, .. } = self;
+        let is_wanted = |key: &[u8]| match *purpose {
+            SyncPurpose::InitialSync { index, of } => part_of(key, of) == index,
+            SyncPurpose::Merge | SyncPurpose::Preview => true,
+        };
+        let mut chunk = Chunk::default();
+        let mut ttl_records = Vec::new();
+        let mut bytes = 0;
+        let offer = &mut |page: &dyn StoredPage| {
+            if !is_wanted(page.key()) || page.all_dots(&mut |dot| requester.has(dot)) {
+                return PageChoice::Skip;
+            }
+            // A small key must arrive in one step, so a page with only a part of it will not do.
+            let may_be_small = page.elements_of_key() <= replica.small_key_entries();
+            if may_be_small && !page.is_entire_key()
+                || !page.all_dots(&mut |dot| requester.never_had(dot))
+            {
+                return PageChoice::VisitRecords;
+            }
+            ttl_records.extend((!page.is_entire_key()).then(|| page.ttl_record()));
+            let page = page.to_chunk_page();
+            bytes += page.size();
+            chunk.pages.push(page);
+            if bytes < max_bytes { PageChoice::Skip } else { PageChoice::SkipAndPause }
+        };
+        self.next = replica.store().walk_pages(from, offer, &mut |key, entry| {
+            // The entries of one key are visited one after the other.
+            let is_new = todo.last().is_none_or(|last| **last != *key);
+            if is_new && requester.lacks(replica, key, &entry) && is_wanted(S::locate(key).key) {
+                todo.push(key.into());
+            }
+        });
+        // They are taken from the end. In their own order, members fill the asker's pages.
+        todo.reverse();
+        ttl_records.dedup();
+        chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_ttl_record(replica, key)));
+        (!chunk.pages.is_empty()).then(|| self.with_context(replica, chunk))
+    }
+
+    /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
+    /// entries.
+    ///
+    /// Events newer than the capture are included. A captured event may have been overwritten
+    /// since, and then only the newer one can replace it.
+    fn keys_chunk<S: Store>(&mut self, content: &TableContent<S>, limit: usize) -> Option<Chunk> {
+        let replica = content.replica();
+        let mut chunk = Chunk::default();
+        let mut last_ttl_record = None;
+        let mut bytes = 0;
+        while bytes < limit {
+            let Some(key) = self.todo.pop() else { break };
+            // Read now, not when the walk found the key: it may hold something else by now (rule
+            // 4c).
+            if let Some(added) = self.add_small_key(replica, &key, &mut chunk.keys) {
+                bytes += added;
+                continue;
+            }
+            let found = read(replica, &self.requester, &key);
+            chunk.keys.extend(self.ttl_record_before(replica, &found, &mut last_ttl_record));
+            if found.entries.len() > 1 && found.size() > MAX_SIBLING_BYTES {
+                // Large siblings may together exceed the size of a message, so each is sent in its
+                // own chunk.
+                if chunk.keys.is_empty() {
+                    chunk.keys.push(self.first_of(found));
+                }
+                self.todo.push(key);
+                break;
+            }
+            if !found.entries.is_empty() {
+                bytes += found.size();
+                chunk.keys.push(found);
+            }
+        }
+        (!chunk.keys.is_empty()).then(|| self.with_context(replica, chunk))
+    }
+
+    /// Completes a chunk whose records were just read: adds what this table has seen and reclaimed.
+    fn with_context<S: Store>(&mut self, replica: &Replica<S>, mut chunk: Chunk) -> Chunk {
+        debug_assert!(replica.origins().covers_all(&self.seen), "`seen` never shrinks");
+        chunk.seen_since = replica.origins().seen_vector().beyond(&self.seen);
+        chunk.ahead = replica.ahead();
+        chunk.reclaimed = replica.reclaimed().beyond(&self.named);
+        unite(&mut self.named, &chunk.reclaimed);
+        chunk
+    }
+
+    /// Adds all that the asker lacks of the key to which `record` belongs, and returns its bytes.
+    /// Returns `None`, and adds nothing, if that key is not small.
+    fn add_small_key<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        record: &[u8],
+        records: &mut Vec<ChunkKey>,
+    ) -> Option<usize> {
+        let key = S::locate(record).key;
+        if replica.small_key_entries() == 0 || self.large_key.as_deref() == Some(key) {
+            return None;
+        }
+        let first = records.len();
+        let mut rest = Vec::new();
+        let is_small = removals::visit(replica, key, &mut |record, entry| {
+            if !self.requester.lacks(replica, record, &entry) {
+                return rest.push(entry.dot);
+            }
+            match records[first..].last_mut().filter(|last| *last.key == *record) {
+                Some(last) => last.entries.push(entry.to_entry()),
+                None => records.push(ChunkKey::new(record.into(), vec![], vec![entry.to_entry()])),
+            }
+        });
+        if !is_small {
+            records.truncate(first);
+            self.large_key = Some(key.into());
+            return None;
+        }
+        while self.todo.pop_if(|next| S::locate(next).key == key).is_some() {}
+        let added = &mut records[first..];
+        if !rest.is_empty() {
+            added.iter_mut().for_each(|found| take_siblings(replica, found, &mut rest));
+        }
+        // The walk may find further records of the key in its next step.
+        if added.iter().any(|found| *found.key != *record) {
+            added.iter().for_each(|found| self.requester.mark_sent(found));
+        }
+        if let Some(last) = added.last_mut() {
+            // Ascending dots have the shortest encoding.
+            rest.sort_unstable();
+            last.rest_of_key = Some(rest);
+        }
+        Some(added.iter().map(ChunkKey::size).sum())
+    }
+
+    /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
+    /// expired member, and would not take back one that it has reclaimed.
+    fn ttl_record_before<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        element: &ChunkKey,
+        last: &mut Option<Box<[u8]>>,
+    ) -> Option<ChunkKey> {
+        let key = replica.store().ttl_record_of(&element.key);
+        let key = key.filter(|it| !element.entries.is_empty() && last.as_ref() != Some(it))?;
+        self.take_ttl_record(replica, last.insert(key))
+    }
+
+    /// Returns the TTL record `key` if the asker lacks it, and counts the record as sent.
+    fn take_ttl_record<S: Store>(&mut self, replica: &Replica<S>, key: &[u8]) -> Option<ChunkKey> {
+        let ttl_record = read(replica, &self.requester, key);
+        self.requester.mark_sent(&ttl_record);
+        (!ttl_record.entries.is_empty()).then_some(ttl_record)
+    }
+
+    /// Notes the horizon of the table, if its last key has just been read. A value that was deleted
+    /// ahead of the walk is in no chunk, so the response reflects that delete as well.
+    fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
+        if self.next.is_none() && self.todo.is_empty() {
+            self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
+            self.ahead.join(&replica.ahead());
+        }
+    }
+
+    /// Takes one entry of a key to be sent alone. The next read of the key leaves it out.
+    fn first_of(&mut self, mut found: ChunkKey) -> ChunkKey {
+        let later = found.entries.split_off(1);
+        // List the remaining siblings as live, so that the asker keeps any that arrive from another
+        // node.
+        found.others.extend(later.iter().map(|entry| entry.dot));
+        self.requester.mark_sent(&found);
+        found
+    }
+}
+
+impl RequesterContext {
+    fn lacks<S: Store>(&self, replica: &Replica<S>, key: &[u8], entry: &EntryRef<'_>) -> bool {
+        let dot = entry.dot;
+        if dot.is_in(&self.reclaimed) {
+            return replica.keeps(key, entry, replica.time(), Reclaimer::Requester(&self.seen));
+        }
+        !self.knows(dot)
+    }
+
+    fn knows(&self, dot: Dot) -> bool {
+        self.seen.covers(dot) || dot.is_in(&self.live_beyond)
+    }
+
+    /// Returns true if the asker certainly does not [lack](RequesterContext::lacks) the entry `dot`.
+    fn has(&self, dot: Dot) -> bool {
+        self.knows(dot) && !dot.is_in(&self.reclaimed)
+    }
+
+    /// Returns true if the asker certainly [lacks](RequesterContext::lacks) the entry `dot`.
+    fn never_had(&self, dot: Dot) -> bool {
+        !self.knows(dot) && !dot.is_in(&self.reclaimed)
+    }
+
+    /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
+    fn mark_sent(&mut self, sent: &ChunkKey) {
+        for Entry { dot, .. } in &sent.entries {
+            self.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
+            self.reclaimed.get_mut(&dot.origin).map(|dots| dots.remove(dot.seq));
+        }
+    }
+}
+
+/// The clear markers that the asker lacks. The capture lists the members that they hide as live,
+/// and a marker may be gone before the walk reaches it, without a write that would tell the asker.
+fn range_tombstones_for<S: Store>(
+    replica: &Replica<S>,
+    requester: &mut RequesterContext,
+) -> Vec<ChunkKey> {
+    let range_tombstones =
+        replica.range_tombstones().iter().map(|key| read(replica, requester, key));
+    let lacking: Vec<ChunkKey> =
+        range_tombstones.filter(|found| !found.entries.is_empty()).collect();
+    lacking.iter().for_each(|range_tombstone| requester.mark_sent(range_tombstone));
+    lacking
+}
+
+/// The current content of `key`: the entries that the asker lacks, and the dots of the others.
+fn read<S: Store>(replica: &Replica<S>, requester: &RequesterContext, key: &[u8]) -> ChunkKey {
+    let mut found = ChunkKey::new(key.into(), Vec::new(), Vec::new());
+    replica.store().entries(key, &mut |entry| match requester.lacks(replica, key, &entry) {
+        true => found.entries.push(entry.to_entry()),
+        false => found.others.push(entry.dot),
+    });
+    found
+}
+
+/// Moves those `dots` to `found` that belong to its record.
+fn take_siblings<S: Store>(replica: &Replica<S>, found: &mut ChunkKey, dots: &mut Vec<Dot>) {
+    replica.store().entries(&found.key, &mut |entry| {
+        found.others.extend(dots.extract_if(.., |dot| *dot == entry.dot));
+    });
+}
+
+/// The digest parts in which unnamed origins differ. The asker and the responder are always named,
+/// even if they have written nothing.
+fn differing<S: Store>(
+    replica: &Replica<S>,
+    peer: Incarnation,
+    seen: &VersionVector,
+    rest: &OriginDigest,
+) -> Vec<u8> {
+    let is_named = |origin| origin == peer || origin == replica.me() || seen.seq_of(origin) > 0;
+    let mine = replica.origins().digest(is_named);
+    let parts = mine.iter().zip(&rest.checksums).enumerate();
+    let differing = parts.filter(|(part, (mine, theirs))| {
+        mine != theirs && !rest.named_parts.contains(&(*part as u8))
+    });
+    differing.map(|(part, _)| part as u8).collect()
+}
+
+/// Completes a request: adds the origins that the asker omitted, and that are equal on both nodes.
+fn complete<S: Store>(
+    replica: &Replica<S>,
+    peer: Incarnation,
+    rest: &OriginDigest,
+    seen: &mut VersionVector,
+    checksums: &mut BTreeMap<Incarnation, u64>,
+) {
+    let origins = replica.origins();
+    let is_unnamed = |origin: &Incarnation| {
+        let named = *origin == peer || *origin == replica.me() || seen.seq_of(*origin) > 0;
+        !named && !rest.named_parts.contains(&(digest_part(*origin) as u8))
+    };
+    let unnamed: Vec<Incarnation> = origins.iter().filter(is_unnamed).collect();
+    for origin in unnamed {
+        seen.raise(origin, origins.seen(origin));
+        checksums.insert(origin, origins.checksum(origin));
+    }
+}
+
+/// The live dots of each origin whose `seen` or checksum differs from the asker's. The asker
+/// must also learn which of its reclaimed dots are dead.
+fn live_sets<S: Store>(
+    replica: &Replica<S>,
+    mine: &VersionVector,
+    requester: &RequesterContext,
+    checksums: &BTreeMap<Incarnation, u64>,
+) -> Vec<LiveSet> {
+    let origins = replica.origins();
+    let differs = |origin: &Incarnation| {
+        let checksum = checksums.get(origin).copied().unwrap_or(0);
+        requester.seen.seq_of(*origin) != mine.seq_of(*origin)
+            || checksum != origins.checksum(*origin)
+            || requester.reclaimed.contains_key(origin)
+    };
+    let live = |origin| LiveSet { origin, live: live_but_expired(replica, origin) };
+    origins.iter().filter(differs).map(live).collect()
+}
+
+/// The live dots of `origin`, without values that expired here. An asker that still holds such a
+/// value must remove it, because a newer event that is also gone may have replaced it.
+fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
+    let mut live = replica.origins().live(origin).unwrap_or_default();
+    if let Some(expired) = replica.tombstones().expired_of(origin) {
+        live -= expired;
+    }
+    live
+}
+
+/// Number of entries that the asker lacks, or may want back.
+fn lacking<S: Store>(replica: &Replica<S>, requester: &RequesterContext) -> u64 {
+    let count = |origin: Incarnation| {
+        let new = replica.origins().live_above(origin, requester.seen.seq_of(origin));
+        let held = |dots: &DotSet| Some(replica.origins().live(origin)?.intersection_len(dots));
+        requester.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
+            + requester.reclaimed.get(&origin).and_then(held).unwrap_or(0)
+    };
+    replica.origins().iter().map(count).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigHistory, Consistency, TableConfig};
+    use crate::content::conflict::Conflicts;
+    use crate::entry::WriteMeta;
+    use crate::feed::Feed;
+    use crate::{BTreeStore, Timestamp};
+
+    const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
+    const REQUESTERS: [Incarnation; 2] = [Incarnation(3), Incarnation(4)];
+
+    fn element() -> Entry {
+        let value = Some([7].into());
+        Entry {
+            dot: DOT,
+            timestamp: Timestamp(1),
+            meta: WriteMeta::default(),
+            expires: None,
+            value,
+        }
+    }
+
+    fn reclaim(replica: &mut Replica<BTreeStore>) {
+        replica.reclaim(b"k", DOT);
+    }
+
+    fn restore(replica: &mut Replica<BTreeStore>) {
+        replica.restore(b"k", element().as_ref());
+    }
+
+    fn delete(replica: &mut Replica<BTreeStore>) {
+        replica.merge(b"k", &[DOT], None, false);
+    }
+
+    fn forget(replica: &mut Replica<BTreeStore>) {
+        let seen = replica.origins().seen_vector();
+        (0..2).for_each(|_| _ = replica.reclaimed_mut().rotate(seen.clone(), &seen, 0));
+    }
+
+    /// Answers two empty askers from a table with one member, which `changes` before the capture,
+    /// the walk and the end. Returns for each if the end names the member as reclaimed.
+    fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
+        let config = TableConfig::database(Consistency::Ordered);
+        let store = BTreeStore::default();
+        let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
+        replica.merge(b"k", &[], Some(element().as_ref()), false);
+        replica.advance(DOT.origin, DOT.seq);
+        changes[0](&mut replica);
+        let mut content = TableContent::new(replica, Conflicts::new(0, &config), Feed::new(0));
+        let mut responses = Responses::default();
+        for peer in REQUESTERS {
+            let (seen, rest, live_beyond, checksums, reclaimed) = Default::default();
+            let request = SyncRequest {
+                seen,
+                rest,
+                live_beyond,
+                checksums,
+                reclaimed,
+                purpose: SyncPurpose::Merge,
+            };
+            responses.begin(&mut content, peer, 1, request);
+        }
+        changes[1](content.replica_mut());
+        for peer in REQUESTERS {
+            while responses.0[&peer].next.is_some() {
+                assert_eq!(responses.step(&mut content, peer, 1), ResponseStep::Walked);
+            }
+        }
+        changes[2](content.replica_mut());
+        REQUESTERS.map(|peer| {
+            loop {
+                match responses.step(&mut content, peer, 1) {
+                    ResponseStep::Send(_, SyncBody::End(end)) => break DOT.is_in(&end.reclaimed),
+                    ResponseStep::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
+                    other => panic!("no chunk has the member: {other:?}"),
+                }
+            }
+        })
+    }
+
+    #[test]
+    fn an_element_that_the_walk_missed_counts_as_reclaimed_whatever_happens_to_it_next() {
+        for next in [|_: &mut _| (), restore, delete, forget] {
+            assert_eq!(is_named([|_| (), reclaim, next]), [true; 2]);
+        }
+    }
+
+    #[test]
+    fn an_element_beyond_a_gap_does_not_count_as_reclaimed() {
+        assert_eq!(is_named([|it| it.rewind(DOT.origin), reclaim, |_| ()]), [false; 2]);
+    }
+
+    #[test]
+    fn an_element_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
+        let before = |replica: &mut _| {
+            reclaim(replica);
+            restore(replica);
+        };
+        assert_eq!(is_named([before, delete, |_| ()]), [false; 2]);
+    }
+}

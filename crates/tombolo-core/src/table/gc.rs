@@ -1,0 +1,800 @@
+//! Upkeep: the housekeeping of a table, in steps that are short whatever its size.
+
+use super::Table;
+use crate::budgets::Budget;
+use crate::causality::{Dot, VersionVector};
+use crate::client_lease::{ForgottenNode, LeaseId};
+use crate::id::Incarnation;
+use crate::replica::{LeaseInfo, SweepScope};
+use crate::store::{Store, WalkCursor};
+use crate::time::Millis;
+use crate::timeouts::{CONFIRMATION_TIMEOUT, FORMER_NODE_GRACE, HIDDEN_COUNT_INTERVAL};
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Number of rounds over which one sweep of a table is spread.
+const ROUNDS_PER_SWEEP: usize = 16;
+
+/// Maximum number of records that one round of a sweep examines, so that a large idle table costs
+/// little.
+const MAX_EXAMINED_PER_ROUND: usize = 100_000;
+
+/// Approximate memory of a tombstone, in bytes.
+const TOMBSTONE_BYTES: usize = 128;
+
+/// Upper estimate of the memory of a clear marker with the index of its collection, in bytes.
+const RANGE_TOMBSTONE_BYTES: usize = 1_024;
+
+/// The time within which a node notices that a member is absent, as a multiple of `max_drift`.
+const GRACE_FACTOR: u64 = 4;
+
+/// Items that a round has given up. A burst of deletes exceeds a budget in a whole cluster too, so
+/// they count as an overrun only if a member fails to confirm the deletes.
+#[derive(Debug)]
+struct DroppedItems {
+    budget: Budget,
+    items: u64,
+    /// The writes that this node had then.
+    seen: VersionVector,
+    at: Millis,
+}
+
+/// Progress of a table's upkeep.
+#[derive(Default, Debug)]
+pub(super) struct GcState {
+    /// True if a round has begun and is not over.
+    in_round: bool,
+    /// The start of the next step of the sweep.
+    next: WalkCursor,
+    /// Number of records that the current round has yet to examine.
+    left: usize,
+    /// Number of rounds since the reclaimed dots were last rotated.
+    rounds: usize,
+    /// The oldest first.
+    dropped_items: VecDeque<DroppedItems>,
+}
+
+impl<S: Store> Table<S> {
+    /// Does one short step of the upkeep: drops stable tombstones, tells watchers about owners that
+    /// went up or down, removes expired values. Returns true if the current round has more to do.
+    ///
+    /// The driver begins a round about ten times a second, and calls this until the round is over.
+    /// Between two steps the driver releases the lock. A round drops all stable tombstones, so they
+    /// cannot pile up.
+    ///
+    /// `time` is the cluster time, and `may_sweep` the result of
+    /// [`Node::may_sweep`](crate::Node::may_sweep).
+    pub fn gc(&mut self, now: Millis, time: Millis, may_sweep: SweepScope) -> bool {
+        self.set_wall(time);
+        if self.paused {
+            return false;
+        }
+        if !self.gc.in_round {
+            self.begin_round(now);
+        }
+        // Notify watchers before sweeping, so that they learn promptly of records that readers no
+        // longer see.
+        self.gc.in_round = self.advance_leases()
+            || self.drop_stable(now) == self.limits.step
+            || self.publish_visibility_changes()
+            || self.content.replica_mut().store_mut().reindex_step(self.limits.step)
+            || self.free_revoked_leases()
+            || self.free_hidden_records(false)
+            || self.free_cleared()
+            || self.sweep(time, may_sweep) && self.gc.left > 0;
+        if !self.gc.in_round {
+            let range_tombstones = self.drop_range_tombstones();
+            self.note_dropped_items(Budget::RangeTombstones, range_tombstones, now);
+            let deletes = self.content.recent_deletes_mut().take_dropped_count();
+            self.note_dropped_items(Budget::Deletes, deletes, now);
+            self.count_overruns(now);
+        }
+        self.gc.in_round
+    }
+
+    /// Forgets deletes that are remembered only for an absent node, if they outnumber the keys.
+    /// Also begins to free the hidden records of nodes that are down.
+    /// Call this before [`Table::gc`] while the node is under memory pressure.
+    pub fn relieve_memory_pressure(&mut self) {
+        self.free_hidden_records(true);
+        if self.nodes().iter().any(|node| !self.is_attached(*node)) {
+            let keys = self.len();
+            self.content.recent_deletes_mut().shrink_to(keys);
+        }
+    }
+
+    fn note_dropped_items(&mut self, budget: Budget, items: u64, at: Millis) {
+        if items > 0 {
+            self.gc.dropped_items.push_back(DroppedItems { budget, items, seen: self.seen(), at });
+        }
+    }
+
+    /// Counts the items that were given up, if a member is away, has writes that are not merged,
+    /// or lags far behind. Forgets those whose deletes all members have confirmed.
+    fn count_overruns(&mut self, now: Millis) {
+        while let Some(oldest) = self.gc.dropped_items.front() {
+            let nodes = || self.nodes().iter().copied();
+            let is_consistent = nodes().all(|node| {
+                self.peers.get(node).is_some_and(|it| it.continues(oldest.seen.seq_of(node)))
+            });
+            let is_confirmed = nodes().all(|node| self.is_confirmed_by(node, &oldest.seen));
+            if !is_consistent || !is_confirmed && now.since(oldest.at) > CONFIRMATION_TIMEOUT {
+                self.overruns.add(oldest.budget, oldest.items);
+            } else if !is_confirmed {
+                return;
+            }
+            self.gc.dropped_items.pop_front();
+        }
+    }
+
+    /// Returns true if the table needs upkeep even without new writes: it has tombstones, values
+    /// that expire, or remembered deletes.
+    pub fn needs_gc(&self) -> bool {
+        self.content.replica().needs_sweep()
+            || self.tombstones() > 0
+            || self.reclaimed().is_aging()
+            || self.content.recent_deletes().len() > 0
+            || !self.content.replica().range_tombstones().is_empty()
+            || !self.gc.dropped_items.is_empty()
+            || self.has_visibility_changes()
+            || self.needs_lease_gc()
+            || self.hidden_sweep.is_pending()
+    }
+
+    /// Returns true if a value may have expired by `time`, and has not been removed.
+    pub fn has_expired(&self, time: Millis) -> bool {
+        self.content.replica().is_sweep_due(time, 0, SweepScope::All)
+    }
+
+    /// Begins a round of upkeep, and does its cheap tasks.
+    fn begin_round(&mut self, now: Millis) {
+        // The next three statements release state that no member needs any more.
+        self.content.executed_mut().tick(now);
+        self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
+        self.deactivate_origins();
+        // Also without an open response, so that the newly reclaimed dots do not pile up.
+        self.responses.note_reclaimed(&mut self.content);
+        self.age_dots();
+        let records = self.len() + self.tombstones();
+        self.gc.left = records.div_ceil(ROUNDS_PER_SWEEP).min(MAX_EXAMINED_PER_ROUND);
+    }
+
+    /// Shrinks the live dots and rotates the reclaimed ones once in a period, but not while a sync
+    /// may bring some back.
+    fn age_dots(&mut self) {
+        self.gc.rounds += 1;
+        if self.gc.rounds < self.limits.reclaimed_rounds || self.may_restore() {
+            return;
+        }
+        self.gc.rounds = 0;
+        self.content.replica_mut().shrink_origins();
+        let seen = self.seen();
+        let stable = self.all_stable();
+        let reclaimed = self.content.replica_mut().reclaimed_mut();
+        let dropped = reclaimed.rotate(seen, &stable, self.limits.waiting_bytes);
+        if self.roster.has_forgotten() {
+            self.overruns.add(Budget::Reclaimed, dropped);
+        }
+    }
+
+    /// Returns the writes that every member has (rule 6).
+    pub fn all_stable(&self) -> VersionVector {
+        self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
+    }
+
+    /// Stops counting the collection of the record `ttl_record` as a key if it has expired by `time`,
+    /// and tells the watchers so, once.
+    pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
+        self.content.note_expiry(ttl_record, time);
+    }
+
+    /// Does one step of telling the watchers of the values that have expired by `time`, which
+    /// otherwise hear of that from the sweep. Returns true if there is more to do.
+    /// Between the put and the delete of the record `bracket`, only the expiries of the written
+    /// keys are told, each right after a [`Shown`](crate::ChangeKind::Shown) of `bracket`.
+    pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
+        self.set_wall(time);
+        self.content.publish_expiries(bracket)
+    }
+
+    /// Begins or ends a time in which renewals may be missing, as after a pause of the process.
+    /// Call this before each step that passes the cluster time.
+    ///
+    /// Meanwhile no deadline that passes is told to watchers, no expired value is swept, and no
+    /// client lease ends by its term. A key that expired before a later write of it is still told
+    /// before that write. A strict table never defers, because its time comes with its writes.
+    #[inline]
+    pub fn defer_expiries(&mut self, defers: bool) {
+        self.content.replica_mut().defer_expiries(defers && !self.is_strict);
+    }
+
+    /// Returns true while [expiries are deferred](Table::defer_expiries).
+    pub fn defers_expiries(&self) -> bool {
+        self.content.replica().defers_expiries()
+    }
+
+    /// The time of the next expiry that [`Table::publish_expiries`] will tell, if that is near.
+    pub fn next_expiry(&self) -> Option<Millis> {
+        self.content.feed().next_expiry()
+    }
+
+    /// Compacts the state of origins that are gone, if there are many.
+    fn deactivate_origins(&mut self) {
+        let nodes = self.stability.nodes();
+        // Settling scans all origins, which pays off only if about half of them can be settled.
+        if self.origins().active_count() > 2 * (nodes.len() + 16) {
+            // Keep members and peers unsettled: their `seen` will soon advance again.
+            let mut present = nodes.clone();
+            present.insert(self.me());
+            present.extend(self.peers.iter().map(|(peer, _)| peer));
+            self.content.replica_mut().deactivate_origins(&present);
+        }
+    }
+
+    /// Drops stable tombstones, which are unnecessary because no member can still send an older
+    /// event. Drops at most [`TableLimits::step`](crate::table::TableLimits::step), and returns their number.
+    ///
+    /// Tombstones beyond [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes) wait only for the
+    /// members that are linked.
+    pub fn drop_stable(&mut self, now: Millis) -> usize {
+        if self.paused {
+            return 0;
+        }
+        let Table { content, stability, peers, limits, overruns, .. } = self;
+        let replica = content.replica();
+        // More reports may count now, because this node's `seen` has advanced since they arrived.
+        stability.count(replica, now);
+        let stable = |origin| stability.stable(origin, replica);
+        let tombstones = replica.tombstones();
+        let mut found = tombstones.stable(stable, limits.step);
+        let surplus = tombstones.len().saturating_sub(limits.waiting_bytes / TOMBSTONE_BYTES);
+        if found.len() < surplus.min(limits.step) {
+            let is_linked = |node| peers.get(node).is_some();
+            let shared = |origin| stability.stable_among(is_linked, origin, replica);
+            found = tombstones.stable(shared, surplus.min(limits.step));
+            let waiting_ops = found.iter().filter(|(_, dot)| dot.seq > stable(dot.origin));
+            overruns.add(Budget::Tombstones, waiting_ops.count() as u64);
+        }
+        for (key, dot) in &found {
+            content.merge(key, &[*dot], None);
+        }
+        found.len()
+    }
+
+    /// Removes the records of a table that was dropped (rule 14): those at one step of a walk that
+    /// begins at `from`. Returns the start of the next step, if there is one. Watchers are told of
+    /// every record.
+    pub fn wipe(&mut self, from: &WalkCursor) -> Option<WalkCursor> {
+        let mut found: Vec<(Box<[u8]>, Dot)> = Vec::new();
+        let next = self.store().walk(from, &mut |key, entry| found.push((key.into(), entry.dot)));
+        for (key, dot) in found {
+            self.content.merge(&key, &[dot], None);
+        }
+        next
+    }
+
+    /// Mutable access to the store, for memory maintenance only. The records must not change.
+    pub fn store_mut(&mut self) -> &mut S {
+        self.content.replica_mut().store_mut()
+    }
+
+    /// Does one step of telling watchers about records whose owners went up or down. Returns false
+    /// if there was nothing to do.
+    pub fn publish_visibility_changes(&mut self) -> bool {
+        let crate::table::TableLimits { step, chunk_bytes, .. } = self.limits;
+        self.content.settle_keys(None, step, chunk_bytes)
+            || self.content.publish_owner_changes(chunk_bytes)
+    }
+
+    /// Does one step of a sweep: removes values that expired more than `max_drift` ago, and the
+    /// records of superseded owners. Returns true if the sweep continues; if not, the next call
+    /// begins another one.
+    ///
+    /// Readers stop seeing a value at the moment it expires. The delay keeps a node with a fast
+    /// clock from removing the value early for all nodes (rule 9).
+    pub fn sweep(&mut self, time: Millis, which: SweepScope) -> bool {
+        self.set_wall(time);
+        let which = match which {
+            _ if self.is_strict => SweepScope::All,
+            _ if self.defers_expiries() => SweepScope::Nothing,
+            which => which,
+        };
+        if self.paused {
+            return false;
+        }
+        let max_drift = self.limits.max_drift;
+        if !self.content.replica().is_sweep_due(time, max_drift, which) {
+            self.gc.next = WalkCursor::START;
+            return false;
+        }
+        let (next, examined) = self.content.sweep(&self.gc.next, time, max_drift, which);
+        let goes_on = next.is_some();
+        self.gc.next = next.unwrap_or_default();
+        self.gc.left = self.gc.left.saturating_sub(examined);
+        goes_on
+    }
+}
+
+// MERGED: Clear markers: single records that delete many others (rule 15).
+
+impl<S: Store> Table<S> {
+    /// Frees the events of at most [`TableLimits::step`](crate::table::TableLimits::step) records that clear markers
+    /// have removed. Sends nothing: every node does so by itself. Returns false if there was none.
+    pub fn free_cleared(&mut self) -> bool {
+        !self.paused && self.free(self.limits.step)
+    }
+
+    /// Frees more cleared records than `ops` ops of `peer` can have added. Ops cannot be refused,
+    /// so a node that is too busy for its upkeep would otherwise fill up. [`Table::apply_op`] calls
+    /// this itself. Before a batch the driver does, in short steps until it returns false.
+    ///
+    /// The ops of a peer that is not attached are ignored, so they free nothing either.
+    #[inline]
+    pub fn free_cleared_for_ops(&mut self, peer: Incarnation, ops: usize) -> bool {
+        self.can_free() && self.is_attached(peer) && self.free_cleared_for(ops)
+    }
+
+    /// Frees more cleared records than so many `writes` can have added.
+    pub(super) fn free_cleared_for(&mut self, writes: usize) -> bool {
+        self.can_free() && self.free(2 * writes)
+    }
+
+    #[inline]
+    fn can_free(&self) -> bool {
+        !self.content.replica().range_tombstones().is_empty() && !self.paused
+    }
+
+    fn free(&mut self, limit: usize) -> bool {
+        (0..limit).take_while(|_| self.content.free_next()).count() > 0
+    }
+
+    /// Drops the clear markers that are stable, and those beyond
+    /// [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes). Each node keeps the same ones, so
+    /// that the fingerprints agree. Returns the number of those that were not stable.
+    pub(super) fn drop_range_tombstones(&mut self) -> u64 {
+        let replica = self.content.replica();
+        let may_wait = self.limits.waiting_bytes / RANGE_TOMBSTONE_BYTES;
+        let mut droppable: Vec<(Box<[u8]>, Dot)> = Vec::new();
+        for (number, key) in replica.range_tombstones().iter().enumerate() {
+            // A marker may arrive before its members. Until they have, only it keeps them away.
+            let has_elements =
+                || replica.origins().covers_all(&replica.store().tombstone_range(key));
+            replica.store().entries(key, &mut |entry| {
+                if number >= may_wait && has_elements()
+                    || entry.dot.seq <= self.stable(entry.dot.origin)
+                {
+                    droppable.push((key.clone(), entry.dot));
+                }
+            });
+        }
+        let waiting_ops =
+            droppable.iter().filter(|(_, dot)| dot.seq > self.stable(dot.origin)).count();
+        for (key, dot) in droppable {
+            self.content.merge(&key, &[dot], None);
+        }
+        waiting_ops as u64
+    }
+}
+
+// MERGED: Frees the hidden records of processes that may never return.
+//
+// In a table with `owner_down=hide`, the records of node A are removed when a new process named A
+// starts. If the names of pods change with each deployment, that never happens. And while A is
+// dead, its hidden records can fill a table that shows no key at all.
+//
+// So a node frees the records of a hidden process a minute after that process has stopped being a
+// member, and at once if memory is short. A may only be cut off, so the records are *reclaimed*
+// and not deleted, like those of a lease that has timed out. A still has them, and the first sync
+// after the heal brings them back (see `Replica::keeps`).
+//
+// A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
+// just after the network has failed. That write replaces A's value at the heal, so the key would
+// be lost if B reclaimed it. Such a value stays until A has reported it, or until
+// [`TableLimits::forgotten_wait`](crate::table::TableLimits::forgotten_wait) after A has stopped being a member.
+//
+// The table has no index of the records of a process. One walk in short steps finds them.
+
+/// The state of the walk for hidden records.
+#[derive(Default, Debug)]
+pub(super) struct HiddenSweep {
+    /// The hidden processes that have records and are no members, each with the time since when.
+    former_nodes: BTreeMap<Incarnation, Millis>,
+    /// The `seen` that former members reported last, while the values that they lack are kept.
+    last_reports: BTreeMap<Incarnation, VersionVector>,
+    /// The time of the last count, and true if memory was short then.
+    last_count: (Millis, bool),
+    /// The processes whose records the present walk frees.
+    targets: BTreeSet<Incarnation>,
+    /// The start of the next step, while a walk is under way.
+    next: Option<WalkCursor>,
+    /// The number of entries that the last walk for a process has left: its tombstones, and the
+    /// values that it may lack. No further walk begins until the number changes.
+    left: BTreeMap<Incarnation, u64>,
+}
+
+impl HiddenSweep {
+    /// Returns true if a walk is under way, or will become due by itself.
+    pub(super) fn is_pending(&self) -> bool {
+        self.next.is_some() || !self.former_nodes.is_empty() || !self.last_reports.is_empty()
+    }
+}
+
+impl<S: Store> Table<S> {
+    /// Does one step of freeing the hidden records of former members. If memory `is_under_pressure`, those
+    /// of members that are down go too. Writes nothing. Returns false if there was nothing to do.
+    pub fn free_hidden_records(&mut self, is_under_pressure: bool) -> bool {
+        if self.paused || self.defers_expiries() {
+            return false;
+        }
+        self.plan_hidden_sweep(is_under_pressure);
+        let Some(from) = self.hidden_sweep.next.take() else { return false };
+        let replica = self.content.replica();
+        let targets = &self.hidden_sweep.targets;
+        let mut found: Vec<(Box<[u8]>, Dot)> = Vec::new();
+        let next = replica.store().walk(&from, &mut |key, entry| {
+            // A process may have returned since the walk began.
+            let is_target = targets.contains(&entry.owner()) && replica.hides(entry.owner());
+            if is_target && entry.value.is_some() && !self.is_kept_for(entry.owner(), entry.dot) {
+                found.push((key.into(), entry.dot));
+            }
+        });
+        found.iter().for_each(|(key, dot)| self.content.reclaim_hidden(key, *dot));
+        if next.is_none() {
+            let targets = core::mem::take(&mut self.hidden_sweep.targets);
+            let hidden = self.content.replica().hidden_processes().into_iter();
+            self.hidden_sweep.left.extend(hidden.filter(|(owner, _)| targets.contains(owner)));
+        }
+        self.hidden_sweep.next = next;
+        true
+    }
+
+    /// Saves the reports of the members that are not in `remaining`, before stability drops them.
+    pub(super) fn save_last_reports(&mut self, remaining: &BTreeSet<Incarnation>) {
+        if !self.content.replica().hides_owners() {
+            return;
+        }
+        for node in self.stability.nodes().difference(remaining) {
+            let seen = self.stability.reported(*node).map(|(seen, _)| seen);
+            self.hidden_sweep.last_reports.insert(*node, seen.unwrap_or_default());
+        }
+    }
+
+    /// Returns true if the value `dot` must not be reclaimed, because its `owner` may lack it.
+    fn is_kept_for(&self, owner: Incarnation, dot: Dot) -> bool {
+        if self.nodes().contains(&owner) {
+            return !self.has_reported(owner, dot);
+        }
+        let seen = self.hidden_sweep.last_reports.get(&owner);
+        dot.origin != owner && seen.is_some_and(|seen| !seen.covers(dot))
+    }
+
+    /// Begins a walk if one is due.
+    fn plan_hidden_sweep(&mut self, is_under_pressure: bool) {
+        let now = self.wall;
+        let sweep = &mut self.hidden_sweep;
+        let (counted_at, was_short) = sweep.last_count;
+        let is_recent = now.0.abs_diff(counted_at.0) < HIDDEN_COUNT_INTERVAL
+            && (was_short || !is_under_pressure);
+        if sweep.next.is_some() || is_recent {
+            return;
+        }
+        sweep.last_count = (now, is_under_pressure);
+        let hidden = self.content.replica().hidden_processes();
+        let former = hidden.keys().filter(|owner| !self.stability.nodes().contains(owner));
+        let since = |owner| sweep.former_nodes.get(owner).map_or(now, |since| now.min(*since));
+        sweep.former_nodes = former.map(|owner| (*owner, since(owner))).collect();
+        sweep.left.retain(|owner, left| hidden.get(owner) == Some(left));
+        sweep.last_reports.retain(|owner, _| {
+            let Some(since) = sweep.former_nodes.get(owner) else { return false };
+            let is_awaited = now.since(*since) < self.limits.forgotten_wait;
+            if !is_awaited {
+                sweep.left.remove(owner);
+            }
+            is_awaited
+        });
+        let is_due = |owner: &Incarnation| {
+            let since = sweep.former_nodes.get(owner);
+            let is_gone = since.is_some_and(|since| now.since(*since) >= FORMER_NODE_GRACE);
+            (is_under_pressure || is_gone) && !sweep.left.contains_key(owner)
+        };
+        sweep.targets = hidden.keys().copied().filter(is_due).collect();
+        sweep.next = (!sweep.targets.is_empty()).then_some(WalkCursor::START);
+    }
+}
+
+// MERGED: The client leases of a table: queries for operators, and the steps that end and free leases.
+//
+// [`Table::gc`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
+// lease that has timed out depends on the members that are absent, so the table's writer drives
+// it: it calls [`Table::set_absent_nodes`] once a second, and [`Table::free_leases`] until that
+// returns false. `replica/leases/reclaiming.rs` explains the rules.
+
+impl<S: Store> Table<S> {
+    /// Returns true if the table stores a record, a grant or a term of any lease.
+    pub fn has_leases(&self) -> bool {
+        self.content.replica().has_leases()
+    }
+
+    /// Returns true while the table needs regular calls of [`Table::free_leases`].
+    ///
+    /// A table that allows leases also needs them while a member is down, even before its first
+    /// lease. Otherwise it would not know that the member cannot have received that lease.
+    pub fn needs_lease_gc(&self) -> bool {
+        let replica = self.content.replica();
+        let is_node_down = || self.nodes().iter().any(|node| replica.hides(*node));
+        replica.remembers_leases()
+            || replica.hides_owners() && (replica.has_absent_node() || is_node_down())
+    }
+
+    /// Returns the state of a lease, if this node knows the lease.
+    pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
+        self.content.replica().lease(id)
+    }
+
+    /// Returns the first `limit` leases whose ids follow `after`, in any phase.
+    pub fn leases(&self, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases(after, limit)
+    }
+
+    /// Does the same for the leases of `user` that have their grant, live or not.
+    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases_of(user, after, limit)
+    }
+
+    /// Returns the first `limit` users that follow `after` and have a grant, in ascending order.
+    pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
+        self.content.replica().lease_users(after, limit)
+    }
+
+    /// Computes the index of leases again from all records, for tests and simulators.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first difference between the index and the records.
+    pub fn check_leases(&self) -> Result<(), String> {
+        self.content.replica().check_leases()
+    }
+
+    /// Returns true if writes of this node may be reaching `node`: there is a link, or the member
+    /// is believed to be up because another node reaches it.
+    pub fn may_reach(&self, node: Incarnation) -> bool {
+        self.is_attached(node) || !self.content.replica().hides(node)
+    }
+
+    /// Tells the table which nodes may be renewing leases on another side of a partition. If
+    /// members are absent, they know no lease that was granted after `absent_since`.
+    pub fn set_absent_nodes(
+        &mut self,
+        absent_since: Option<Millis>,
+        forgotten: Vec<ForgottenNode>,
+    ) {
+        let stable = absent_since.map(|_| self.all_stable()).unwrap_or_default();
+        self.content.replica_mut().set_absent_nodes(absent_since, stable, forgotten);
+    }
+
+    /// Returns the forgotten members that were set last, and those that a snapshot or a sync has
+    /// named since then.
+    pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
+        self.content.replica().forgotten_nodes()
+    }
+
+    /// Returns false if all leases were granted after `time`.
+    pub fn may_have_lease_from(&self, time: Millis) -> bool {
+        self.content.replica().may_have_lease_from(time)
+    }
+
+    /// Frees about [`TableLimits::step`](crate::table::TableLimits::step) entries of leases that have ended by
+    /// `time`. Writes nothing. Returns false if there was nothing to do.
+    ///
+    /// If memory `is_under_pressure`, no record waits for a member, and no lease for the end of a sync.
+    pub fn free_leases(&mut self, time: Millis, is_under_pressure: bool) -> bool {
+        if self.paused || !self.has_leases() {
+            return false;
+        }
+        self.set_wall(time);
+        if self.free_revoked_leases() {
+            return true;
+        }
+        // A lease that seems to have timed out may have a renewal in the missing writes.
+        if self.defers_expiries() || !is_under_pressure && self.progress().next().is_some() {
+            return false;
+        }
+        let mut work = 0;
+        while work < self.limits.step
+            && let Some(entries) = self.visit_next_lease(is_under_pressure, self.limits.step - work)
+        {
+            work += entries.max(1);
+        }
+        self.count_lost_records();
+        work > 0
+    }
+
+    /// Returns a lease that the caller must revoke, because it has returned after a partition
+    /// without a record that no node has any more.
+    pub fn take_lease_with_lost_record(&mut self) -> Option<LeaseId> {
+        if self.paused || self.may_restore() {
+            return None;
+        }
+        let grace = self.lease_grace();
+        let lease = self.content.replica_mut().take_lease_with_lost_record(grace);
+        self.count_lost_records();
+        lease
+    }
+
+    /// Does one step of hiding the leases whose term is over, and of forgetting those that are
+    /// freed. Returns true if there may be more to do.
+    pub(super) fn advance_leases(&mut self) -> bool {
+        let step = self.limits.step;
+        let retention = self.lease_grace();
+        let replica = self.content.replica_mut();
+        replica.remembers_leases()
+            && (replica.time_out_leases(step) || replica.forget_freed_leases(retention, step))
+    }
+
+    /// Does one step of removing the entries of revoked leases. Returns false if there were none.
+    pub(super) fn free_revoked_leases(&mut self) -> bool {
+        let mut work = 0;
+        while work < self.limits.step
+            && let Some(id) = self.content.replica().next_revoked_lease()
+        {
+            let replica = self.content.replica();
+            let (mut entries, _) = replica.lease_records(id, self.limits.step - work);
+            entries.extend(replica.lease_bookkeeping(id));
+            work += entries.len().max(1);
+            entries.iter().for_each(|(key, dot)| self.content.merge(key, &[*dot], None));
+        }
+        work > 0
+    }
+
+    /// Visits about `limit` entries of the lease that is due next, and returns their number. `None`
+    /// if no lease is due.
+    fn visit_next_lease(&mut self, is_under_pressure: bool, limit: usize) -> Option<usize> {
+        let max_drift = self.limits.max_drift;
+        let replica = self.content.replica();
+        // A sync may bring the grant of an incomplete lease, however short memory is.
+        let is_complete = self.syncs.is_idle() && replica.is_consistent();
+        if let Some(id) = replica.next_timed_out_lease(max_drift) {
+            return Some(self.begin_freeing_lease(id));
+        }
+        if let Some(id) = replica.next_incomplete_lease(max_drift).filter(|_| is_complete) {
+            if self.content.replica_mut().begin_requesting_grant(id) {
+                self.content.request_reclaimed();
+                return Some(0);
+            }
+            if self.content.replica_mut().wait_for_end_of_term(id) {
+                return Some(0);
+            }
+            return Some(self.begin_freeing_lease(id));
+        }
+        let id = replica.next_lease_to_free(is_under_pressure)?;
+        Some(self.free_lease_records(id, is_under_pressure, limit))
+    }
+
+    /// Reclaims the grant of a lease and then its terms. Returns their number.
+    fn begin_freeing_lease(&mut self, id: LeaseId) -> usize {
+        let grace = self.lease_grace();
+        self.content.replica_mut().begin_freeing_lease(id, grace);
+        let entries = self.content.replica().lease_bookkeeping(id);
+        entries
+            .iter()
+            .for_each(|(key, dot)| self.content.reclaim_lease_entry(id, key, *dot, false));
+        entries.len()
+    }
+
+    /// Continues the pass over the records of a lease without a grant. Returns the number of the
+    /// visited records.
+    fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
+        let replica = self.content.replica();
+        // A revocation of the other side can arrive after the grant was reclaimed.
+        let is_revoked = replica.is_lease_revoked(id);
+        let unstable_wait = !is_under_pressure && replica.do_unstable_records_wait(id);
+        let cannot_wait = is_under_pressure && replica.do_unstable_records_wait(id);
+        let (records, next) = replica.lease_records(id, limit);
+        for (key, dot) in &records {
+            if is_revoked {
+                self.content.merge(key, &[*dot], None);
+                continue;
+            }
+            let is_unstable = dot.seq > self.stable(dot.origin);
+            // This also covers a partition that is not noticed yet.
+            if cannot_wait && is_unstable {
+                self.content.replica_mut().note_possible_loss(id, *dot);
+            }
+            let waits = unstable_wait && is_unstable
+                || !is_under_pressure && self.content.replica().waits_for_forgotten_node(id, *dot);
+            if !waits {
+                self.content.reclaim_lease_entry(id, key, *dot, !is_unstable);
+            }
+        }
+        self.content.replica_mut().continue_lease_pass(id, next);
+        records.len()
+    }
+
+    fn lease_grace(&self) -> u64 {
+        GRACE_FACTOR * self.limits.max_drift
+    }
+
+    fn count_lost_records(&mut self) {
+        let dropped_count = self.content.replica_mut().take_lost_records();
+        self.overruns.add(Budget::Garbage, dropped_count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ConfigHistory, Consistency, OwnerDown, TableConfig};
+    use crate::entry::Change;
+    use crate::id::Incarnation;
+    use crate::store::BTreeStore;
+    use crate::table::TableLimits;
+
+    fn table(limits: TableLimits) -> Table<BTreeStore> {
+        let config = TableConfig::last_writer_wins();
+        Table::new(Incarnation(1), BTreeStore::default(), limits, &config, ConfigHistory::default())
+    }
+
+    #[test]
+    fn a_sweep_keeps_a_value_that_a_slower_clock_may_still_show() {
+        let limits = TableLimits::default();
+        let mut table = table(limits);
+        let now = Millis(1_000);
+        let late = now.plus(limits.max_drift);
+        for (key, at) in [(b"a", now), (b"b", late)] {
+            table.write(now, key, Change::Put { value: b"v", expires: Some(at), owner: None });
+        }
+        while table.sweep(late, SweepScope::All) {}
+        assert_eq!(table.len(), 1);
+    }
+
+    #[test]
+    fn a_round_ends_only_a_part_of_many_expired_values() {
+        let limits = TableLimits::default();
+        let mut table = table(limits);
+        let now = Millis(1_000);
+        for key in 0..200u8 {
+            let change = Change::Put { value: b"v", expires: Some(now), owner: None };
+            table.write(now, &[key], change);
+        }
+        let late = now.plus(limits.max_drift);
+        let mut left = Vec::new();
+        for _ in 0..ROUNDS_PER_SWEEP {
+            while table.gc(late, late, SweepScope::All) {}
+            left.push(table.len());
+        }
+        assert!((1..200).contains(&left[0]), "{left:?}");
+        assert_eq!(left.last(), Some(&0), "{left:?}");
+    }
+
+    /// No link breaks in this case, so nothing else would start the sync that restores the grant.
+    #[test]
+    fn a_running_term_of_a_freed_lease_makes_the_table_request_a_sync() {
+        let [me, peer] = [1, 2].map(Incarnation);
+        let mut config = TableConfig::database(Consistency::Eventual);
+        config.owner_down = OwnerDown::Hide;
+        let store = BTreeStore::default();
+        let mut table =
+            Table::new(me, store, TableLimits::default(), &config, ConfigHistory::default());
+        table.set_owners(Some([me, peer].into()));
+        table.attach(peer);
+        let id = LeaseId::new(7);
+        let [grant, term] = id.records();
+        let put = |table: &mut Table<BTreeStore>, now, key: &[u8], value: &[u8]| {
+            let change = Change::Put { value, expires: None, owner: Some(id.keeper()) };
+            table.write(Millis(now), key, change);
+        };
+        let requests_sync = |table: &mut Table<BTreeStore>, now| {
+            let time = Millis(now);
+            while table.gc(time, time, SweepScope::All) || table.free_leases(time, false) {}
+            table.take_restore_syncs();
+            table.may_restore()
+        };
+        put(&mut table, 1_000, &grant, &[0; 16]);
+        put(&mut table, 1_000, &term, &5_000_u64.to_be_bytes());
+        assert!(!requests_sync(&mut table, 7_000));
+        put(&mut table, 7_000, &term, &60_000_u64.to_be_bytes());
+        assert!(requests_sync(&mut table, 8_500));
+    }
+}

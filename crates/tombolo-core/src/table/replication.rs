@@ -1,0 +1,907 @@
+//! Taking in the ops of peers (rule 3), in an order that keeps the table whole (rule 16).
+
+use super::Table;
+use super::waiting_ops::{OpFrame, is_in_turn};
+use crate::causality::{Dot, VersionVector};
+use crate::content::RestoreSyncs;
+use crate::id::Incarnation;
+use crate::message::{Chunk, OpRef, SyncBegin, SyncBody, SyncEnd, SyncRequest};
+use crate::peers::PeerProgress;
+use crate::roster::Roster;
+use crate::store::{BatchKind, Store};
+use crate::sync::{
+    ExclusiveWrite, FinishStep, MemoryUse, ResponseStep, SyncGoal, SyncProgress, SyncReport,
+    SyncStage,
+};
+use crate::time::Millis;
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use alloc::vec;
+use alloc::vec::Vec;
+
+/// The placeholder for the responder in a replay.
+const SNAPSHOT_PEER: Incarnation = Incarnation::NOBODY;
+
+/// The result of an op that a peer sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OpArrival {
+    /// The op was taken in, or was known already.
+    InOrder,
+    /// A write that the op follows is missing: request a sync from the peer. The op was taken in,
+    /// or waits for that write.
+    Gap,
+    /// The op was not taken in, because the table is paused. A sync brings it afterwards.
+    Paused,
+}
+
+impl<S: Store> Table<S> {
+    /// Takes in an op from the linked peer `from`: its own (rule 3), or one of the leader that it
+    /// passes on (rule 12).
+    #[inline]
+    pub fn apply_op(&mut self, from: Incarnation, op: &OpRef<'_>) -> OpArrival {
+        let ops = core::slice::from_ref(op);
+        self.divert(from, ops).unwrap_or_else(|| {
+            self.free_cleared_for_ops(from, 1);
+            self.apply_in_turn(from, op)
+        })
+    }
+
+    /// Takes in a batch of the linked peer `from`: its ops, in the order of their dots (rule 3).
+    /// Readers see all of them at once.
+    pub fn apply_batch(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> OpArrival {
+        if let Some(arrival) = self.divert(from, ops) {
+            return arrival;
+        }
+        self.content.replica_mut().begin(BatchKind::of_values(ops.iter().map(|op| op.entry.value)));
+        let arrival = ops.iter().fold(OpArrival::InOrder, |_, op| self.apply_in_turn(from, op));
+        self.content.replica_mut().commit();
+        arrival
+    }
+
+    /// Handles the ops of one frame, unless they are in turn and the table is not paused.
+    #[inline]
+    fn divert(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
+        if self.paused {
+            ops.iter().for_each(|op| self.waiting_ops.note_dropped(from, op.entry.dot));
+            return Some(OpArrival::Paused);
+        }
+        let dot = ops.first()?.entry.dot;
+        if self.waiting_ops.has_dropped(from) && dot.seq > self.seen_of(dot.origin) {
+            return self.divert_after_pause(from, ops);
+        }
+        // The ops that a leader passes on are ordered with its own by nothing but the link.
+        if is_in_turn(ops.first()?, |origin| self.seen_of(origin))
+            && !self.waiting_ops.has_from(from)
+        {
+            return None;
+        }
+        self.wait_or_apply(from, ops);
+        Some(OpArrival::Gap)
+    }
+
+    /// Makes the first new ops of a link follow those that the pause has dropped. If these were
+    /// passed on for other origins, no gap in the sequence numbers shows that they are missing.
+    #[cold]
+    fn divert_after_pause(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
+        let after = [ops[0].after, self.waiting_ops.take_dropped(from).as_slice()].concat();
+        let mut ops = ops.to_vec();
+        ops[0].after = &after;
+        self.divert(from, &ops)
+    }
+
+    /// Makes ops wait for the writes that they follow. Without room, applies them and all others.
+    #[cold]
+    fn wait_or_apply(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
+        let buffer_bytes = self.buffer_limit();
+        if !self.is_attached(from) || self.waiting_ops.keep(from, ops, buffer_bytes) {
+            return;
+        }
+        let frames = self.waiting_ops.take_all();
+        self.apply_at_once(frames);
+        // A single op needs no batch, and a table that is catching up gets many of them.
+        if ops.len() == 1 {
+            return self.apply_in_any_order(from, ops);
+        }
+        self.content.replica_mut().begin(BatchKind::of_values(ops.iter().map(|op| op.entry.value)));
+        self.apply_in_any_order(from, ops);
+        self.content.replica_mut().commit();
+    }
+
+    #[inline]
+    fn apply_in_turn(&mut self, from: Incarnation, op: &OpRef<'_>) -> OpArrival {
+        let dot = op.entry.dot;
+        // Observe the stamp even if the op is ignored: later local writes must have higher stamps
+        // (rule 2).
+        self.content.replica_mut().observe(op.entry.timestamp);
+        let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
+            // The peer is not attached here yet, so the op was not taken in. A sync brings it.
+            return OpArrival::Gap;
+        };
+        if is_new {
+            // The op may be that of another side's leader, or come from another site and not be
+            // passed on to a merging peer. So this node's next op has to name it (rule 16).
+            if self.peers.has_merging_peers() {
+                self.content.replica_mut().note_unrelayed();
+            }
+            self.content.merge_op(op);
+        }
+        let seen_seq = self.peers.advance_seen(from, dot.origin, self.content.replica_mut());
+        if seen_seq >= dot.seq {
+            OpArrival::InOrder
+        } else {
+            self.claim_overtaken(from, dot, seen_seq)
+        }
+    }
+
+    /// Advances `seen` over an op that is next, although it is outside of its link's interval: the
+    /// attachment at the end of a hold overtakes the ops that were queued before the hold.
+    #[cold]
+    fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> OpArrival {
+        if dot.seq - seen > 1 {
+            return OpArrival::Gap;
+        }
+        self.content.replica_mut().advance(dot.origin, dot.seq);
+        self.peers.advance_seen(from, dot.origin, self.content.replica_mut());
+        OpArrival::InOrder
+    }
+
+    /// Applies ops, and moves the horizon over those that are not in turn.
+    fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
+        if self.is_remote(from) {
+            self.content.replica_mut().note_unrelayed();
+        }
+        ops.iter().for_each(|op| _ = self.apply_in_turn(from, op));
+        self.reflect(ops);
+    }
+
+    /// Moves the horizon over ops that were applied, and over the writes that they follow.
+    fn reflect(&mut self, ops: &[OpRef<'_>]) {
+        let dots = ops.iter().flat_map(|op| op.after.iter().chain([&op.entry.dot]));
+        self.content.replica_mut().raise_high_water_mark(dots.map(|dot| (dot.origin, dot.seq)));
+    }
+
+    /// Applies the complete response of `peer` and the ops that follow it in one step, if the table
+    /// is whole afterwards.
+    pub(super) fn finish_at_once(&mut self, peer: Incarnation) -> FinishStep {
+        let Some((theirs, high_water_mark)) = self.syncs.waiting(peer) else {
+            return FinishStep::Nothing;
+        };
+        let mut seen = self.seen();
+        seen.join(theirs);
+        let in_turn = self.waiting_ops.follow(&mut seen);
+        if !seen.includes(high_water_mark) {
+            return FinishStep::Waits;
+        }
+        let frames = self.waiting_ops.take(in_turn);
+        self.content.replica_mut().begin(BatchKind::Long);
+        // The ops go first: unlike a chunk, an op tells the ledger what its writer has discarded.
+        for frame in &frames {
+            let ops = frame.ops();
+            if self.is_remote(frame.from) {
+                self.content.replica_mut().note_unrelayed();
+            }
+            ops.iter().for_each(|op| _ = self.apply_in_turn(frame.from, op));
+            self.syncs.on_late_ops(peer, &ops);
+        }
+        let finished = self.syncs.close(&mut self.content, &mut self.peers, peer);
+        frames.iter().for_each(|frame| self.reflect(&frame.ops()));
+        self.content.replica_mut().commit();
+        finished
+    }
+
+    /// Bytes that the ops, and each sync, may keep from the readers. A table that is not whole has
+    /// nothing to gain by waiting.
+    pub(super) fn buffer_limit(&self) -> usize {
+        if self.is_open && self.is_consistent() { self.limits.one_step_bytes } else { 0 }
+    }
+
+    /// Notes that clients use the table from now on. Before, no op and no sync waits.
+    pub fn open(&mut self) {
+        self.is_open = true;
+        if self.is_consistent() {
+            self.content.replica_mut().drop_high_water_mark();
+        }
+    }
+
+    /// Applies the ops that need not wait any more. Returns the peers whose ops have stopped
+    /// waiting since the last call: they need an acknowledgement.
+    pub fn release_ops(&mut self) -> BTreeSet<Incarnation> {
+        if !self.waiting_ops.is_empty() {
+            let frames = match self.is_consistent() {
+                true => self.waiting_ops.take_in_turn(self.seen()),
+                false => self.waiting_ops.take_all(),
+            };
+            self.apply_at_once(frames);
+        }
+        self.waiting_ops.take_unacknowledged()
+    }
+
+    fn apply_at_once(&mut self, frames: Vec<OpFrame>) {
+        if !frames.is_empty() {
+            self.content.replica_mut().begin(BatchKind::Long);
+            frames.iter().for_each(|frame| self.apply_in_any_order(frame.from, &frame.ops()));
+            self.content.replica_mut().commit();
+        }
+    }
+
+    /// Ends the waits of ops and syncs that have lasted for `timeout` milliseconds. The table is
+    /// catching up then.
+    pub fn end_waits(&mut self, now: Millis, timeout: u64) {
+        self.syncs.end_waits(&mut self.content, now, timeout);
+        if self.waiting_ops.is_overdue(now, timeout) {
+            let mut frames = self.waiting_ops.take_in_turn(self.seen());
+            frames.extend(self.waiting_ops.take_all());
+            self.apply_at_once(frames);
+        }
+    }
+
+    /// The ops that wait for writes that they follow: the peer that sent each, and its dot.
+    pub fn waiting_ops(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
+        self.waiting_ops.iter()
+    }
+
+    /// Returns true if the sync with `peer` that has just ended must be repeated for waiting ops:
+    /// its response may have begun before the peer had the writes that they follow.
+    ///
+    /// An op causes one repeat at most. A peer that only passes it on may lack those writes too.
+    pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
+        self.waiting_ops.take_repeat(peer)
+    }
+
+    /// Returns true if the table holds whole transactions, each with all that it follows. Only
+    /// such a state may be saved.
+    pub fn is_consistent(&self) -> bool {
+        self.content.replica().is_consistent()
+    }
+
+    /// Returns true while the table is not whole, and for a moment afterwards.
+    pub fn is_catching_up(&self) -> bool {
+        self.content.replica().high_water_mark().is_catching_up()
+    }
+
+    /// The components of the horizon that `seen` does not cover.
+    pub(crate) fn ahead(&self) -> VersionVector {
+        self.content.replica().ahead()
+    }
+
+    /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
+    /// `may_arrive` tests the first missing write of an origin.
+    ///
+    /// Returns the writes that the table goes on without, if it has ended now. Usually there are
+    /// none.
+    pub fn end_catching_up(
+        &mut self,
+        now: Millis,
+        calm: u64,
+        may_arrive: impl Fn(&Self, Dot) -> bool,
+    ) -> Option<VersionVector> {
+        let ahead = self.ahead();
+        let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
+        let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
+        self.content
+            .replica_mut()
+            .drop_high_water_mark_when_calm(expects_more, now, calm)
+            .then_some(ahead)
+    }
+}
+
+// MERGED: Links to peers: acknowledgements, reports, and the progress that follows from them (rules 3, 6).
+
+impl<S: Store> Table<S> {
+    /// Starts sending our ops to `peer`. Returns the number for the `Attach` message: our last op
+    /// that is not sent to the peer.
+    pub fn attach(&mut self, peer: Incarnation) -> u64 {
+        let base = self.resume();
+        self.peers.attach(peer, base);
+        base
+    }
+
+    /// Notes that the ops go on to a peer that may have missed some. Returns the number for the
+    /// `Attach` message.
+    pub fn resume(&mut self) -> u64 {
+        // That number shows no gap among the ops that a leader has passed on, such as those of
+        // other sites. Their origins may have lost their links to this node since.
+        if self.is_ordered {
+            self.content.replica_mut().note_unrelayed();
+        }
+        self.peers.set_gap(self.seen());
+        self.last_written()
+    }
+
+    /// Returns false if [`Table::may_overtake`] is false for every write.
+    #[inline]
+    pub fn may_overtake_any(&self) -> bool {
+        self.has_remote_peers() || !self.peers.gap().is_empty()
+    }
+
+    /// Returns true if a linked peer may apply this node's next op long before the write `dot`,
+    /// which is on its way between two other sites, or waits for a sync.
+    pub fn may_overtake(&self, dot: Dot) -> bool {
+        let is_crossing =
+            self.has_remote_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
+        is_crossing || self.peers.gap().covers(dot) && !self.all_have_reported(dot)
+    }
+
+    fn all_have_reported(&self, dot: Dot) -> bool {
+        self.peers.iter().all(|(peer, _)| self.has_reported(peer, dot))
+    }
+
+    fn forget_filled_gap(&mut self) {
+        if self.peers.gap().iter().all(|(origin, seq)| self.all_have_reported(Dot { origin, seq }))
+        {
+            self.peers.set_gap(VersionVector::default());
+        }
+    }
+
+    /// Returns true if our ops go to `peer`.
+    pub fn is_attached(&self, peer: Incarnation) -> bool {
+        self.peers.get(peer).is_some()
+    }
+
+    /// Notes where the ops of `peer` on the link start.
+    pub fn on_attach(&mut self, peer: Incarnation, seq: u64) -> OpArrival {
+        let dropped = self.peers.on_attach(peer, seq, self.content.replica_mut());
+        if dropped { OpArrival::Gap } else { OpArrival::InOrder }
+    }
+
+    /// Forgets the state of the link to `peer`, which is gone. Events and reports that arrived
+    /// stay: `seen` never shrinks, so a report remains true.
+    pub fn detach(&mut self, peer: Incarnation) {
+        self.content.replica_mut().reclaimed_mut().note_possibly_shared();
+        self.peers.detach(peer);
+        self.forget_filled_gap();
+        self.waiting_ops.forget(peer);
+        self.responses.close(peer);
+        self.syncs.forget(peer);
+    }
+
+    /// The peers that our ops go to, with the progress of each.
+    pub fn attached_peers(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
+        self.peers.iter()
+    }
+
+    /// The sequence number to acknowledge to `peer`; `None` if the peer is not attached.
+    pub fn ack_for(&mut self, peer: Incarnation) -> Option<u64> {
+        self.peers.get_mut(peer).map(PeerProgress::ack)
+    }
+
+    /// Notes that `peer` acknowledged our ops up to `seq`.
+    pub fn on_ack(&mut self, peer: Incarnation, seq: u64) {
+        // A faulty peer may acknowledge ops that were not written yet.
+        let seq = seq.min(self.last_written());
+        if let Some(progress) = self.peers.get_mut(peer) {
+            progress.on_ack(seq);
+        }
+    }
+
+    /// The last op of this node that is acknowledged by every peer for which writers wait. Without
+    /// such a peer, the last write.
+    pub fn acked_by_all(&self) -> u64 {
+        self.peers.acked_by_all().unwrap_or_else(|| self.last_written())
+    }
+
+    /// Sets the peers that no writer waits for: they are silent, or their links keep breaking.
+    pub fn set_skipped(&mut self, peers: BTreeSet<Incarnation>) {
+        self.peers.set_skipped(peers);
+    }
+
+    /// Keeps writers from waiting for `peer` until it has all that this node has written so far.
+    pub(crate) fn skip_until_caught_up(&mut self, peer: Incarnation) {
+        let last = self.last_written();
+        if let Some(progress) = self.peers.get_mut(peer) {
+            progress.skip_until(last);
+        }
+    }
+
+    /// Sets the linked peers in other sites, if the table is zonal. No writer waits for them.
+    pub fn set_remote(&mut self, peers: BTreeSet<Incarnation>) {
+        self.peers.set_remote(peers);
+    }
+
+    /// Returns true if writers wait for `peer` when it is linked.
+    pub fn is_awaited(&self, peer: Incarnation) -> bool {
+        self.peers.is_awaited(peer)
+    }
+
+    /// Returns true if `peer` has acknowledged every op that this node had written at the previous
+    /// call.
+    pub fn has_caught_up(&mut self, peer: Incarnation) -> bool {
+        let last = self.last_written();
+        self.peers.get_mut(peer).is_some_and(|progress| progress.has_caught_up(last))
+    }
+
+    /// Returns true if the ops of `peer` are taken in as they come: none before them is missing, no
+    /// sync with it is open, and the table is not paused.
+    pub fn is_current(&self, peer: Incarnation) -> bool {
+        let is_contiguous = self.peers.get(peer).is_some_and(PeerProgress::is_contiguous);
+        is_contiguous && !self.paused && self.sync_activity(peer).is_none()
+    }
+
+    /// Returns true if the op `dot` of a linked peer was taken in, after a gap or not.
+    pub fn has_applied(&self, dot: Dot) -> bool {
+        self.peers.has_applied(dot, self.content.replica())
+    }
+
+    /// Returns true if a linked peer is known to have the write `dot`, of whatever origin.
+    pub fn peer_has(&self, peer: Incarnation, dot: Dot) -> bool {
+        if dot.origin == self.me() {
+            return self.peers.get(peer).is_some_and(|progress| progress.has(dot.seq));
+        }
+        self.has_reported(peer, dot)
+    }
+
+    /// Returns true if a single linked peer is known to have every write that `seen` covers.
+    pub fn is_shared(&self, seen: &VersionVector) -> bool {
+        let has_all =
+            |peer| seen.iter().all(|(origin, seq)| self.peer_has(peer, Dot { origin, seq }));
+        self.peers.iter().any(|(peer, _)| has_all(peer))
+    }
+
+    /// Sets the other members of the cluster.
+    pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
+        // No member can send a strict table an older write.
+        if !self.is_strict && others != *self.nodes() {
+            self.content.replica_mut().reclaimed_mut().note_possibly_shared();
+            self.save_last_reports(&others);
+            self.stability.set_nodes(others);
+        }
+    }
+
+    /// The other members of the cluster.
+    pub fn nodes(&self) -> &BTreeSet<Incarnation> {
+        self.stability.nodes()
+    }
+
+    /// Returns true if a counted report of `node` covers `writes`. This node then has all that
+    /// the member wrote before it had them (rule 6).
+    pub fn is_confirmed_by(&self, node: Incarnation, writes: &VersionVector) -> bool {
+        let replica = self.content.replica();
+        writes.iter().all(|(origin, seq)| {
+            seq <= self.stability.stable_among(|it| it == node, origin, replica)
+        })
+    }
+
+    /// Sets the roster of the cluster, which the table only keeps for its writers.
+    pub fn set_roster(&mut self, roster: Arc<Roster>) {
+        self.roster = roster;
+    }
+
+    /// The roster of the cluster.
+    pub fn roster(&self) -> &Arc<Roster> {
+        &self.roster
+    }
+
+    /// Returns true if a member of the cluster may be on another side of a network partition: it
+    /// has no link to this node, or their merge has not ended.
+    #[inline]
+    pub fn lacks_nodes(&self) -> bool {
+        self.peers.has_merging_peers() || self.absent().next().is_some()
+    }
+
+    /// Notes whether a linked peer may have another leader, because their merge has not ended.
+    pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
+        self.peers.set_has_merging_peers(has_merging_peers);
+    }
+
+    /// Returns true if a member without a link has reported the write `dot`, or if the write comes
+    /// from a process without a link.
+    pub fn absent_may_have(&self, Dot { origin, seq }: Dot) -> bool {
+        let is_foreign = origin != self.me() && !self.is_attached(origin);
+        self.absent().any(|node| is_foreign || self.stability.seq_of(node, origin) >= seq)
+    }
+
+    fn absent(&self) -> impl Iterator<Item = Incarnation> {
+        self.stability.nodes().iter().copied().filter(|node| !self.is_attached(*node))
+    }
+
+    /// Adds a report: the member `about` has seen `changes`, in addition to its earlier reports.
+    ///
+    /// Returns true if `about` has seen an event that this node lacks, and there is no link to the
+    /// event's origin. Only a sync with the peer that sent the report will bring it.
+    pub fn on_report(
+        &mut self,
+        about: Incarnation,
+        changes: &VersionVector,
+        fingerprint: u64,
+        now: Millis,
+    ) -> bool {
+        let me = self.me();
+        // Ignore a report about this node itself, which another node has relayed.
+        if about == me {
+            return false;
+        }
+        // A report also counts as an acknowledgement of our ops.
+        let reported_seq = changes.seq_of(me).min(self.last_written());
+        match self.peers.get_mut(about) {
+            Some(progress) => progress.on_reported(reported_seq),
+            // The member gets writes through other nodes, and no link here breaks when that ends.
+            None => self.content.replica_mut().reclaimed_mut().note_possibly_shared(),
+        }
+        let is_news = |(origin, seq)| seq > self.stability.seq_of(about, origin);
+        if self.syncs.has_refused(about) && changes.iter().any(is_news) {
+            self.syncs.on_offer(about);
+        }
+        self.stability.on_report(about, changes, fingerprint, self.content.replica(), now);
+        self.forget_filled_gap();
+        let replica = self.content.replica();
+        // Ops of a linked origin come by its own link, and a gap among them is noticed there.
+        let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
+        changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.gets_ops(origin))
+    }
+
+    /// Returns true if the ops of `origin` arrive here, from the origin or passed on by a peer.
+    fn gets_ops(&self, origin: Incarnation) -> bool {
+        let relay = self.role.relay.as_ref();
+        let relay = relay.filter(|relay| relay.leader == origin || self.has_remote_peers());
+        let parent = relay.and_then(|relay| self.peers.get(relay.parent));
+        self.is_attached(origin) || parent.is_some_and(|parent| parent.relays(origin))
+    }
+
+    /// Returns true if `node` has made the write `dot`, or has reported it.
+    pub(crate) fn has_reported(&self, node: Incarnation, dot: Dot) -> bool {
+        node == dot.origin || self.stability.seq_of(node, dot.origin) >= dot.seq
+    }
+
+    /// The `seen` and the fingerprint that `peer` reported last.
+    pub fn reported(&self, peer: Incarnation) -> Option<(VersionVector, u64)> {
+        self.stability.reported(peer)
+    }
+
+    /// Milliseconds for which `peer` is known to have been ahead of this node.
+    pub fn behind(&self, peer: Incarnation, now: Millis) -> u64 {
+        self.stability.behind(peer, now)
+    }
+
+    /// Returns true if `peer` is known to have seen an event that we have not.
+    pub fn is_behind(&self, peer: Incarnation) -> bool {
+        self.stability.is_behind(peer)
+    }
+
+    /// Returns true if `peer` has the same `seen` as this node, but a different fingerprint.
+    pub fn differs(&self, peer: Incarnation) -> bool {
+        self.difference(peer).is_some()
+    }
+
+    /// The difference of the fingerprints, if [`Table::differs`].
+    pub(crate) fn difference(&self, peer: Incarnation) -> Option<u64> {
+        self.stability.difference(peer, self.content.replica())
+    }
+
+    /// The sequence number up to which the dots of `origin` are stable: every member has seen them.
+    pub fn stable(&self, origin: Incarnation) -> u64 {
+        self.stability.stable(origin, self.content.replica())
+    }
+}
+
+// MERGED: The syncs of a table (rule 4): the requests of this node, and the responses to requests of
+// peers.
+
+impl<S: Store> Table<S> {
+    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
+    /// request.
+    ///
+    /// If there are many origins, those that are gone for good are sent only as a digest, except
+    /// for the digest parts listed in `named_parts`.
+    pub fn request_sync(
+        &mut self,
+        peer: Incarnation,
+        goal: SyncGoal,
+        named_parts: Vec<u8>,
+        now: Millis,
+    ) -> (u64, SyncBody) {
+        self.content.replica_mut().reclaimed_mut().note_possibly_shared();
+        self.syncs.request(&self.content, &self.stability, peer, goal, named_parts, now)
+    }
+
+    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
+    pub fn sync_activity(&self, peer: Incarnation) -> Option<Millis> {
+        self.syncs.last_activity(peer)
+    }
+
+    /// Notes that a message of `peer` is arriving, which may belong to the open sync.
+    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
+        self.syncs.note_activity(peer, now);
+    }
+
+    /// The aim of the open sync with `peer`, if it has that session number.
+    pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
+        self.syncs.goal(peer, session)
+    }
+
+    /// The last step that the sync with `peer` reached.
+    pub fn sync_stage(&self, peer: Incarnation) -> SyncStage {
+        self.syncs.sync_stage(peer)
+    }
+
+    /// The open syncs that change the table, with their progress.
+    pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
+        self.syncs.progress()
+    }
+
+    /// Returns true if a sync may have brought only a part of the collection `key`.
+    pub fn may_be_cut_by_sync(&self, key: &[u8]) -> bool {
+        self.syncs.may_have_cut(key)
+    }
+
+    /// Returns true if the write `dot` may have overtaken a sync, which then still has to bring the
+    /// older records of its key.
+    pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
+        dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
+    }
+
+    /// Abandons the sync with `peer`. Entries that arrived stay, and `seen` has not moved (rule
+    /// 4e).
+    pub fn abandon(&mut self, peer: Incarnation) {
+        self.syncs.abandon(peer);
+    }
+
+    /// Abandons a join with `peer` if this table has meanwhile got all of its writes from
+    /// elsewhere.
+    pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {
+        if self.syncs.merging_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
+            self.abandon(peer);
+        }
+    }
+
+    /// Returns true if the response to a join with `peer` has begun, and has not ended.
+    pub(crate) fn is_receiving_from(&self, peer: Incarnation) -> bool {
+        self.syncs.merging_writes(peer).is_some()
+    }
+
+    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
+    /// at least `min_entries` of that join are still to come.
+    pub(crate) fn find_source(
+        &self,
+        (peer, session): (Incarnation, u64),
+        min_entries: u64,
+        now: Millis,
+    ) -> Option<Incarnation> {
+        self.syncs.find_source((peer, session), min_entries, now)
+    }
+
+    /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
+    /// abandons it. A sync in its final phase needs no more messages, so it goes on.
+    pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
+        let is_silent = self.sync_activity(peer).is_some_and(|heard| now.since(heard) >= timeout);
+        if is_silent && !self.syncs.is_finishing(peer) {
+            self.abandon(peer);
+        }
+        is_silent
+    }
+
+    /// Takes in the first message of a response: the peer's `seen` as a difference from ours at the
+    /// request, the peer's clock, and the number of entries to come.
+    pub fn on_begin(&mut self, peer: Incarnation, session: u64, begin: &SyncBegin, now: Millis) {
+        // `seen` of the peer may cover a delete whose tombstone is gone. Only its clock still has
+        // the stamp, and later writes here must be newer.
+        self.content.replica_mut().observe(begin.clock);
+        // The beginning of a response is also the peer's first report. Later reports only name what
+        // has changed since.
+        if let Some(seen) = self.syncs.on_begin(peer, session, begin, now) {
+            self.on_report(peer, &seen, begin.fingerprint, now);
+        }
+    }
+
+    /// Makes the join with `peer` only measure its response from `chunk` on, unless that fits
+    /// `memory`: all the rest, or only the chunk if the join `is_admitted` (rule 19).
+    ///
+    /// Returns the bytes that the join is expected to add after `chunk`.
+    pub fn check_memory(
+        &mut self,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) -> u64 {
+        self.syncs.check_memory(&self.content, (peer, session), chunk, memory, is_admitted)
+    }
+
+    /// Returns true if the join with `peer` does not fit `memory`, and a survey would find hardly
+    /// anything to prune. The join should then evict at once, so the table must be able to.
+    pub(crate) fn skip_estimate(
+        &mut self,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+    ) -> bool {
+        self.syncs.skip_estimate(&mut self.content, (peer, session), chunk, memory)
+    }
+
+    /// Makes the steps after [`FinishStep::Estimated`] remove the records that are dead at `peer`,
+    /// unless it has new entries for their keys.
+    pub fn prune(&mut self, peer: Incarnation) {
+        self.syncs.prune(&mut self.content, peer);
+    }
+
+    /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them.
+    pub fn on_chunk(
+        &mut self,
+        peer: Incarnation,
+        session: u64,
+        chunk: &Chunk,
+        now: Millis,
+    ) -> Vec<ExclusiveWrite> {
+        let buffer_bytes = self.buffer_limit();
+        self.syncs.on_chunk(&mut self.content, (peer, session), chunk, buffer_bytes, now)
+    }
+
+    /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
+    pub fn on_done(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
+        self.syncs.on_done(&self.content, peer, session, end, now);
+    }
+
+    /// Returns true if the sync with `peer` is in its final phase, applying removals.
+    pub fn is_finishing(&self, peer: Incarnation) -> bool {
+        self.syncs.is_finishing(peer)
+    }
+
+    /// Does a bounded step of the final phase of the sync with `peer`.
+    pub fn finish_step(&mut self, peer: Incarnation) -> FinishStep {
+        let buffer_bytes = self.buffer_limit();
+        match self.syncs.finish_step(&mut self.content, &mut self.peers, peer, buffer_bytes) {
+            FinishStep::Waits => self.finish_at_once(peer),
+            finished => finished,
+        }
+    }
+
+    /// Returns true if the peers must be offered a sync, because this table has kept or restored a
+    /// reclaimed record since the last call (rule 18).
+    pub(crate) fn take_restore_syncs(&mut self) -> bool {
+        let kept = self.content.take_restore_syncs();
+        if kept == RestoreSyncs::OfferAndRequest {
+            self.peers.iter().for_each(|(peer, _)| self.syncs.on_offer(peer));
+        }
+        kept != RestoreSyncs::Nothing
+    }
+
+    /// Notes that `peer` offers a sync. Even a table without reclaimed dots takes it: it may be
+    /// about to adopt those of a third node.
+    pub(crate) fn on_offer(&mut self, peer: Incarnation) {
+        if self.is_attached(peer) {
+            self.syncs.on_offer(peer);
+        }
+    }
+
+    /// Returns true if a sync with `peer` is due for the sake of reclaimed records.
+    pub(crate) fn has_offer(&self, peer: Incarnation) -> bool {
+        self.syncs.has_offer(peer)
+    }
+
+    /// Leaves the offer of `peer` to the leader, which offers in turn what it has restored.
+    pub(crate) fn decline_offer(&mut self, peer: Incarnation) {
+        self.syncs.decline_offer(peer);
+    }
+
+    /// Returns true if a sync is open or due that may bring reclaimed records back.
+    pub fn may_restore(&self) -> bool {
+        !self.syncs.is_idle() && !self.reclaimed().is_empty()
+    }
+
+    /// Begins the response to a request of `peer`, and returns its first message. An older response
+    /// to the same peer is abandoned.
+    ///
+    /// If the digest of the omitted origins differs here, the reply asks the asker to name more
+    /// origins.
+    pub fn begin_response(
+        &mut self,
+        peer: Incarnation,
+        session: u64,
+        request: SyncRequest,
+    ) -> SyncBody {
+        self.responses.begin(&mut self.content, peer, session, request)
+    }
+
+    /// Ends the response to `peer`, if it belongs to `session`.
+    pub(crate) fn cancel_response(&mut self, peer: Incarnation, session: u64) {
+        self.responses.cancel(peer, session);
+    }
+
+    /// Returns true if a response to `peer` is under way.
+    pub fn is_responding(&self, peer: Incarnation) -> bool {
+        self.responses.is_open(peer)
+    }
+
+    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
+    pub fn response_step(&mut self, peer: Incarnation) -> ResponseStep {
+        self.response_step_within(peer, usize::MAX)
+    }
+
+    /// Does the same, but adds no further key to a chunk that has `max_bytes`.
+    pub(crate) fn response_step_within(
+        &mut self,
+        peer: Incarnation,
+        max_bytes: usize,
+    ) -> ResponseStep {
+        self.responses.step(&mut self.content, peer, self.limits.chunk_bytes.min(max_bytes))
+    }
+}
+
+// MERGED: Snapshots: a table is recorded, and later filled from the recording.
+//
+// A recording has the form of a sync response (rule 4) to a peer that has nothing, but all of it
+// is of one moment. It is replayed by the code of a sync, which advances `seen` last. A value that
+// was deleted after that moment is removed by the first sync, as on a node that was away.
+
+/// Result of replaying one message of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplayStep {
+    /// More messages must follow.
+    More,
+    /// The replay is complete, and the table's `seen` covers the snapshot.
+    Complete(SyncReport),
+    /// The messages are not in the recorded order. `seen` has not advanced.
+    Refused,
+}
+
+impl<S: Store> Table<S> {
+    /// Returns the messages that open a recording of the table as it is now, and the one that
+    /// closes it. Between them belong chunks with all entries that the store holds now.
+    pub fn record(&self) -> (Vec<SyncBody>, SyncBody) {
+        let origins = self.origins();
+        let mut opening = vec![SyncBody::Begin(SyncBegin {
+            seen: self.seen().iter().collect(),
+            clock: self.last_timestamp(),
+            fingerprint: self.fingerprint(),
+            lacking: origins.iter().map(|origin| origins.live_count(origin)).sum(),
+        })];
+        if !self.is_consistent() {
+            let ahead = self.content.replica().ahead();
+            opening.push(SyncBody::Chunk(Chunk { ahead, ..Chunk::default() }));
+        }
+        let executed = self.content.executed();
+        let mut next = 0;
+        while next < executed.learned() {
+            let (requests, after) = executed.after(next, self.limits.chunk_bytes);
+            opening.push(SyncBody::Chunk(Chunk { requests, ..Chunk::default() }));
+            next = after;
+        }
+        // Live dots tell an asker what to remove, and a replay finds an empty table.
+        let pending_removals = origins.pending_removals();
+        let reclaimed = self.reclaimed().to_dots();
+        let leases = self.content.replica().lease_notes();
+        (opening, SyncBody::End(SyncEnd { live: Vec::new(), pending_removals, reclaimed, leases }))
+    }
+
+    /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.
+    /// The last message costs a walk over the table.
+    pub fn replay(&mut self, now: Millis, body: SyncBody) -> ReplayStep {
+        let is_open = self.sync_activity(SNAPSHOT_PEER).is_some();
+        // No other sync runs during a replay, so the last session is that of the recording.
+        let session = self.syncs.last_session();
+        match body {
+            SyncBody::Begin(begin) if !is_open => {
+                let (session, _) =
+                    self.request_sync(SNAPSHOT_PEER, SyncGoal::Merge, Vec::new(), now);
+                self.on_begin(SNAPSHOT_PEER, session, &begin, now);
+                ReplayStep::More
+            }
+            SyncBody::Chunk(chunk) if is_open => {
+                self.on_chunk(SNAPSHOT_PEER, session, &chunk, now);
+                ReplayStep::More
+            }
+            SyncBody::End(end) if is_open => {
+                // No client uses the table yet, so all steps of the final phase run at once.
+                self.on_done(SNAPSHOT_PEER, session, end, now);
+                loop {
+                    match self.finish_step(SNAPSHOT_PEER) {
+                        FinishStep::Walked => {}
+                        FinishStep::Complete(report) => return ReplayStep::Complete(report),
+                        _ => break,
+                    }
+                }
+                self.drop_replay();
+                ReplayStep::Refused
+            }
+            _ => {
+                self.drop_replay();
+                ReplayStep::Refused
+            }
+        }
+    }
+
+    /// Ends a replay, complete or not. Entries that were replayed stay, and `seen` does not advance
+    /// further.
+    pub fn drop_replay(&mut self) {
+        self.abandon(SNAPSHOT_PEER);
+    }
+}

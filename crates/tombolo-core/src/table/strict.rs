@@ -1,0 +1,140 @@
+//! Strict tables, whose writes come from a log that all nodes apply in one order (rule 17).
+//!
+//! Each write of the log takes the next dot of [`Incarnation::LOG`] and the next stamp, whatever it
+//! finds. So dots and stamps are equal on all nodes, although each frees expired records by itself.
+
+use super::Table;
+use crate::causality::{Dot, DotSet};
+use crate::entry::{Change, EntryRef, WriteMeta};
+use crate::id::Incarnation;
+use crate::store::{BatchKind, Store, WalkCursor};
+use crate::time::{Millis, Timestamp};
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+/// The bits of a stamp that count the writes of one millisecond.
+const TIMESTAMP_COUNTER: u64 = 0xffff;
+
+/// The writes of the log that a snapshot has brought so far.
+#[derive(Default, Debug)]
+pub struct InstalledDots(DotSet);
+
+impl<S: Store> Table<S> {
+    /// Returns the number of the last write of the log.
+    pub fn last_log_seq(&self) -> u64 {
+        self.seen_of(Incarnation::LOG)
+    }
+
+    /// Makes the next writes of the log, at its time `now`. Readers see all of them at once.
+    pub fn write_from_log<'c>(
+        &mut self,
+        now: Millis,
+        changes: impl ExactSizeIterator<Item = (&'c [u8], Change<'c>)> + Clone,
+    ) {
+        assert!(self.is_strict, "only a strict table has a log");
+        self.set_wall(now);
+        self.free_cleared_for(changes.len());
+        let is_batch = changes.len() > 1;
+        if is_batch {
+            self.begin_batch(BatchKind::of_values(changes.clone().map(|(_, it)| it.value())));
+        }
+        for (key, change) in changes {
+            let dot = Dot { origin: Incarnation::LOG, seq: self.last_log_seq() + 1 };
+            // A lifetime hides members by their stamps, which must stay in their millisecond.
+            let timestamp = Timestamp(
+                (self.last_timestamp().0 + 1).clamp(now.0 << 16, now.0 << 16 | TIMESTAMP_COUNTER),
+            );
+            debug_assert!(!self.origins().refuses(dot), "the log decides what the table holds");
+            let mut meta = WriteMeta::default();
+            let expires = match change {
+                Change::Put { expires, .. } => expires,
+                Change::UpdateTtl { expires, .. } => {
+                    self.store()
+                        .entries(key, &mut |stored| meta.original = Some(stored.original()));
+                    // The last stamp of a millisecond may stand for many writes.
+                    meta.original.take_if(|original| {
+                        original.timestamp.0 & TIMESTAMP_COUNTER == TIMESTAMP_COUNTER
+                    });
+                    expires
+                }
+                Change::Delete | Change::DeleteOwned { .. } | Change::WeakDelete => None,
+                // No other node can have renewed the record, so its dot need not be kept.
+                Change::Reclaim { deadline } => {
+                    self.content.prepare_reclaim(key, deadline);
+                    None
+                }
+            };
+            let entry = EntryRef { dot, timestamp, meta, expires, value: change.value() };
+            self.content.publish_expiry_of(key, now);
+            self.replace_from_log(key, entry.value.map(|_| entry));
+            self.content.replica_mut().observe(timestamp);
+            self.content.replica_mut().advance(Incarnation::LOG, dot.seq);
+        }
+        if is_batch {
+            self.content.replica_mut().commit();
+        }
+    }
+
+    /// Makes `key` hold this entry and no other.
+    fn replace_from_log(&mut self, key: &[u8], entry: Option<EntryRef<'_>>) {
+        // Watchers must not take a member that a clear marker has removed for a value.
+        if !self.content.replica().range_tombstones().is_empty() {
+            self.content.free(key);
+        }
+        let mut stored = None;
+        self.store().entries(key, &mut |entry| {
+            assert!(stored.replace(entry.dot).is_none(), "a strict table has no siblings");
+        });
+        if stored != entry.map(|entry| entry.dot) {
+            self.content.merge(key, stored.as_slice(), entry);
+        }
+    }
+
+    /// Leaves out `count` numbers of the log.
+    pub fn skip_log_seqs(&mut self, count: u64) {
+        let seq = self.last_log_seq() + count;
+        self.content.replica_mut().advance(Incarnation::LOG, seq);
+    }
+
+    /// Begins to replace the content by that of a snapshot, which may even be of an earlier state.
+    /// Call [`Table::install`] for its entries, [`Table::uninstall`] until that ends, and then
+    /// [`Table::end_install`]. Watchers get the difference. The table is catching up meanwhile.
+    pub fn begin_install(&mut self) -> InstalledDots {
+        self.content.replica_mut().rewind(Incarnation::LOG);
+        self.content.replica_mut().raise_high_water_mark([(Incarnation::LOG, 1)]);
+        InstalledDots::default()
+    }
+
+    /// Takes in an entry of the snapshot.
+    pub fn install(&mut self, installed: &mut InstalledDots, key: &[u8], entry: EntryRef<'_>) {
+        if entry.value.is_some() {
+            installed.0.insert(entry.dot.seq);
+            self.replace_from_log(key, Some(entry));
+        }
+    }
+
+    /// Removes the records that the snapshot lacks, in the step of a walk that begins at `from`.
+    /// Returns the start of the next step, if there is one.
+    pub fn uninstall(
+        &mut self,
+        installed: &InstalledDots,
+        from: &WalkCursor,
+    ) -> Option<WalkCursor> {
+        let mut gone: Vec<(Box<[u8]>, Dot)> = Vec::new();
+        let next = self.store().walk(from, &mut |key, entry| {
+            gone.extend((!installed.0.contains(entry.dot.seq)).then(|| (key.into(), entry.dot)));
+        });
+        gone.iter().for_each(|(key, dot)| self.content.merge(key, &[*dot], None));
+        next
+    }
+
+    /// Continues the log after the snapshot, whose last write had this number and stamp.
+    pub fn end_install(&mut self, logged: u64, timestamp: Timestamp) {
+        let replica = self.content.replica_mut();
+        // The writes that were removed as later than the snapshot will come again.
+        replica.rewind(Incarnation::LOG);
+        replica.claim(Incarnation::LOG, logged);
+        replica.observe(timestamp);
+        replica.drop_high_water_mark();
+    }
+}

@@ -1,0 +1,239 @@
+//! Ops that arrived before writes that they follow. They wait for those writes (rule 16).
+//!
+//! An op that waits is like one that is still on its way: it is not acknowledged, and it is lost
+//! with its link.
+
+use crate::causality::{Dot, VersionVector};
+use crate::entry::Entry;
+use crate::id::Incarnation;
+use crate::message::OpRef;
+use crate::request::{ExecutedRequest, RequestRef};
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+
+/// The ops that wait, in the order of their arrival.
+#[derive(Default, Debug)]
+pub struct WaitingOps {
+    frames: Vec<OpFrame>,
+    bytes: usize,
+    /// The peers that have sent the frames.
+    senders: BTreeSet<Incarnation>,
+    /// The peers whose ops have stopped waiting, and were not acknowledged since.
+    unacknowledged: BTreeSet<Incarnation>,
+    /// The ops that a pause has dropped, by the peer that sent them. Its next op follows them.
+    dropped: BTreeMap<Incarnation, VersionVector>,
+}
+
+/// One op, or the ops of one batch.
+#[derive(Debug)]
+pub struct OpFrame {
+    /// The peer that sent the ops.
+    pub from: Incarnation,
+    ops: Vec<OwnedOp>,
+    bytes: usize,
+    /// The time of the first tick after the arrival.
+    since: Option<Millis>,
+    /// True once a sync was repeated for these ops.
+    has_repeated: bool,
+}
+
+/// One op, owned.
+#[derive(Debug)]
+struct OwnedOp {
+    key: Box<[u8]>,
+    entry: Entry,
+    replaces: Box<[Dot]>,
+    after: Box<[Dot]>,
+    request: Option<ExecutedRequest>,
+}
+
+/// Returns true if a table that has `seen` lacks no write that `op` follows.
+#[inline]
+pub fn is_in_turn(op: &OpRef<'_>, seen: impl Fn(Incarnation) -> u64) -> bool {
+    let Dot { origin, seq } = op.entry.dot;
+    let seen_seq = seen(origin);
+    seq <= seen_seq || seq == seen_seq + 1 && op.after.iter().all(|dot| dot.seq <= seen(dot.origin))
+}
+
+impl WaitingOps {
+    /// Returns true if no op waits.
+    pub fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    /// The ops that wait: the peer that sent each, and its dot.
+    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, Dot)> + '_ {
+        self.frames.iter().flat_map(|it| it.ops.iter().map(|op| (it.from, op.entry.dot)))
+    }
+
+    /// Returns true if ops wait that `peer` has sent.
+    #[inline]
+    pub fn has_from(&self, peer: Incarnation) -> bool {
+        self.senders.contains(&peer)
+    }
+
+    /// Makes the `ops` of one frame wait. Returns false, and keeps none of them, if all waiting ops
+    /// would take more than `max_bytes` bytes.
+    pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], max_bytes: usize) -> bool {
+        let bytes = ops.iter().map(OwnedOp::size).sum::<usize>();
+        if self.bytes + bytes > max_bytes {
+            return false;
+        }
+        self.bytes += bytes;
+        self.senders.insert(from);
+        let ops = ops.iter().map(OwnedOp::of).collect();
+        self.frames.push(OpFrame { from, ops, bytes, since: None, has_repeated: false });
+        true
+    }
+
+    /// Returns true if ops from `peer` wait that have arrived since the last call.
+    pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
+        let last = self.frames.iter_mut().rfind(|frame| frame.from == peer);
+        last.is_some_and(|frame| !mem::replace(&mut frame.has_repeated, true))
+    }
+
+    /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions
+    /// of their frames, in that order. The frames of one link keep theirs.
+    pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
+        let mut order = Vec::new();
+        let mut left: Vec<usize> = (0..self.frames.len()).collect();
+        loop {
+            let before = left.len();
+            let mut stuck = BTreeSet::new();
+            left.retain(|at| {
+                let OpFrame { from, ops, .. } = &self.frames[*at];
+                let goes = !stuck.contains(from)
+                    && is_in_turn(&ops[0].as_ref(), |origin| seen.seq_of(origin));
+                if goes {
+                    let last = ops[ops.len() - 1].entry.dot;
+                    seen.raise(last.origin, last.seq);
+                    order.push(*at);
+                } else {
+                    stuck.insert(*from);
+                }
+                !goes
+            });
+            // A frame may follow one that arrived later, on another link.
+            if left.len() == before {
+                return order;
+            }
+        }
+    }
+
+    /// Takes the frames that are in turn after `seen`, in the order in which they are.
+    pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<OpFrame> {
+        let order = self.follow(&mut seen);
+        self.take(order)
+    }
+
+    /// Takes all frames.
+    pub fn take_all(&mut self) -> Vec<OpFrame> {
+        self.take((0..self.frames.len()).collect())
+    }
+
+    /// Takes the frames at `positions`, in that order.
+    pub fn take(&mut self, positions: Vec<usize>) -> Vec<OpFrame> {
+        let mut frames: Vec<Option<OpFrame>> = self.frames.drain(..).map(Some).collect();
+        let taken: Vec<OpFrame> =
+            positions.into_iter().filter_map(|at| frames[at].take()).collect();
+        self.frames = frames.into_iter().flatten().collect();
+        self.senders = self.frames.iter().map(|frame| frame.from).collect();
+        self.bytes -= taken.iter().map(|frame| frame.bytes).sum::<usize>();
+        self.unacknowledged.extend(taken.iter().map(|frame| frame.from));
+        taken
+    }
+
+    /// Takes the peers whose ops have stopped waiting since the last call.
+    pub fn take_unacknowledged(&mut self) -> BTreeSet<Incarnation> {
+        mem::take(&mut self.unacknowledged)
+    }
+
+    /// Returns true if an op has waited for `timeout` milliseconds, counted from the first call
+    /// after its arrival.
+    pub fn is_overdue(&mut self, now: Millis, timeout: u64) -> bool {
+        let times = self.frames.iter_mut().map(|frame| *frame.since.get_or_insert(now));
+        times.min().is_some_and(|since| now.since(since) >= timeout)
+    }
+
+    /// Drops the ops that `peer` has sent.
+    pub fn forget(&mut self, peer: Incarnation) {
+        self.frames.retain(|frame| frame.from != peer);
+        self.senders.remove(&peer);
+        self.dropped.remove(&peer);
+        self.bytes = self.frames.iter().map(|frame| frame.bytes).sum();
+    }
+
+    /// Drops all ops, although their links stay.
+    pub fn drop_all(&mut self) {
+        let before = mem::take(self);
+        self.dropped.clone_from(&before.dropped);
+        before.iter().for_each(|(from, dot)| self.note_dropped(from, dot));
+    }
+
+    /// Notes that the op `dot`, which `peer` has sent, was not taken in.
+    pub fn note_dropped(&mut self, peer: Incarnation, dot: Dot) {
+        self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
+    }
+
+    /// Returns true if [`WaitingOps::take_dropped`] has something for `peer`.
+    #[inline]
+    pub fn has_dropped(&self, peer: Incarnation) -> bool {
+        self.dropped.contains_key(&peer)
+    }
+
+    /// Takes the last dropped op of each origin, among those that `peer` has sent.
+    pub fn take_dropped(&mut self, peer: Incarnation) -> Vec<Dot> {
+        let dropped = self.dropped.remove(&peer).unwrap_or_default();
+        dropped.iter().map(|(origin, seq)| Dot { origin, seq }).collect()
+    }
+}
+
+impl OpFrame {
+    /// The ops, in the order of their dots.
+    pub fn ops(&self) -> Vec<OpRef<'_>> {
+        self.ops.iter().map(OwnedOp::as_ref).collect()
+    }
+}
+
+impl OwnedOp {
+    fn of(op: &OpRef<'_>) -> OwnedOp {
+        let dot = op.entry.dot;
+        let request = op.request.map(|RequestRef { id, floor, payload, is_payload_lost }| {
+            let payload = payload.map(Arc::from);
+            ExecutedRequest { id, floor, dot, payload, is_payload_lost, old: false }
+        });
+        let entry = op.entry.to_entry();
+        OwnedOp {
+            key: op.key.into(),
+            entry,
+            replaces: op.replaces.into(),
+            after: op.after.into(),
+            request,
+        }
+    }
+
+    fn as_ref(&self) -> OpRef<'_> {
+        let request = self.request.as_ref().map(|known| RequestRef {
+            id: known.id,
+            floor: known.floor,
+            payload: known.payload.as_deref(),
+            is_payload_lost: known.is_payload_lost,
+        });
+        let entry = self.entry.as_ref();
+        OpRef { key: &self.key, entry, replaces: &self.replaces, after: &self.after, request }
+    }
+
+    /// Returns the bytes of memory that a copy of `op` takes.
+    fn size(op: &OpRef<'_>) -> usize {
+        let payload = op.request.and_then(|request| request.payload);
+        let bytes = [Some(op.key), op.entry.value, payload].into_iter().flatten().map(<[u8]>::len);
+        size_of::<OwnedOp>()
+            + size_of_val(op.replaces)
+            + size_of_val(op.after)
+            + bytes.sum::<usize>()
+    }
+}

@@ -1,0 +1,258 @@
+//! All intervals and timeouts of failure detection, derived from three settings.
+//!
+//! Several of the derived times must keep an order. A busy node must say so before it counts as
+//! paused. A paused node must notice its pause before its peers skip it, or it would serve old data
+//! without knowing. The defaults are given with each time.
+
+use core::ops::RangeInclusive;
+use core::time::Duration;
+
+/// Interval at which the driver ticks the node machine and samples the links, unless it is idle.
+pub const TICK: Duration = Duration::from_millis(50);
+
+/// Allowed range of each setting. The links are sampled too rarely for a shorter time.
+const RANGE: RangeInclusive<Duration> = TICK..=Duration::from_secs(3_600);
+
+/// Longest interval between two heartbeats. They also compare the clocks, and a clock that jumps
+/// must be noticed soon.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time after which a link fails whose data lane makes no progress. The control lane may still
+/// work, for example if a firewall has dropped the state of only one connection.
+pub(super) const DATA_LANE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Milliseconds that a running peer may need to report the loss of one of its links.
+pub(crate) const LINK_REPORT_DELAY: u64 = 250;
+
+/// Milliseconds for which the progress of a [`SkippedBacklog`] is measured.
+pub(crate) const BACKLOG_TRIAL: u64 = 400;
+
+/// Milliseconds for which a node probes its other peers after it has lost a link.
+pub(crate) const PROBE_AFTER_LINK_LOSS: u64 = 500;
+
+// Elections.
+
+/// Milliseconds for which a leader waits in vain for a peer whose links keep breaking.
+pub(crate) const FLAPPING_PEER_TIMEOUT: u64 = 1_000;
+
+/// Milliseconds for which the larger side waits for a merge, if it is merely behind.
+pub(crate) const LARGER_SIDE_WAIT: u64 = 500;
+
+// Requests to the leader.
+
+/// Milliseconds between two probes of a leader that does not execute requests yet.
+pub(crate) const NOT_READY_PROBE_INTERVAL: u64 = 20;
+
+/// Milliseconds without a reply after which new requests wait for the answer to a probe. Also the
+/// interval of probes that get no answer.
+pub(crate) const REPLY_LATE_AFTER: u64 = 200;
+
+/// Milliseconds for which a request waits for a leader that was lost, and may come back.
+pub(crate) const LOST_LEADER_WAIT: u64 = 1_000;
+
+/// Milliseconds after which a relayed request is repeated, because a relay may have dropped its
+/// queue. The pause doubles with each attempt.
+pub(crate) const RELAY_RETRY_INTERVAL: u64 = 1_000;
+
+/// Longest life of a request in milliseconds. Nodes remember executed requests for twice as long.
+pub(crate) const MAX_REQUEST_AGE: u64 = 300_000;
+
+/// Minimum time in milliseconds for which a request is remembered while its asker has not confirmed
+/// the reply. The maximum is four times as long. Askers give up after half of the minimum.
+pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
+
+// Cluster time.
+
+/// Milliseconds for which a node keeps its time against a majority of the clocks, as long as the
+/// clock of a linked node still agrees with that time.
+pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
+
+/// Milliseconds for which the time of a process that refused to link counts as a vote. The address
+/// of that process is dialled at shorter intervals.
+pub(crate) const CLOCK_REFUSAL_LIFETIME: u64 = 60_000;
+
+// Expiry and garbage collection.
+
+/// Milliseconds ahead up to which expiries are kept.
+pub(crate) const EXPIRY_LOOKAHEAD: u64 = 60_000;
+
+/// Milliseconds before the first expiry that was left out at which a walk begins.
+pub(crate) const EXPIRY_REFILL_MARGIN: u64 = 15_000;
+
+/// Milliseconds within which a linked member must confirm the writes whose items were given up.
+pub(crate) const CONFIRMATION_TIMEOUT: u64 = 10_000;
+
+/// Milliseconds between two counts of the hidden records. A count looks at every origin.
+pub(crate) const HIDDEN_COUNT_INTERVAL: u64 = 1_000;
+
+/// Milliseconds for which the records of a former member stay. Departure hooks read them, and the
+/// records of a new member can arrive before the news of its membership.
+pub(crate) const FORMER_NODE_GRACE: u64 = 60_000;
+
+/// Milliseconds for which a loss note is kept while no member is absent or forgotten.
+pub(crate) const NOTE_RETENTION: u64 = 60_000;
+
+const _: () = {
+    assert!(NOT_READY_PROBE_INTERVAL < REPLY_LATE_AFTER && REPLY_LATE_AFTER < RELAY_RETRY_INTERVAL);
+    assert!(2 * MAX_REQUEST_AGE <= REQUEST_MEMORY_SPAN);
+    assert!(EXPIRY_REFILL_MARGIN < EXPIRY_LOOKAHEAD);
+};
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The settings of failure detection.
+#[derive(Clone, Copy, Debug)]
+pub struct LivenessTimeouts {
+    /// The interval from which those of heartbeats and probes are derived (1 s).
+    pub ping_interval: Duration,
+    /// Time without any byte from the peer after which a link is closed (3 s).
+    pub node_timeout: Duration,
+    /// Time for which a peer without any path is `Suspect` before it is reported as down (2.4 s).
+    pub suspicion_timeout: Duration,
+}
+
+impl Default for LivenessTimeouts {
+    fn default() -> LivenessTimeouts {
+        LivenessTimeouts {
+            ping_interval: Duration::from_secs(1),
+            node_timeout: Duration::from_secs(3),
+            suspicion_timeout: Duration::from_millis(2_400),
+        }
+    }
+}
+
+impl LivenessTimeouts {
+    /// Returns true if each setting is in its range, and a single late answer breaks no link.
+    pub fn is_valid(&self) -> bool {
+        let times = [self.ping_interval, self.node_timeout, self.suspicion_timeout];
+        times.iter().all(|time| RANGE.contains(time)) && self.node_timeout >= 2 * self.ping_interval
+    }
+
+    /// Returns the interval between two heartbeats to a peer (1 s).
+    pub fn heartbeat_interval(&self) -> Duration {
+        self.ping_interval.min(MAX_HEARTBEAT_INTERVAL)
+    }
+
+    /// Returns the interval at which an idle node ticks, in place of [`TICK`] (250 ms).
+    pub fn idle_tick(&self) -> Duration {
+        self.heartbeat_interval() / 4
+    }
+
+    /// Returns the time after which an unanswered probe makes a peer `Unresponsive` (630 ms). It
+    /// exceeds [`Self::longest_pause`], so a suspended peer knows when it may have been skipped.
+    pub fn probe_timeout(&self) -> Duration {
+        self.longest_pause() * 21 / 20
+    }
+
+    /// Returns the shortest time between two probes of a data connection (157 ms).
+    pub fn data_probe_interval(&self) -> Duration {
+        self.probe_timeout() / 4
+    }
+
+    /// Returns the time for which data probes must fail to make a peer `Unresponsive` (945 ms). It
+    /// lets TCP repeat a lost segment twice.
+    pub(super) fn data_probe_timeout(&self) -> Duration {
+        self.probe_timeout() * 3 / 2
+    }
+
+    /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
+    /// a peer that gets a heartbeat in every interval, it ends before the silence timeout does.
+    pub(super) fn heartbeat_timeout(&self) -> Duration {
+        self.node_timeout - self.heartbeat_interval() - self.idle_tick()
+    }
+
+    /// Returns the time for which a peer is `Suspect` after its link has timed out (1.25 s).
+    ///
+    /// The suspicion counts from the first missed heartbeat, so much of it has passed by then. But
+    /// a link may time out as soon as [`Self::heartbeat_timeout`] after the peer was suspended. The
+    /// suspicion then covers the rest of the silence timeout, if `suspicion_timeout` allows that.
+    pub(super) fn suspicion_after_silence(&self) -> Duration {
+        let since_last_answer = self.heartbeat_interval() + self.suspicion_timeout;
+        let rest_of_suspicion = since_last_answer.saturating_sub(self.node_timeout);
+        let rest_of_silence = self.heartbeat_interval() + self.idle_tick();
+        rest_of_suspicion.max(rest_of_silence).min(self.suspicion_timeout)
+    }
+
+    /// Returns the time that one step must block a node before the node counts as busy (350 ms).
+    pub fn busy_after(&self) -> Duration {
+        (self.ping_interval * 35 / 100).max(2 * TICK)
+    }
+
+    /// Returns the interval at which a busy node tells its peers that it is alive (100 ms).
+    pub fn busy_interval(&self) -> Duration {
+        (self.ping_interval / 10).max(TICK / 2)
+    }
+
+    /// Returns the longest pause of this process after which it need not catch up (600 ms).
+    pub fn longest_pause(&self) -> Duration {
+        self.ping_interval.max(MAX_HEARTBEAT_INTERVAL) * 6 / 10
+    }
+
+    /// Returns the longest pause of this process during which no peer closes its link (1.75 s).
+    pub fn longest_stall(&self) -> Duration {
+        self.heartbeat_timeout().max(self.ping_interval)
+    }
+
+    /// Returns the longest time for which a node catches up after a pause before it serves (15 s).
+    pub fn longest_catch_up(&self) -> Duration {
+        5 * self.node_timeout
+    }
+
+    /// Returns the time without progress after which a leader cancels a long call (15 s).
+    pub fn overdue_after(&self) -> Duration {
+        5 * self.node_timeout
+    }
+
+    /// Returns the time after which the operating system closes a connection on which nothing is
+    /// acknowledged (5 s). A link that loses only large packets is never silent, and ends this way.
+    pub fn tcp_timeout(&self) -> Duration {
+        self.node_timeout + Duration::from_secs(2)
+    }
+
+    /// Returns the time for which a node keeps trying while its name is in use (8 s). The process
+    /// that has the name may have died without closing its links.
+    pub fn name_taken_timeout(&self) -> Duration {
+        self.node_timeout + Duration::from_secs(5)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_node_says_so_before_it_counts_as_paused_and_that_before_it_is_skipped() {
+        for ping in [50, 200, 1_000, 3_600_000].map(Duration::from_millis) {
+            let timeouts = LivenessTimeouts { ping_interval: ping, ..LivenessTimeouts::default() };
+            assert!(timeouts.idle_tick().max(TICK) < timeouts.busy_after());
+            assert!(
+                timeouts.busy_after() + 2 * timeouts.busy_interval() < timeouts.longest_pause()
+            );
+            assert!(timeouts.longest_pause() < timeouts.probe_timeout());
+        }
+    }
+
+    #[test]
+    fn by_default_a_suspended_peer_is_down_after_three_to_five_seconds() {
+        let timeouts = LivenessTimeouts::default();
+        let suspicion = timeouts.suspicion_after_silence();
+        let earliest = timeouts.heartbeat_timeout() + suspicion;
+        let latest = timeouts.node_timeout + suspicion + 2 * timeouts.idle_tick();
+        assert!(earliest >= Duration::from_secs(3) && latest <= Duration::from_secs(5));
+    }
+
+    #[test]
+    fn times_that_break_healthy_links_are_refused() {
+        let fits = |ping, silence, suspicion| {
+            let [ping_interval, node_timeout, suspicion_timeout] =
+                [ping, silence, suspicion].map(Duration::from_millis);
+            LivenessTimeouts { ping_interval, node_timeout, suspicion_timeout }.is_valid()
+        };
+        assert!(LivenessTimeouts::default().is_valid());
+        assert!(fits(50, 100, 50) && fits(1_000, 3_600_000, 3_600_000));
+        assert!(!fits(500, 999, 500), "one late answer");
+        assert!(!fits(49, 1_000, 500) && !fits(500, 1_000, 0) && !fits(500, u64::MAX, 500));
+    }
+}
