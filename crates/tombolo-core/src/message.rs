@@ -593,9 +593,9 @@ impl fmt::Display for Message {
 impl fmt::Display for SyncBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SyncBody::Request(ask) => {
-                let origins = ask.seen.iter().count();
-                let purpose = match ask.purpose {
+            SyncBody::Request(request) => {
+                let origins = request.seen.iter().count();
+                let purpose = match request.purpose {
                     SyncPurpose::Merge => "join",
                     SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
                     SyncPurpose::Preview => "preview",

@@ -169,8 +169,8 @@ impl LivenessTimeouts {
     /// a link may time out as soon as [`Self::heartbeat_timeout`] after the peer was suspended. The
     /// suspicion then covers the rest of the silence timeout, if `suspicion_timeout` allows that.
     pub(super) fn suspicion_after_silence(&self) -> Duration {
-        let since_last_answer = self.heartbeat_interval() + self.suspicion_timeout;
-        let rest_of_suspicion = since_last_answer.saturating_sub(self.node_timeout);
+        let since_last_reply = self.heartbeat_interval() + self.suspicion_timeout;
+        let rest_of_suspicion = since_last_reply.saturating_sub(self.node_timeout);
         let rest_of_silence = self.heartbeat_interval() + self.idle_tick();
         rest_of_suspicion.max(rest_of_silence).min(self.suspicion_timeout)
     }

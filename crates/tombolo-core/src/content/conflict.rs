@@ -480,7 +480,7 @@ impl ConflictLog {
 
     /// Removes the event `dot` from its ledger entry, because a writer turned out to have seen the
     /// event: it was overwritten, not discarded.
-    pub(crate) fn retract(&mut self, dot: Dot) {
+    fn retract(&mut self, dot: Dot) {
         let Some(at) = self.discarded.remove(&dot) else { return };
         let Some(conflict) = self.entries.get_mut(&at) else { return };
         self.bytes -= conflict.bytes();

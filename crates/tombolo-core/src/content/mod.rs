@@ -429,7 +429,7 @@ impl<S: Store> TableContent<S> {
         }
         self.settle_before_change(key);
         self.prepare_reclaim(key, time);
-        let keeps = self.replica.keeps_held(key, dot, time, by);
+        let keeps = self.replica.keeps_stored(key, dot, time, by);
         match keeps {
             Some(true) if matches!(by, Reclaimer::Unknown) => {
                 self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest)

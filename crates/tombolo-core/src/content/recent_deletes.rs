@@ -134,8 +134,8 @@ impl RecentDeletes {
         }
         let originals: BTreeSet<OriginalWrite> = deleted.collect();
         replica.store().entries(key, &mut |entry| {
-            let renewed = entry.meta.original.filter(|it| originals.contains(it));
-            self.overtaken.extend(renewed.map(|original| (key.into(), original)));
+            let updated = entry.meta.original.filter(|it| originals.contains(it));
+            self.overtaken.extend(updated.map(|original| (key.into(), original)));
         });
     }
 
@@ -213,8 +213,8 @@ impl StaleTtlUpdates {
         let mut dots = Vec::new();
         let mut config_version = None;
         replica.store().entries(key, &mut |entry| {
-            let is_renewal = entry.value.is_some() && entry.meta.original == Some(original);
-            if is_renewal && !replica.remembers_deletes_of(entry.meta.config_version) {
+            let is_ttl_update = entry.value.is_some() && entry.meta.original == Some(original);
+            if is_ttl_update && !replica.remembers_deletes_of(entry.meta.config_version) {
                 dots.push(entry.dot);
                 config_version = config_version.max(Some(entry.meta.config_version));
             }

@@ -63,7 +63,7 @@ impl Observer {
         self.liveness.link_sampled(process(name), &sample, self.now)
     }
 
-    fn hears_links_of(&mut self, name: &str, links: &[&str]) {
+    fn learns_links_of(&mut self, name: &str, links: &[&str]) {
         links.iter().for_each(|other| _ = self.node(other));
         self.node(name).linked_to = links.iter().map(|other| process(other)).collect();
         self.update();
@@ -112,7 +112,7 @@ fn a_peer_is_unresponsive_while_only_its_data_connection_is_stalled() {
 #[test]
 fn the_example_of_the_overview() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.sample("c", probe(700));
     assert_eq!(a.state("c"), Unresponsive);
     assert_eq!(a.liveness.skipped_by_writers(), [process("c")].into());
@@ -121,7 +121,7 @@ fn the_example_of_the_overview() {
     a.wait(7_000);
     assert_eq!(a.state("c"), Indirect);
     assert!(a.liveness.paths().any(|path| path == ["a", "b", "c"].map(process)));
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     a.wait(2_399);
     assert_eq!((a.state("c"), a.reported()), (Suspect, vec![]));
     a.wait(1);
@@ -144,10 +144,10 @@ fn a_link_that_comes_back_in_time_is_not_reported() {
 #[test]
 fn the_silence_before_a_timeout_counts_towards_the_suspicion() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.time_out("c");
     a.wait(900);
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     a.wait(1_249);
     assert_eq!(a.state("c"), Suspect);
     a.wait(1);
@@ -198,9 +198,9 @@ fn half_of_the_nodes_are_a_majority_only_with_the_lowest_name() {
 #[test]
 fn unreachable_nodes_do_not_keep_each_other_up() {
     let mut a = Observer::linked_to(&["b"]);
-    a.hears_links_of("b", &["c"]);
-    a.hears_links_of("c", &["b", "d"]);
-    a.hears_links_of("d", &["c"]);
+    a.learns_links_of("b", &["c"]);
+    a.learns_links_of("c", &["b", "d"]);
+    a.learns_links_of("d", &["c"]);
     assert!(a.liveness.paths().any(|path| path == ["a", "b", "c", "d"].map(process)));
     assert!(a.liveness.take_paths_changed() && !a.liveness.take_paths_changed());
     a.unlink("b");
@@ -212,11 +212,11 @@ fn unreachable_nodes_do_not_keep_each_other_up() {
 #[test]
 fn a_closed_port_ends_a_peer_only_if_no_other_node_is_linked_with_it() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.unlink("c");
     a.dial("c", Evidence::Refused);
     assert_eq!(a.state("c"), Indirect);
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     assert_eq!((a.state("c"), a.reported()), (Ended, vec![Some(Down)]));
     assert!(a.liveness.has_surely_ended(&id("c")));
     a.dial("c", Evidence::Answered);
@@ -235,12 +235,12 @@ fn a_closed_port_after_a_timeout_may_be_a_firewall() {
 fn closed_ports_of_a_majority_that_was_lost_at_once_may_be_a_firewall() {
     let mut a = Observer::linked_to(&["b", "c", "d", "e"]);
     let beyond = ["c", "d", "e"];
-    a.hears_links_of("b", &beyond);
+    a.learns_links_of("b", &beyond);
     for peer in beyond {
         a.unlink(peer);
         a.dial(peer, Evidence::Refused);
     }
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     let surely_ended = |a: &Observer| beyond.map(|it| a.liveness.has_surely_ended(&id(it)));
     assert_eq!(beyond.map(|peer| a.state(peer)), [Ended; 3]);
     assert_eq!(surely_ended(&a), [false; 3]);
@@ -254,10 +254,10 @@ fn closed_ports_of_a_majority_that_was_lost_at_once_may_be_a_firewall() {
 fn peers_that_are_killed_one_after_the_other_have_surely_ended() {
     for (is_first_loss_reported, has_surely_ended) in [(true, true), (false, false)] {
         let mut a = Observer::linked_to(&["b", "c"]);
-        a.hears_links_of("c", &["b"]);
+        a.learns_links_of("c", &["b"]);
         a.unlink("b");
         if is_first_loss_reported {
-            a.hears_links_of("c", &[]);
+            a.learns_links_of("c", &[]);
         }
         a.unlink("c");
         for peer in ["b", "c"] {

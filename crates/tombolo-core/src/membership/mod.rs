@@ -131,13 +131,13 @@ impl MembershipList {
     /// The member list as sent to other nodes, including this node and the former members.
     pub fn to_gossip(&self) -> Vec<NodeInfo> {
         let all = core::iter::once(&self.me).chain(self.others.values());
-        all.map(|known| known.node.clone()).chain(self.former.to_gossip()).collect()
+        all.map(|entry| entry.node.clone()).chain(self.former.to_gossip()).collect()
     }
 
     /// The members that stability waits for (rule 1): all but those that said goodbye.
     pub fn awaited(&self) -> BTreeSet<Incarnation> {
-        let awaited = self.others.values().filter(|known| !known.node.left);
-        awaited.map(|known| known.node.id.incarnation()).collect()
+        let awaited = self.others.values().filter(|entry| !entry.node.left);
+        awaited.map(|entry| entry.node.id.incarnation()).collect()
     }
 
     /// Returns true if there is any other member, or was one.
@@ -158,7 +158,7 @@ impl MembershipList {
     /// The member with this incarnation, unless the incarnation is superseded.
     pub fn find(&self, incarnation: Incarnation) -> Option<&NodeEntry> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
-        all.find(|known| known.node.id.incarnation() == incarnation)
+        all.find(|entry| entry.node.id.incarnation() == incarnation)
     }
 
     /// The member called `name`.
@@ -174,7 +174,7 @@ impl MembershipList {
 
     /// The newer process that superseded `id`, if one is known.
     pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
-        let node = self.others.get(&id.name).map(|known| known.node.id.clone());
+        let node = self.others.get(&id.name).map(|entry| entry.node.id.clone());
         node.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
     }
 
@@ -183,7 +183,7 @@ impl MembershipList {
     /// while its clock was ahead and ended long ago.
     pub fn superseded_by(&self) -> Option<&NodeId> {
         let own_successor = self.own_successor.as_ref()?;
-        let peers = self.others.values().filter(|known| known.linked);
+        let peers = self.others.values().filter(|entry| entry.linked);
         let meets = |peer: &&NodeEntry| peer.node.linked_to.contains(&own_successor.incarnation());
         let (meet, others): (Vec<_>, Vec<_>) = peers.partition(meets);
         (meet.len() > others.len()).then_some(own_successor)
@@ -199,22 +199,22 @@ impl MembershipList {
     /// the timeout, A needs that list to find the paths that lead through C.
     pub fn learn_from_others(&mut self, node: &NodeInfo) -> bool {
         let linked = self.others.get_mut(&node.id.name);
-        let linked = linked.filter(|known| known.linked && known.node.id == node.id);
-        let Some(known) = linked else { return self.learn(node) };
+        let linked = linked.filter(|entry| entry.linked && entry.node.id == node.id);
+        let Some(entry) = linked else { return self.learn(node) };
         if node.left {
-            known.defer_report(&NodeInfo { left: true, ..known.node.clone() });
+            entry.defer_report(&NodeInfo { left: true, ..entry.node.clone() });
         }
-        if node.links_version > known.node.links_version {
-            known.defer_report(&NodeInfo {
+        if node.links_version > entry.node.links_version {
+            entry.defer_report(&NodeInfo {
                 linked_to: node.linked_to.clone(),
                 links_version: node.links_version,
-                ..known.node.clone()
+                ..entry.node.clone()
             });
         }
-        if node.forgotten <= known.node.forgotten {
+        if node.forgotten <= entry.node.forgotten {
             return false;
         }
-        let report = NodeInfo { forgotten: node.forgotten, ..known.node.clone() };
+        let report = NodeInfo { forgotten: node.forgotten, ..entry.node.clone() };
         self.learn(&report)
     }
 
@@ -235,12 +235,12 @@ impl MembershipList {
     /// gossip, which may be false. The report is kept until the link is gone, because no node
     /// repeats it. Also returns false if the member list is full.
     fn is_believed(&mut self, node: &NodeInfo) -> bool {
-        let Some(known) = self.others.get_mut(&node.id.name) else {
+        let Some(entry) = self.others.get_mut(&node.id.name) else {
             return !self.is_full() || node.id.name == self.me.node.id.name;
         };
-        let waits = known.linked && node.id.supersedes(&known.node.id);
+        let waits = entry.linked && node.id.supersedes(&entry.node.id);
         if waits {
-            known.defer_report(node);
+            entry.defer_report(node);
         }
         !waits
     }
@@ -268,23 +268,23 @@ impl MembershipList {
             self.former.remove(&node.id.name);
             return self.add_process(node);
         }
-        let Some(known) = self.others.get_mut(&node.id.name) else {
+        let Some(entry) = self.others.get_mut(&node.id.name) else {
             return self.add_process(node);
         };
-        if node.id.supersedes(&known.node.id) {
-            self.superseded.extend(known.superseded_by(&node.id));
+        if node.id.supersedes(&entry.node.id) {
+            self.superseded.extend(entry.superseded_by(&node.id));
             self.others.remove(&node.id.name);
             return self.add_process(node);
         }
         // A stale report still names a superseded process, which this node may not have known.
-        if known.node.id.supersedes(&node.id) {
+        if entry.node.id.supersedes(&node.id) {
             self.superseded.insert(node.id.incarnation());
         }
-        if known.node.id != node.id {
+        if entry.node.id != node.id {
             return false;
         }
-        let news = known.update(node);
-        if known.node.is_forgotten() {
+        let news = entry.update(node);
+        if entry.node.is_forgotten() {
             self.retire(&node.id.name);
         }
         news
@@ -323,8 +323,8 @@ impl MembershipList {
 
     /// Moves a member to the list of former members.
     fn retire(&mut self, name: &str) {
-        if let Some(known) = self.others.remove(name) {
-            self.former.add(&known.node);
+        if let Some(entry) = self.others.remove(name) {
+            self.former.add(&entry.node);
             self.version += 1;
         }
     }
@@ -343,18 +343,18 @@ impl MembershipList {
         }
         let id = &node.id;
         // The newest known process of this name may differ from the linked process.
-        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
-            known.linked = true;
+        if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
+            entry.linked = true;
             // Trust the member itself: a goodbye that others reported may be false.
-            known.node.left = node.left;
+            entry.node.left = node.left;
             // A false list of links would hide the member's own lists. A true one may have
             // overtaken the handshake, so a newer list is deferred until the link is gone.
-            if known.node.links_version > node.links_version {
-                let relayed = known.node.clone();
-                known.defer_report(&relayed);
+            if entry.node.links_version > node.links_version {
+                let relayed = entry.node.clone();
+                entry.defer_report(&relayed);
             }
-            known.node.linked_to.clone_from(&node.linked_to);
-            known.node.links_version = node.links_version;
+            entry.node.linked_to.clone_from(&node.linked_to);
+            entry.node.links_version = node.links_version;
         }
         self.update_my_links();
     }
@@ -363,9 +363,9 @@ impl MembershipList {
     /// successor, changed the member list.
     pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
-        if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.node.id == *id) {
-            known.linked = false;
-            for report in core::mem::take(&mut known.deferred).into_values() {
+        if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
+            entry.linked = false;
+            for report in core::mem::take(&mut entry.deferred).into_values() {
                 succeeded |= self.learn_of(&report.node);
             }
         }
@@ -406,8 +406,8 @@ impl MembershipList {
     }
 
     fn update_my_links(&mut self) {
-        let linked = self.others.values().filter(|known| known.linked);
-        let linked: Vec<Incarnation> = linked.map(|known| known.node.id.incarnation()).collect();
+        let linked = self.others.values().filter(|entry| entry.linked);
+        let linked: Vec<Incarnation> = linked.map(|entry| entry.node.id.incarnation()).collect();
         self.me.node.linked_to = linked;
         self.me.node.links_version += 1;
         self.version += 1;
@@ -487,8 +487,8 @@ impl NodeEntry {
     /// The known processes of this name that `newer` supersedes.
     fn superseded_by(&self, newer: &NodeId) -> impl Iterator<Item = Incarnation> {
         let all = core::iter::once(self).chain(self.deferred.values());
-        let older = all.filter(|known| newer.supersedes(&known.node.id));
-        older.map(|known| known.node.id.incarnation())
+        let older = all.filter(|entry| newer.supersedes(&entry.node.id));
+        older.map(|entry| entry.node.id.incarnation())
     }
 }
 

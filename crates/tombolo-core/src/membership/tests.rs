@@ -181,8 +181,8 @@ fn a_node_that_is_down_is_awaited_until_it_is_forgotten_and_again_when_it_links(
 }
 
 /// Has a node learn all that another tells.
-fn tell(report: &mut MembershipList, teller: &MembershipList) {
-    for node in teller.to_gossip() {
+fn gossip_to(report: &mut MembershipList, sender: &MembershipList) {
+    for node in sender.to_gossip() {
         report.learn(&node);
     }
 }
@@ -190,8 +190,8 @@ fn tell(report: &mut MembershipList, teller: &MembershipList) {
 /// Passes on what `from` tells until there is nothing new for either.
 fn exchange(one: &mut MembershipList, other: &mut MembershipList) {
     for _ in 0..3 {
-        tell(other, one);
-        tell(one, other);
+        gossip_to(other, one);
+        gossip_to(one, other);
     }
 }
 
@@ -205,7 +205,7 @@ fn the_outdated_report_of_a_node_that_was_away_brings_no_forgotten_node_back() {
     let mut away = of("away");
     let dead = of("dead");
     for node in [&mut one, &mut away] {
-        tell(node, &dead);
+        gossip_to(node, &dead);
     }
     one.forget("dead", |_| false).unwrap();
     exchange(&mut away, &mut one);
@@ -221,10 +221,10 @@ fn the_outdated_report_of_a_node_that_was_away_takes_no_goodbye_back() {
     let mut away = of("away");
     let mut gone = of("gone");
     for node in [&mut one, &mut away] {
-        tell(node, &gone);
+        gossip_to(node, &gone);
     }
     gone.leave();
-    tell(&mut one, &gone);
+    gossip_to(&mut one, &gone);
     // Nobody keeps those that said goodbye for ever.
     one.forget("gone", |_| false).unwrap();
     exchange(&mut away, &mut one);

@@ -132,7 +132,7 @@ impl<T: TableHost> Catalog<T> {
     /// The id of the table `name`, if it is declared.
     pub(super) fn find(&self, name: &str) -> Option<TableId> {
         // The id is a hash, so two names may have the same.
-        Some(self.id_of(name)).filter(|id| self.get(*id).is_some_and(|known| known.name == name))
+        Some(self.id_of(name)).filter(|id| self.get(*id).is_some_and(|entry| entry.name == name))
     }
 
     /// Number of tables.
@@ -141,7 +141,7 @@ impl<T: TableHost> Catalog<T> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (TableId, &CatalogEntry)> {
-        self.tables.iter().map(|(id, known)| (*id, known))
+        self.tables.iter().map(|(id, entry)| (*id, entry))
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = TableId> + '_ {
@@ -195,9 +195,9 @@ impl<T: TableHost> Catalog<T> {
 
     /// Gives a table a new declaration.
     pub(super) fn alter(&mut self, id: TableId, config: &TableConfig, history: &ConfigHistory) {
-        let known = self.of(id);
-        known.config.clone_from(config);
-        known.history.clone_from(history);
+        let entry = self.of(id);
+        entry.config.clone_from(config);
+        entry.history.clone_from(history);
     }
 
     /// Notes that the declaration of a table is in use, here or elsewhere.
@@ -207,10 +207,10 @@ impl<T: TableHost> Catalog<T> {
 
     /// Lets a table accept writes.
     pub(super) fn open(&mut self, id: TableId) {
-        let known = self.of(id);
-        assert!(!known.writable, "a table opens once");
-        known.writable = true;
-        known.history.settle();
+        let entry = self.of(id);
+        assert!(!entry.writable, "a table opens once");
+        entry.writable = true;
+        entry.history.settle();
         self.with(id, |table| table.open());
     }
 

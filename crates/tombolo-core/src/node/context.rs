@@ -68,8 +68,8 @@ impl<T: TableHost> Context<T> {
     /// The linked nodes that have joined, and have not said goodbye.
     pub(super) fn joined_peers(&self) -> impl Iterator<Item = &NodeId> {
         let stays = |peer: &&NodeId| {
-            let known = self.nodes.named(&peer.name).filter(|known| known.node.id == **peer);
-            known.is_none_or(|known| !known.node.left)
+            let entry = self.nodes.named(&peer.name).filter(|entry| entry.node.id == **peer);
+            entry.is_none_or(|entry| !entry.node.left)
         };
         let joined = self.links.iter().filter(|(_, link)| link.has_joined());
         joined.map(|(_, link)| &link.peer).filter(stays)
@@ -108,7 +108,7 @@ impl<T: TableHost> Context<T> {
             self.effects.send(to, Message::Dropped(dropped));
         }
         // `JoinProgress` follows these declarations. So the peer knows when it has heard of all tables.
-        self.catalog.iter().for_each(|(_, known)| self.effects.send(to, known.declare()));
+        self.catalog.iter().for_each(|(_, entry)| self.effects.send(to, entry.declare()));
         self.clocks.linked(now, to, &mut self.effects);
     }
 
@@ -250,28 +250,28 @@ pub(super) fn agree(
     history: &ConfigHistory,
 ) -> Agreement {
     let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
-    let known = &cx.catalog[id];
-    let fits = known.config.can_become(config);
-    if !history.wins_over(config, &known.history, &known.config) {
-        let may_give_way = fits || !history.is_settled();
-        if known.history.is_settled() && known.config != *config && may_give_way {
+    let entry = &cx.catalog[id];
+    let fits = entry.config.can_become(config);
+    if !history.wins_over(config, &entry.history, &entry.config) {
+        let may_be_replaced = fits || !history.is_settled();
+        if entry.history.is_settled() && entry.config != *config && may_be_replaced {
             // Declare again: the peer may have received our declaration before it was in use, and
             // so believe that its own declaration wins.
-            cx.effects.send(from, known.declare());
+            cx.effects.send(from, entry.declare());
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
     }
     // The table was in use here, and its records do not fit the peer's declaration.
-    if !fits && known.history.is_settled() {
+    if !fits && entry.history.is_settled() {
         return Agreement::Mismatch;
     }
-    if known.config == *config && known.history.past() == history.past() {
+    if entry.config == *config && entry.history.past() == history.past() {
         // The declarations are equal. The only new fact is that the declaration is in use.
         cx.catalog.settle(id);
         return Agreement::Reached;
     }
-    if !history.contains_config(&known.config) {
-        cx.effects.notify(Notice::Overruled(known.mismatch(cx.links.name(from), config)));
+    if !history.contains_config(&entry.config) {
+        cx.effects.notify(Notice::Overruled(entry.mismatch(cx.links.name(from), config)));
     }
     if !fits {
         return Agreement::Replace;

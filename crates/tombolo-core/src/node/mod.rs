@@ -67,7 +67,7 @@ pub struct Node<T> {
     leaders: Leaders,
     encounters: ClusterEncounters,
     membership: Membership,
-    logged: StrictNames,
+    strict_names: StrictNames,
 }
 
 impl<T: TableHost> Node<T> {
@@ -79,7 +79,7 @@ impl<T: TableHost> Node<T> {
             leaders: Leaders::default(),
             encounters: ClusterEncounters::default(),
             membership: Membership::new(&settings),
-            logged: StrictNames::default(),
+            strict_names: StrictNames::default(),
             cx: Context::new(settings, host, now),
         }
     }
@@ -167,7 +167,7 @@ impl<T: TableHost> Node<T> {
         self.membership.on_unlinked(&mut self.cx, &mut self.replication, now, id);
         let peer = id.incarnation();
         self.replication.end_syncs(peer);
-        self.logged.forget(peer);
+        self.strict_names.forget(peer);
         for table in self.cx.catalog.ids().collect::<Vec<_>>() {
             // Another leader may answer the requests that the peer took with it.
             self.leaders.resend_requests(now, peer, table);
@@ -276,9 +276,9 @@ impl<T: TableHost> Node<T> {
     fn end_flapping(&mut self, now: Millis) {
         let Context { liveness, catalog, .. } = &mut self.cx;
         let has_caught_up = |peer| {
-            catalog.iter().all(|(id, known)| {
+            catalog.iter().all(|(id, entry)| {
                 // Tables that are kept apart or declared differently send the peer nothing.
-                known.mismatches.contains_key(&peer)
+                entry.mismatches.contains_key(&peer)
                     || self.blocked_merges.has(peer, id)
                     || self.replication[id].has_peer(peer)
                         && catalog.with(id, |table| table.has_caught_up(peer))
@@ -293,19 +293,19 @@ impl<T: TableHost> Node<T> {
     /// another event can make a tick do anything for it.
     fn end_turn(&mut self, table: TableId) {
         let cx = &mut self.cx;
-        let known = &cx.catalog[table];
+        let entry = &cx.catalog[table];
         let has_siblings = cx.catalog.with(table, |table_state| table_state.has_siblings());
         if has_siblings {
             let rank = cx.joined_peers().filter(|peer| **peer < cx.settings.id).count();
             // Tables that hide write no outcomes: siblings may have several owners, and an outcome
             // has only one.
-            let keeps = known.config.owner_down == OwnerDown::Keep;
+            let keeps = entry.config.owner_down == OwnerDown::Keep;
             cx.effects.push(Effect::ResolveConflicts {
                 table,
-                rank: (keeps && known.writable).then_some(rank),
+                rank: (keeps && entry.writable).then_some(rank),
             });
         }
-        let rests = known.writable
+        let rests = entry.writable
             && !has_siblings
             && !self.blocked_merges.has_any(table)
             && self.replication.is_at_rest(cx, table)
@@ -324,13 +324,13 @@ impl<T: TableHost> Node<T> {
     pub fn unready(&self, now: Millis) -> Vec<UnreadyReason> {
         let cx = &self.cx;
         let mut missing = self.obstacles(now);
-        for (id, known) in cx.catalog.iter() {
-            if !known.mismatches.is_empty() {
+        for (id, entry) in cx.catalog.iter() {
+            if !entry.mismatches.is_empty() {
                 missing.push(UnreadyReason::Mismatch(id));
             }
             if cx.is_paused(id) {
                 missing.push(UnreadyReason::Paused(id));
-            } else if !known.writable && !known.is_late {
+            } else if !entry.writable && !entry.is_late {
                 missing.push(UnreadyReason::InitialSync(id));
             }
         }
@@ -465,20 +465,20 @@ impl<T: TableHost> Node<T> {
 
     /// Returns true if some linked peer has not declared the table yet, and may still do so.
     fn awaits_config(&self, now: Millis, id: TableId) -> bool {
-        let known = &self.cx.catalog[id];
+        let entry = &self.cx.catalog[id];
         let state = &self.replication[id];
-        let counts = |link: &Link| !(link.is_remote && known.opens_in_its_site());
+        let counts = |link: &Link| !(link.is_remote && entry.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
             // While a hold is unresolved, the peer may turn out to be the one that fills this
             // table.
             let has_declared = state.has_peer(peer)
                 // The first write must wait for a peer whose declaration gives way.
-                || known.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
+                || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
             // A peer sends its join state after all its declarations, so until then it may have the
             // table. A peer that sends nothing at all loses its link.
-            let since = link.since.max(known.created);
+            let since = link.since.max(entry.created);
             let may_declare = now.since(since) < self.cx.settings.startup_timeout
                 && !self.cx.liveness.is_unresponsive(peer);
             link.join.is_none() || !has_declared && may_declare
@@ -604,7 +604,7 @@ impl<T: TableHost> Node<T> {
             return self.on_out_of_memory(now, from, table, missing);
         }
         // A preview changes nothing, so a held peer gets a response to it.
-        if matches!(&body, SyncBody::Request(ask) if ask.purpose != SyncPurpose::Preview) {
+        if matches!(&body, SyncBody::Request(request) if request.purpose != SyncPurpose::Preview) {
             self.merge_control(now).on_sync_request(from, table);
             if self.blocked_merges.withholds_content(from, table) {
                 return;
@@ -709,10 +709,10 @@ impl<T: TableHost> Node<T> {
     ) -> Result<(TableId, Vec<Effect>), CreateTableError> {
         config.check()?;
         let id = self.id_of(name);
-        if let Some(known) = self.cx.catalog.get(id) {
-            let agrees = known.config == config || known.history.contains_config(&config);
+        if let Some(entry) = self.cx.catalog.get(id) {
+            let agrees = entry.config == config || entry.history.contains_config(&config);
             // The id is a hash, so two names may have the same.
-            if known.name != name || !agrees {
+            if entry.name != name || !agrees {
                 return Err(self.refuse(id, config));
             }
             return Ok((id, Vec::new()));
@@ -730,12 +730,12 @@ impl<T: TableHost> Node<T> {
 
     /// The error for a caller whose declaration differs from that of the table `id`.
     fn refuse(&self, id: TableId, ours: TableConfig) -> CreateTableError {
-        let known = &self.cx.catalog[id];
+        let entry = &self.cx.catalog[id];
         CreateTableError::Mismatch(Box::new(TableConfigMismatch {
-            table: known.name.clone(),
+            table: entry.name.clone(),
             peer: self.cx.settings.id.name.clone(),
             ours,
-            theirs: known.config.clone(),
+            theirs: entry.config.clone(),
         }))
     }
 
@@ -765,16 +765,16 @@ impl<T: TableHost> Node<T> {
         let id = self.id_of(base);
         // A declaration that was never in use gives way, as it does to that of a peer.
         let is_unused =
-            |known: &CatalogEntry| !known.config.can_become(&config) && !known.history.is_settled();
+            |entry: &CatalogEntry| !entry.config.can_become(&config) && !entry.history.is_settled();
         if self.cx.catalog.get(id).is_some_and(is_unused) {
             self.remove_table(id);
         }
         // The table may exist already, perhaps with an older declaration.
-        if let Some(known) = self.cx.catalog.get(id) {
-            if !known.config.can_become(&config) {
+        if let Some(entry) = self.cx.catalog.get(id) {
+            if !entry.config.can_become(&config) {
                 return Err(self.refuse(id, config));
             }
-            if history.wins_over(&config, &known.history, &known.config) {
+            if history.wins_over(&config, &entry.history, &entry.config) {
                 self.cx.adopt(id, &config, &history);
             }
             return Ok((id, self.cx.effects.take()));
@@ -811,7 +811,7 @@ impl<T: TableHost> Node<T> {
     /// that was never in use is removed, and is not taken from a peer. One that was in use stays,
     /// and is replicated as before.
     pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
-        for name in self.logged.set_names(names) {
+        for name in self.strict_names.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
             if !self.cx.catalog[id].history.is_settled() {
                 self.remove_table(id);
@@ -820,7 +820,7 @@ impl<T: TableHost> Node<T> {
             // The peers may have set it aside, before it was in use.
             self.cx.declare_to_all(id);
         }
-        for ((from, name), (config, history)) in self.logged.take_postponed() {
+        for ((from, name), (config, history)) in self.strict_names.take_postponed() {
             self.on_declare(now, from, &name, &config, &history);
         }
         self.cx.effects.take()
@@ -841,10 +841,10 @@ impl<T: TableHost> Node<T> {
         config: TableConfig,
     ) -> Result<Vec<Effect>, AdminError> {
         let id = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
-        let known = &self.cx.catalog[id];
-        known.config.check_alteration(name, &config)?;
-        if known.config != config {
-            let history = known.history.after(&known.config);
+        let entry = &self.cx.catalog[id];
+        entry.config.check_alteration(name, &config)?;
+        if entry.config != config {
+            let history = entry.history.after(&entry.config);
             let history = history.ok_or_else(|| AdminError::TooOften(name.into()))?;
             self.cx.adopt(id, &config, &history);
             // The leader of a site must not go on as that of an ordered table, even until a tick.
@@ -932,9 +932,9 @@ impl<T: TableHost> Node<T> {
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
         let is_new = !self.cx.catalog.has(id);
-        if is_new && self.logged.has(base) && !history.is_settled() {
+        if is_new && self.strict_names.has(base) && !history.is_settled() {
             // The strict table may have been dropped already, further on in the log.
-            return self.logged.postpone(from, name, config, history);
+            return self.strict_names.postpone(from, name, config, history);
         }
         // Ids are hashes, so a hostile peer can choose a name that has the id of a strict table.
         if is_new && self.cx.catalog.host().is_taken(id) {

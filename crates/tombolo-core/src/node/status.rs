@@ -60,7 +60,7 @@ impl<T: TableHost> Node<T> {
 
     /// Returns true if the cluster has a zonal table, so that each site serves its own clients.
     pub fn has_zonal_tables(&self) -> bool {
-        self.cx.catalog.iter().any(|(_, known)| known.config.is_zonal())
+        self.cx.catalog.iter().any(|(_, entry)| entry.config.is_zonal())
     }
 
     /// Returns true if the linked `peer` belongs to another side of a network partition, and the
@@ -189,24 +189,24 @@ impl<T: TableHost> Node<T> {
     }
 
     fn view(&self, id: TableId) -> TableView {
-        let known = &self.cx.catalog[id];
+        let entry = &self.cx.catalog[id];
         let state = &self.replication[id];
         let is_missing = |peer: &Incarnation| !state.has_content_of(&self.cx, id, *peer);
         let is_open = self.leaders.open_copies(id);
         TableView {
             id,
-            name: known.name.clone(),
-            config: known.config.clone(),
-            writable: known.writable,
+            name: entry.name.clone(),
+            config: entry.config.clone(),
+            writable: entry.writable,
             missing: self.partners(id).filter(is_missing).collect(),
             merging: self.leaders.merging_peers(id).filter(|peer| is_open(*peer)).collect(),
-            mismatches: known
+            mismatches: entry
                 .mismatches
                 .iter()
                 .map(|(peer, it)| (*peer, it.theirs.clone()))
                 .collect(),
             blocked: self.blocked_merges.views(id),
-            config_version: known.history.current(),
+            config_version: entry.history.current(),
             carried_by: state.peers().chain(self.blocked_merges.peers(id)).collect(),
             paused: self.cx.is_paused(id),
         }

@@ -279,7 +279,7 @@ impl Deferral {
     }
 
     /// Returns true if the value `old` has a deferred deadline before `new` was written.
-    pub(super) fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
+    fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
         let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)
     }

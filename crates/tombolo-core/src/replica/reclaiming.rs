@@ -91,7 +91,13 @@ impl<S: Store> Replica<S> {
     }
 
     /// Does [`Replica::keeps`] for the event `dot`. Returns `None` if `key` does not hold it.
-    pub fn keeps_held(&self, key: &[u8], dot: Dot, at: Millis, by: Reclaimer<'_>) -> Option<bool> {
+    pub fn keeps_stored(
+        &self,
+        key: &[u8],
+        dot: Dot,
+        at: Millis,
+        by: Reclaimer<'_>,
+    ) -> Option<bool> {
         let mut keeps = None;
         self.store.entries(key, &mut |entry| {
             keeps = keeps.or((entry.dot == dot).then(|| self.keeps(key, &entry, at, by)));

@@ -290,30 +290,21 @@ impl<S: Store> Replica<S> {
                 Change::DeleteOwned { owner } => entry.owner() != owner,
                 _ => hidden || keeps_copies && is_copy_of_another(entry, change, dot.origin),
             };
-            if stays && !precedence.removes_unseen(entry.meta.config_version)
-                || protected == Some(entry.dot)
-            {
-                // The writer does not see a hidden value, so the write keeps it. Under
-                // last-writer-wins the value is removed anyway, because every other node will
-                // remove it.
+            let written_in = entry.meta.config_version;
+            if stays && !precedence.removes_unseen(written_in) || protected == Some(entry.dot) {
+                // The writer does not see a hidden value, so the write keeps it.
                 kept += usize::from(entry.value.is_some());
                 return false;
             }
             visible |= !stays && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
-            meant = meant.max(Some((
-                entry.is_visible(now),
-                entry.original(),
-                entry.meta.config_version,
-            )));
+            meant = meant.max(Some((entry.is_visible(now), entry.original(), written_in)));
             true
         });
         let newest = meant.map(|(_, original, _)| original);
         let config_version = match (change, meant) {
             // In a later epoch, these would rank above the writes that have replaced the value.
-            (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., config_version))) => {
-                config_version
-            }
+            (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., of_value))) => of_value,
             _ => precedence.config_version(),
         };
         let (expires, owner, original) = match change {
@@ -330,8 +321,7 @@ impl<S: Store> Replica<S> {
             Change::Reclaim { deadline } => {
                 ((reclaims && protected.is_none()).then_some(deadline), None, None)
             }
-            // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
-            // the original.
+            // x
             Change::Delete | Change::DeleteOwned { .. } => {
                 (None, None, newest.filter(|_| !precedence.removes_older(config_version)))
             }

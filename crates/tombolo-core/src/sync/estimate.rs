@@ -215,8 +215,8 @@ impl SizeEstimate {
     ) {
         self.present.get_or_insert_with(|| replica.origins().all_live());
         let mut of_structures = 0;
-        let refused = keys.iter().filter(|found| self.is_refused(replica, found));
-        let refused: BTreeSet<&[u8]> = refused.map(|found| &*found.key).collect();
+        let refused = keys.iter().filter(|chunk_key| self.is_refused(replica, chunk_key));
+        let refused: BTreeSet<&[u8]> = refused.map(|chunk_key| &*chunk_key.key).collect();
         let stays = |dot: Dot| dot.is_in(&self.reclaimed);
         let of_records = growth(replica, keys, &refused, seen, &stays, &mut |key, bytes| {
             if bytes > 0 {
@@ -228,8 +228,8 @@ impl SizeEstimate {
         });
         self.bytes += of_records;
         self.freed_late = (self.freed_late - of_records - of_structures).max(0);
-        for found in keys {
-            replica.store().entries(&found.key, &mut |entry| {
+        for chunk_key in keys {
+            replica.store().entries(&chunk_key.key, &mut |entry| {
                 if !stays(entry.dot) {
                     self.protected.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
                 }
@@ -246,10 +246,10 @@ impl SizeEstimate {
     /// Returns true if the join would not restore `found`, the next record of the response, because
     /// no TTL record keeps it alive. A peer sends all collections that this node has evicted, until
     /// the peer has learned that their TTL records are deleted.
-    fn is_refused<S: Store>(&mut self, replica: &Replica<S>, found: &ChunkKey) -> bool {
+    fn is_refused<S: Store>(&mut self, replica: &Replica<S>, chunk_key: &ChunkKey) -> bool {
         let store = replica.store();
-        if store.may_hide_others(&found.key) {
-            self.last_ttl_record = Some(found.key.clone());
+        if store.may_hide_others(&chunk_key.key) {
+            self.last_ttl_record = Some(chunk_key.key.clone());
             return false;
         }
         let is_missing = |ttl_record: Box<[u8]>| {
@@ -257,8 +257,8 @@ impl SizeEstimate {
             store.entries(&ttl_record, &mut |_| is_stored = true);
             !is_stored && self.last_ttl_record != Some(ttl_record)
         };
-        found.entries.iter().all(|entry| replica.reclaimed().contains(entry.dot))
-            && store.ttl_record_of(&found.key).is_some_and(is_missing)
+        chunk_key.entries.iter().all(|entry| replica.reclaimed().contains(entry.dot))
+            && store.ttl_record_of(&chunk_key.key).is_some_and(is_missing)
     }
 
     pub(super) fn is_pruning(&self) -> bool {
@@ -358,7 +358,7 @@ fn prunable<'a, S: Store>(
     let by = Reclaimer::Responder(seen, end);
     let is_free = |DeadVersion { key, dot, .. }: &DeadVersion| {
         let hides = store.may_hide_others(key) && store.hides_elements(key, time);
-        let is_kept = || replica.keeps_held(key, *dot, time, by) == Some(true);
+        let is_kept = || replica.keeps_stored(key, *dot, time, by) == Some(true);
         !(hides || dot.is_in(&end.reclaimed) && is_kept())
     };
     let classified: Vec<_> = found.map(|dead| (dead, is_free(dead))).collect();
@@ -384,8 +384,8 @@ fn growth<S: Store>(
     let mut changes = Vec::new();
     for (records, removals) in &runs {
         let first = changes.len();
-        let merged = records.iter().filter(|found| !refused.contains(&*found.key));
-        changes.extend(merged.filter_map(|found| change_by(replica, found, seen, stays)));
+        let merged = records.iter().filter(|chunk_key| !refused.contains(&*chunk_key.key));
+        changes.extend(merged.filter_map(|chunk_key| change_by(replica, chunk_key, seen, stays)));
         for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
             if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
                 changes.push(Replacement { key: &dead.key, gone: vec![dead.dot], new: vec![] });
@@ -401,7 +401,7 @@ fn growth<S: Store>(
 /// merge is over, unless the last writer wins.
 fn change_by<'a, S: Store>(
     replica: &Replica<S>,
-    found: &'a ChunkKey,
+    chunk_key: &'a ChunkKey,
     seen: &VersionVector,
     stays: &dyn Fn(Dot) -> bool,
 ) -> Option<Replacement<'a>> {
@@ -409,17 +409,17 @@ fn change_by<'a, S: Store>(
     let is_new =
         |dot| !origins.refuses(dot) && !origins.is_live(dot) || replica.reclaimed().contains(dot);
     let new: Vec<_> =
-        found.entries.iter().filter(|entry| is_new(entry.dot)).map(Entry::as_ref).collect();
+        chunk_key.entries.iter().filter(|entry| is_new(entry.dot)).map(Entry::as_ref).collect();
     if new.is_empty() {
         return None;
     }
     let mut gone = Vec::new();
-    replica.store().entries(&found.key, &mut |EntryRef { dot, .. }| {
+    replica.store().entries(&chunk_key.key, &mut |EntryRef { dot, .. }| {
         let may_go = seen.covers(dot) || replica.remembers_deletes();
         let comes_again = new.iter().any(|entry| entry.dot == dot);
-        gone.extend((may_go && !found.lists(dot) && !stays(dot) || comes_again).then_some(dot));
+        gone.extend((may_go && !chunk_key.lists(dot) && !stays(dot) || comes_again).then_some(dot));
     });
-    Some(Replacement { key: &found.key, gone, new })
+    Some(Replacement { key: &chunk_key.key, gone, new })
 }
 
 #[cfg(test)]
@@ -444,11 +444,11 @@ mod tests {
         let store = BTreeStore::default();
         let mut replica = Replica::new(Incarnation(1), store, &config, ConfigHistory::default());
         replica.merge(b"k", &[], Some(old.as_ref()), false);
-        let found = ChunkKey::new((*b"k").into(), Vec::new(), [new].into());
+        let chunk_key = ChunkKey::new((*b"k").into(), Vec::new(), [new].into());
         let seen = [(origin, 2)].into_iter().collect();
         let memory = MemoryUse { used: 1_000, limit: 1_000 };
         for is_reclaimed in [false, true] {
-            let mut chunk = Chunk { keys: vec![found.clone()], ..Chunk::default() };
+            let mut chunk = Chunk { keys: vec![chunk_key.clone()], ..Chunk::default() };
             chunk.reclaimed.extend(is_reclaimed.then(|| (origin, [1].into_iter().collect())));
             let known = (&seen, &Dots::new());
             let fits = Growth::default().allows(&replica, (&chunk, 0), known, memory, false);

@@ -299,7 +299,7 @@ impl MergeSink {
     ) {
         let is_reclaimed = |dot: Dot| dot.is_in(&self.reclaimed);
         let removals = KeyRemovals::find(content.replica(), records, seen, &is_reclaimed);
-        let entries: usize = records.iter().map(|found| found.entries.len()).sum();
+        let entries: usize = records.iter().map(|chunk_key| chunk_key.entries.len()).sum();
         content.in_one_step(entries + removals.dead().len(), |content| {
             self.merge_records(content, records, seen);
             for dead in removals.dead() {
@@ -318,12 +318,12 @@ impl MergeSink {
         records: &[ChunkKey],
         seen: &VersionVector,
     ) {
-        for found in records {
+        for chunk_key in records {
             if self.repairs {
-                repair(content, found);
+                repair(content, chunk_key);
             }
-            self.report.brought += found.entries.len() as u64;
-            self.report.removed += self.merge_key(content, found, seen);
+            self.report.brought += chunk_key.entries.len() as u64;
+            self.report.removed += self.merge_key(content, chunk_key, seen);
         }
     }
 
@@ -353,24 +353,24 @@ impl MergeSink {
     fn merge_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
-        found: &ChunkKey,
+        chunk_key: &ChunkKey,
         seen: &VersionVector,
     ) -> u64 {
         let mut dead = Vec::new();
-        content.replica().store().entries(&found.key, &mut |EntryRef { dot, .. }| {
-            if seen.covers(dot) && !found.lists(dot) && !dot.is_in(&self.reclaimed) {
+        content.replica().store().entries(&chunk_key.key, &mut |EntryRef { dot, .. }| {
+            if seen.covers(dot) && !chunk_key.lists(dot) && !dot.is_in(&self.reclaimed) {
                 dead.push(dot);
             }
         });
         // Remove the dead dots together with each new entry, so that readers never find the key
         // empty. Removing a dot twice does no harm.
-        for entry in &found.entries {
+        for entry in &chunk_key.entries {
             self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
                 // That is no progress: making room may reclaim the entry again, for ever.
-                self.restore(content, &found.key, entry);
+                self.restore(content, &chunk_key.key, entry);
             }
-            content.merge(&found.key, &dead, Some(entry.as_ref()));
+            content.merge(&chunk_key.key, &dead, Some(entry.as_ref()));
         }
         dead.len() as u64
     }
@@ -543,9 +543,9 @@ impl DamagedOrigins {
 }
 
 /// Replaces content of `found.key` for which the peer has greater content under the same dot.
-pub(super) fn repair<S: Store>(content: &mut TableContent<S>, found: &ChunkKey) {
-    for theirs in &found.entries {
-        content.repair(&found.key, theirs.as_ref());
+pub(super) fn repair<S: Store>(content: &mut TableContent<S>, chunk_key: &ChunkKey) {
+    for theirs in &chunk_key.entries {
+        content.repair(&chunk_key.key, theirs.as_ref());
     }
 }
 
@@ -576,9 +576,9 @@ mod tests {
             expires: None,
             value,
         };
-        let found = ChunkKey::new((*b"k").into(), Vec::new(), [entry].into());
+        let chunk_key = ChunkKey::new((*b"k").into(), Vec::new(), [entry].into());
         let mut join = MergeSink::default();
-        join.merge_key(&mut content, &found, &VersionVector::default());
+        join.merge_key(&mut content, &chunk_key, &VersionVector::default());
         join.has_merged
     }
 

@@ -61,21 +61,21 @@ impl Overriding {
         content: &mut TableContent<S>,
         chunk: &Chunk,
     ) -> Vec<ExclusiveWrite> {
-        chunk.keys.iter().filter_map(|found| self.find(content, found)).collect()
+        chunk.keys.iter().filter_map(|chunk_key| self.find(content, chunk_key)).collect()
     }
 
     fn find<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
-        found: &ChunkKey,
+        chunk_key: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
         // An override keeps only what readers see, so it would delete a grant or a term. These
         // merge by their own rules.
-        if found.key.starts_with(&LeaseId::RECORDS) {
+        if chunk_key.key.starts_with(&LeaseId::RECORDS) {
             return None;
         }
         let mut writes = Vec::new();
-        for entry in &found.entries {
+        for entry in &chunk_key.entries {
             if content.replica().origins().refuses(entry.dot) {
                 continue;
             }
@@ -84,7 +84,7 @@ impl Overriding {
             self.exclusive.insert(entry.dot, entry.clone());
             writes.push(entry.dot);
         }
-        (!writes.is_empty()).then(|| ExclusiveWrite { key: found.key.clone(), writes })
+        (!writes.is_empty()).then(|| ExclusiveWrite { key: chunk_key.key.clone(), writes })
     }
 
     /// Rewrites the value of `key`, or writes a delete if there is none, to override the other

@@ -66,8 +66,8 @@ impl PreviewSink {
         chunk: &Chunk,
         seen: &VersionVector,
     ) {
-        for found in &chunk.keys {
-            self.count(replica, found, seen);
+        for chunk_key in &chunk.keys {
+            self.count(replica, chunk_key, seen);
         }
     }
 
@@ -85,19 +85,25 @@ impl PreviewSink {
         }
     }
 
-    fn count<S: Store>(&mut self, replica: &Replica<S>, found: &ChunkKey, seen: &VersionVector) {
+    fn count<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        chunk_key: &ChunkKey,
+        seen: &VersionVector,
+    ) {
         let mut stays: Vec<Box<[u8]>> = Vec::new();
         let mut goes: Vec<Dot> = Vec::new();
-        replica.store().entries(&found.key, &mut |entry| {
+        replica.store().entries(&chunk_key.key, &mut |entry| {
             let Some(value) = entry.value else { return };
-            if seen.covers(entry.dot) && !found.lists(entry.dot) {
+            if seen.covers(entry.dot) && !chunk_key.lists(entry.dot) {
                 goes.push(entry.dot);
             } else {
                 stays.push(value.into());
             }
         });
-        let accepted = found.entries.iter().filter(|entry| {
-            !replica.origins().refuses(entry.dot) && !replica.is_beaten(&found.key, &entry.as_ref())
+        let accepted = chunk_key.entries.iter().filter(|entry| {
+            !replica.origins().refuses(entry.dot)
+                && !replica.is_beaten(&chunk_key.key, &entry.as_ref())
         });
         let new: Vec<Option<&[u8]>> = accepted.map(|entry| entry.value.as_deref()).collect();
         let agree = |mine: &[u8]| new.iter().all(|value| *value == Some(mine));
@@ -107,17 +113,17 @@ impl PreviewSink {
         if !stays.is_empty() {
             if !stays.iter().all(|mine| agree(mine)) {
                 preview.conflicts += 1;
-                name(&mut preview.conflicting, &found.key);
+                name(&mut preview.conflicting, &chunk_key.key);
             }
         } else if new.iter().all(Option::is_none) {
             if !goes.is_empty() {
-                preview.delete(&found.key);
+                preview.delete(&chunk_key.key);
             }
         } else if !goes.is_empty() {
             preview.updates += 1;
         } else {
             preview.adds += 1;
-            name(&mut preview.added, &found.key);
+            name(&mut preview.added, &chunk_key.key);
         }
         self.counted.extend(goes);
     }

@@ -242,7 +242,7 @@ pub(super) fn visit<S: Store>(
 }
 
 /// Returns true if two records belong to the same key of clients.
-pub(super) fn have_same_key<S: Store>(record: &[u8], other: &[u8]) -> bool {
+fn have_same_key<S: Store>(record: &[u8], other: &[u8]) -> bool {
     S::locate(record).key == S::locate(other).key
 }
 
@@ -260,7 +260,7 @@ pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &
 
 /// Returns the values of the clients' key `key` that are gone on the responder, without range
 /// tombstones. The result is empty if the key is not small.
-pub(super) fn find_dead<S: Store>(
+fn find_dead<S: Store>(
     replica: &Replica<S>,
     key: &[u8],
     is_gone: impl Fn(Dot) -> bool,
@@ -296,7 +296,8 @@ impl KeyRemovals {
         let Some(ChunkKey { key, rest_of_key: Some(rest), .. }) = records.last() else {
             return KeyRemovals::default();
         };
-        let is_listed = |dot| rest.contains(&dot) || records.iter().any(|found| found.lists(dot));
+        let is_listed =
+            |dot| rest.contains(&dot) || records.iter().any(|chunk_key| chunk_key.lists(dot));
         let is_gone = |dot| seen.covers(dot) && !is_listed(dot);
         let mut dead = find_dead(replica, S::locate(key).key, is_gone);
         let is_ttl_record = |dead: &DeadVersion| replica.store().may_hide_others(&dead.key);
@@ -331,6 +332,6 @@ impl KeyRemovals {
     ) -> bool {
         let by = Reclaimer::Responder(seen, &self.end);
         dead.dot.is_in(&self.end.reclaimed)
-            && replica.keeps_held(&dead.key, dead.dot, replica.time(), by) == Some(true)
+            && replica.keeps_stored(&dead.key, dead.dot, replica.time(), by) == Some(true)
     }
 }

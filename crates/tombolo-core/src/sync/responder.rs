@@ -147,8 +147,7 @@ impl Responses {
         // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
         // remove a value that was overwritten behind the walk, and lack the newer one.
         let end = match purpose {
-            // A partial filling neither removes entries nor advances `seen`, so it needs no live
-            // dots.
+            // A part of an initial sync removes nothing, so it needs no live dots.
             SyncPurpose::InitialSync { .. } => SyncEnd::default(),
             SyncPurpose::Merge | SyncPurpose::Preview => SyncEnd {
                 live: live_sets(replica, &mine, &requester, &checksums),
@@ -166,9 +165,7 @@ impl Responses {
         };
         let range_tombstones = match purpose {
             SyncPurpose::InitialSync { .. } => Vec::new(),
-            SyncPurpose::Merge | SyncPurpose::Preview => {
-                range_tombstones_for(replica, &mut requester)
-            }
+            _ => range_tombstones_for(replica, &mut requester),
         };
         let changes = mine.changes_from(&requester.seen);
         let response = Response {
@@ -334,20 +331,20 @@ impl Response {
                 bytes += added;
                 continue;
             }
-            let found = read(replica, &self.requester, &key);
-            chunk.keys.extend(self.ttl_record_before(replica, &found, &mut last_ttl_record));
-            if found.entries.len() > 1 && found.size() > MAX_SIBLING_BYTES {
+            let chunk_key = read(replica, &self.requester, &key);
+            chunk.keys.extend(self.ttl_record_before(replica, &chunk_key, &mut last_ttl_record));
+            if chunk_key.entries.len() > 1 && chunk_key.size() > MAX_SIBLING_BYTES {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
                 if chunk.keys.is_empty() {
-                    chunk.keys.push(self.first_of(found));
+                    chunk.keys.push(self.first_of(chunk_key));
                 }
                 self.todo.push(key);
                 break;
             }
-            if !found.entries.is_empty() {
-                bytes += found.size();
-                chunk.keys.push(found);
+            if !chunk_key.entries.is_empty() {
+                bytes += chunk_key.size();
+                chunk.keys.push(chunk_key);
             }
         }
         (!chunk.keys.is_empty()).then(|| self.with_context(replica, chunk))
@@ -394,11 +391,11 @@ impl Response {
         while self.todo.pop_if(|next| S::locate(next).key == key).is_some() {}
         let added = &mut records[first..];
         if !rest.is_empty() {
-            added.iter_mut().for_each(|found| take_siblings(replica, found, &mut rest));
+            added.iter_mut().for_each(|chunk_key| take_siblings(replica, chunk_key, &mut rest));
         }
         // The walk may find further records of the key in its next step.
-        if added.iter().any(|found| *found.key != *record) {
-            added.iter().for_each(|found| self.requester.mark_sent(found));
+        if added.iter().any(|chunk_key| *chunk_key.key != *record) {
+            added.iter().for_each(|chunk_key| self.requester.mark_sent(chunk_key));
         }
         if let Some(last) = added.last_mut() {
             // Ascending dots have the shortest encoding.
@@ -438,13 +435,13 @@ impl Response {
     }
 
     /// Takes one entry of a key to be sent alone. The next read of the key leaves it out.
-    fn first_of(&mut self, mut found: ChunkKey) -> ChunkKey {
-        let later = found.entries.split_off(1);
+    fn first_of(&mut self, mut chunk_key: ChunkKey) -> ChunkKey {
+        let later = chunk_key.entries.split_off(1);
         // List the remaining siblings as live, so that the asker keeps any that arrive from another
         // node.
-        found.others.extend(later.iter().map(|entry| entry.dot));
-        self.requester.mark_sent(&found);
-        found
+        chunk_key.others.extend(later.iter().map(|entry| entry.dot));
+        self.requester.mark_sent(&chunk_key);
+        chunk_key
     }
 }
 
@@ -489,25 +486,25 @@ fn range_tombstones_for<S: Store>(
     let range_tombstones =
         replica.range_tombstones().iter().map(|key| read(replica, requester, key));
     let lacking: Vec<ChunkKey> =
-        range_tombstones.filter(|found| !found.entries.is_empty()).collect();
+        range_tombstones.filter(|chunk_key| !chunk_key.entries.is_empty()).collect();
     lacking.iter().for_each(|range_tombstone| requester.mark_sent(range_tombstone));
     lacking
 }
 
 /// The current content of `key`: the entries that the asker lacks, and the dots of the others.
 fn read<S: Store>(replica: &Replica<S>, requester: &RequesterContext, key: &[u8]) -> ChunkKey {
-    let mut found = ChunkKey::new(key.into(), Vec::new(), Vec::new());
+    let mut chunk_key = ChunkKey::new(key.into(), Vec::new(), Vec::new());
     replica.store().entries(key, &mut |entry| match requester.lacks(replica, key, &entry) {
-        true => found.entries.push(entry.to_entry()),
-        false => found.others.push(entry.dot),
+        true => chunk_key.entries.push(entry.to_entry()),
+        false => chunk_key.others.push(entry.dot),
     });
-    found
+    chunk_key
 }
 
 /// Moves those `dots` to `found` that belong to its record.
-fn take_siblings<S: Store>(replica: &Replica<S>, found: &mut ChunkKey, dots: &mut Vec<Dot>) {
-    replica.store().entries(&found.key, &mut |entry| {
-        found.others.extend(dots.extract_if(.., |dot| *dot == entry.dot));
+fn take_siblings<S: Store>(replica: &Replica<S>, chunk_key: &mut ChunkKey, dots: &mut Vec<Dot>) {
+    replica.store().entries(&chunk_key.key, &mut |entry| {
+        chunk_key.others.extend(dots.extract_if(.., |dot| *dot == entry.dot));
     });
 }
 
@@ -581,9 +578,9 @@ fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotS
 fn lacking<S: Store>(replica: &Replica<S>, requester: &RequesterContext) -> u64 {
     let count = |origin: Incarnation| {
         let new = replica.origins().live_above(origin, requester.seen.seq_of(origin));
-        let held = |dots: &DotSet| Some(replica.origins().live(origin)?.intersection_len(dots));
+        let stored = |dots: &DotSet| Some(replica.origins().live(origin)?.intersection_len(dots));
         requester.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
-            + requester.reclaimed.get(&origin).and_then(held).unwrap_or(0)
+            + requester.reclaimed.get(&origin).and_then(stored).unwrap_or(0)
     };
     replica.origins().iter().map(count).sum()
 }

@@ -353,7 +353,7 @@ impl<S: Store> Table<S> {
     /// Drops the clear markers that are stable, and those beyond
     /// [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes). Each node keeps the same ones, so
     /// that the fingerprints agree. Returns the number of those that were not stable.
-    pub(super) fn drop_range_tombstones(&mut self) -> u64 {
+    fn drop_range_tombstones(&mut self) -> u64 {
         let replica = self.content.replica();
         let may_wait = self.limits.waiting_bytes / RANGE_TOMBSTONE_BYTES;
         let mut droppable: Vec<(Box<[u8]>, Dot)> = Vec::new();
@@ -474,9 +474,9 @@ impl<S: Store> Table<S> {
     fn plan_hidden_sweep(&mut self, is_under_pressure: bool) {
         let now = self.wall;
         let sweep = &mut self.hidden_sweep;
-        let (counted_at, was_short) = sweep.last_count;
+        let (counted_at, was_under_pressure) = sweep.last_count;
         let is_recent = now.0.abs_diff(counted_at.0) < HIDDEN_COUNT_INTERVAL
-            && (was_short || !is_under_pressure);
+            && (was_under_pressure || !is_under_pressure);
         if sweep.next.is_some() || is_recent {
             return;
         }
@@ -625,7 +625,7 @@ impl<S: Store> Table<S> {
 
     /// Does one step of hiding the leases whose term is over, and of forgetting those that are
     /// freed. Returns true if there may be more to do.
-    pub(super) fn advance_leases(&mut self) -> bool {
+    fn advance_leases(&mut self) -> bool {
         let step = self.limits.step;
         let retention = self.lease_grace();
         let replica = self.content.replica_mut();
@@ -634,7 +634,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Does one step of removing the entries of revoked leases. Returns false if there were none.
-    pub(super) fn free_revoked_leases(&mut self) -> bool {
+    fn free_revoked_leases(&mut self) -> bool {
         let mut work = 0;
         while work < self.limits.step
             && let Some(id) = self.content.replica().next_revoked_lease()

@@ -9,7 +9,6 @@ use crate::peers::PeerSet;
 use crate::request::{LeaderRole, Reply, Request};
 use crate::store::Store;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 /// The result of a request at the leader.
 #[derive(Debug)]
@@ -32,7 +31,7 @@ pub enum ServeResult {
 
 /// Returns the result of a request that was executed before, or must not be executed. `None` if
 /// the request is to be executed now.
-pub(crate) fn early_result<S: Store>(
+fn early_result<S: Store>(
     request: &Request,
     content: &TableContent<S>,
     peers: &PeerSet,

@@ -162,7 +162,7 @@ impl<S: Store> Table<S> {
 
     /// Applies the complete response of `peer` and the ops that follow it in one step, if the table
     /// is whole afterwards.
-    pub(super) fn finish_at_once(&mut self, peer: Incarnation) -> FinishStep {
+    fn finish_at_once(&mut self, peer: Incarnation) -> FinishStep {
         let Some((theirs, high_water_mark)) = self.syncs.waiting(peer) else {
             return FinishStep::Nothing;
         };
@@ -191,7 +191,7 @@ impl<S: Store> Table<S> {
 
     /// Bytes that the ops, and each sync, may keep from the readers. A table that is not whole has
     /// nothing to gain by waiting.
-    pub(super) fn buffer_limit(&self) -> usize {
+    fn buffer_limit(&self) -> usize {
         if self.is_open && self.is_consistent() { self.limits.one_step_bytes } else { 0 }
     }
 
@@ -326,7 +326,7 @@ impl<S: Store> Table<S> {
         self.peers.iter().all(|(peer, _)| self.has_reported(peer, dot))
     }
 
-    fn forget_filled_gap(&mut self) {
+    fn forget_closed_gap(&mut self) {
         if self.peers.gap().iter().all(|(origin, seq)| self.all_have_reported(Dot { origin, seq }))
         {
             self.peers.set_gap(VersionVector::default());
@@ -349,7 +349,7 @@ impl<S: Store> Table<S> {
     pub fn detach(&mut self, peer: Incarnation) {
         self.content.replica_mut().reclaimed_mut().note_possibly_shared();
         self.peers.detach(peer);
-        self.forget_filled_gap();
+        self.forget_closed_gap();
         self.waiting_ops.forget(peer);
         self.responses.close(peer);
         self.syncs.forget(peer);
@@ -522,7 +522,7 @@ impl<S: Store> Table<S> {
             self.syncs.on_offer(about);
         }
         self.stability.on_report(about, changes, fingerprint, self.content.replica(), now);
-        self.forget_filled_gap();
+        self.forget_closed_gap();
         let replica = self.content.replica();
         // Ops of a linked origin come by its own link, and a gap among them is noticed there.
         let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
@@ -662,7 +662,7 @@ impl<S: Store> Table<S> {
     /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it goes on.
     pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
-        let is_silent = self.sync_activity(peer).is_some_and(|heard| now.since(heard) >= timeout);
+        let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
             self.abandon(peer);
         }

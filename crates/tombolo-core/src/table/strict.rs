@@ -129,11 +129,11 @@ impl<S: Store> Table<S> {
     }
 
     /// Continues the log after the snapshot, whose last write had this number and stamp.
-    pub fn end_install(&mut self, logged: u64, timestamp: Timestamp) {
+    pub fn end_install(&mut self, last_seq: u64, timestamp: Timestamp) {
         let replica = self.content.replica_mut();
         // The writes that were removed as later than the snapshot will come again.
         replica.rewind(Incarnation::LOG);
-        replica.claim(Incarnation::LOG, logged);
+        replica.claim(Incarnation::LOG, last_seq);
         replica.observe(timestamp);
         replica.drop_high_water_mark();
     }

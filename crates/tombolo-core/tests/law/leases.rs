@@ -185,7 +185,7 @@ fn a_reclaimed_lease_comes_back_in_one_step_however_often_the_sync_breaks() {
         let (mut live, mut freed, _) = renewed_and_freed();
         let mut responses = RecordedResponses::default();
         responses.request_sync(&mut freed, &mut live);
-        while responses.begin_response(&freed, &mut live) {}
+        while responses.respond(&freed, &mut live) {}
         for _ in 0..steps {
             _ = responses.arrive(&mut freed, &live) || responses.finish(&mut freed, &live);
         }
@@ -219,7 +219,7 @@ fn many_reclaimed_leases_come_back_in_short_steps_and_each_with_all_its_records(
 
     let mut responses = RecordedResponses::default();
     responses.request_sync(&mut freed, &mut live);
-    while responses.begin_response(&freed, &mut live) {}
+    while responses.respond(&freed, &mut live) {}
     let mut restored = 0;
     while responses.arrive(&mut freed, &live) || responses.finish(&mut freed, &live) {
         let mut leases = freed.table.leases(None, LEASES);
@@ -239,7 +239,7 @@ fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
         let (mut live, mut freed, _) = renewed_and_freed();
         let mut responses = RecordedResponses::default();
         responses.request_sync(&mut freed, &mut live);
-        let is_responding = (0..=steps).all(|_| responses.begin_response(&freed, &mut live));
+        let is_responding = (0..=steps).all(|_| responses.respond(&freed, &mut live));
         let is_complete = !is_responding || !live.table.is_responding(freed.id);
         clean(&mut live.table, NEVER.plus(2_000));
         responses.run(&mut freed, &mut live);
@@ -262,7 +262,7 @@ fn a_grant_beyond_a_gap_is_restored_unless_the_responder_frees_the_lease_meanwhi
         for requester in [&mut live, &mut freed] {
             let mut responses = RecordedResponses::default();
             responses.request_sync(requester, &mut crashed);
-            while responses.begin_response(requester, &mut crashed)
+            while responses.respond(requester, &mut crashed)
                 || responses.arrive(requester, &crashed)
             {}
             requester.table.abandon(crashed.id);
@@ -276,7 +276,7 @@ fn a_grant_beyond_a_gap_is_restored_unless_the_responder_frees_the_lease_meanwhi
 
         let mut responses = RecordedResponses::default();
         responses.request_sync(&mut freed, &mut live);
-        (0..steps).for_each(|_| _ = responses.begin_response(&freed, &mut live));
+        (0..steps).for_each(|_| _ = responses.respond(&freed, &mut live));
         let is_complete = !live.table.is_responding(freed.id);
         free(&mut live, NEVER.plus(2_000));
         responses.run(&mut freed, &mut live);
@@ -541,7 +541,7 @@ fn a_revocation_wins_over_a_restore() {
     revoke(&mut third.table, LATER, id);
     let mut responses = RecordedResponses::default();
     responses.request_sync(&mut freed, &mut live);
-    while responses.begin_response(&freed, &mut live) {}
+    while responses.respond(&freed, &mut live) {}
     while responses.arrive(&mut freed, &live) {}
     exchange(&mut freed, &mut third, SyncGoal::Merge);
     responses.run(&mut freed, &mut live);

@@ -109,7 +109,7 @@ proptest! {
             let nodes = nodes.iter().map(|node| Incarnation(1_000 + node));
             left.table.set_nodes(nodes.collect());
             let mut responses = RecordedResponses::default();
-            responses.ask_with(left, &mut right, SyncGoal::Merge, named);
+            responses.request_with(left, &mut right, SyncGoal::Merge, named);
             responses.run(left, &mut right);
             prop_assert!(!same || responses.asked_more == 0, "equal tables need no second question");
         }

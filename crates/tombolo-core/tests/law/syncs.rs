@@ -38,10 +38,10 @@ enum Act {
     Alter {
         left: bool,
     },
-    SyncRequest {
+    Request {
         left: bool,
     },
-    ResponseProgress {
+    Respond {
         left: bool,
     },
     Arrive {
@@ -79,14 +79,14 @@ fn act() -> impl Strategy<Value = Act> {
             Act::Resolve { left, key, value, keep }
         }),
         1 => left().prop_map(|left| Act::Alter { left }),
-        1 => left().prop_map(|left| Act::SyncRequest { left }),
-        4 => left().prop_map(|left| Act::ResponseProgress { left }),
+        1 => left().prop_map(|left| Act::Request { left }),
+        4 => left().prop_map(|left| Act::Respond { left }),
         4 => left().prop_map(|left| Act::Arrive { left }),
         4 => left().prop_map(|left| Act::Finish { left }),
         4 => (left(), 0usize..4, any::<prop::sample::Index>())
             .prop_map(|(left, about, at)| Act::Report { left, about, at }),
         2 => left().prop_map(|left| Act::DropStable { left }),
-        1 => prop_oneof![9 => Just(Act::SyncRequest { left: true }), 1 => Just(Act::Break)],
+        1 => prop_oneof![9 => Just(Act::Request { left: true }), 1 => Just(Act::Break)],
     ]
 }
 
@@ -178,16 +178,14 @@ impl Pair {
             Act::DropStable { left } => {
                 self.sides(*left).0.table.drop_stable(now);
             }
-            Act::SyncRequest { left }
-            | Act::ResponseProgress { left }
+            Act::Request { left }
+            | Act::Respond { left }
             | Act::Arrive { left }
             | Act::Finish { left } => {
                 let (requester, responder, responses) = self.sides(*left);
                 match act {
-                    Act::SyncRequest { .. } => responses.request_sync(requester, responder),
-                    Act::ResponseProgress { .. } => {
-                        drop(responses.begin_response(requester, responder))
-                    }
+                    Act::Request { .. } => responses.request_sync(requester, responder),
+                    Act::Respond { .. } => drop(responses.respond(requester, responder)),
                     Act::Arrive { .. } => drop(responses.arrive(requester, responder)),
                     _ => drop(responses.finish(requester, responder)),
                 }
@@ -271,7 +269,7 @@ fn a_paused_table_does_not_change_although_a_sync_was_under_way() {
     responses.request_sync(&mut here, &mut there);
     // The record is here, and the end of the sync is not.
     while here.table.is_empty() {
-        assert!(responses.begin_response(&here, &mut there) || responses.arrive(&mut here, &there));
+        assert!(responses.respond(&here, &mut there) || responses.arrive(&mut here, &there));
     }
     here.table.pause();
     let before = here.snapshot();

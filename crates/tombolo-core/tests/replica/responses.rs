@@ -27,11 +27,11 @@ impl RecordedResponses {
     }
 
     pub fn start_sync(&mut self, requester: &mut Replica, responder: &mut Replica, goal: SyncGoal) {
-        self.ask_with(requester, responder, goal, Vec::new());
+        self.request_with(requester, responder, goal, Vec::new());
     }
 
     /// Asks with all origins of these parts, and again with those that the answerer wants named.
-    pub fn ask_with(
+    pub fn request_with(
         &mut self,
         requester: &mut Replica,
         responder: &mut Replica,
@@ -55,7 +55,7 @@ impl RecordedResponses {
     }
 
     /// The answerer does a piece. False if it has nothing to do.
-    pub fn begin_response(&mut self, requester: &Replica, responder: &mut Replica) -> bool {
+    pub fn respond(&mut self, requester: &Replica, responder: &mut Replica) -> bool {
         match responder.table.response_step(requester.id) {
             ResponseStep::Nothing => false,
             ResponseStep::Walked => true,
@@ -109,7 +109,7 @@ impl RecordedResponses {
 
     /// All that is left of an exchange.
     pub fn run(&mut self, requester: &mut Replica, responder: &mut Replica) {
-        while self.begin_response(requester, responder)
+        while self.respond(requester, responder)
             || self.arrive(requester, responder)
             || self.finish(requester, responder)
         {

@@ -182,7 +182,8 @@ impl TableReplication {
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
             // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
-            let too_far = table.origins().pending_removals_len() > table.limits().pending_removals;
+            let has_many_pending =
+                table.origins().pending_removals_len() > table.limits().pending_removals;
             let is_first = !initial_sync.has_synced();
             // A new zonal table may have opened without a filling.
             let has_begun = initial_sync.has_begun() || cx.catalog[id].writable;
@@ -199,7 +200,7 @@ impl TableReplication {
                 let lag = table.behind(peer, now);
                 // Too many removed-ahead dots trigger a sync only if the peer is ahead: no peer can
                 // fill the gaps of an origin that died before sending its ops.
-                let behind = lag >= sync_interval || too_far && lag > 0;
+                let behind = lag >= sync_interval || has_many_pending && lag > 0;
                 // During its first filling, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !has_begun || !due.is_empty());
                 let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
@@ -636,16 +637,16 @@ impl Replication {
         // hear of each other.
         let awaited = cx.nodes.awaited();
         let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
-        for known in cx.nodes.others().filter(|known| cx.liveness.is_linked(&known.node.id)) {
-            let to = known.node.id.incarnation();
-            let is_unheard =
-                |about: &Incarnation| *about != to && !known.node.linked_to.contains(about);
-            is_diverged.insert(to, awaited.iter().copied().filter(is_unheard).collect());
+        for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
+            let to = entry.node.id.incarnation();
+            let is_unlinked =
+                |about: &Incarnation| *about != to && !entry.node.linked_to.contains(about);
+            is_diverged.insert(to, awaited.iter().copied().filter(is_unlinked).collect());
         }
-        for (to, unheard) in is_diverged.into_iter().filter(|(_, unheard)| !unheard.is_empty()) {
+        for (to, unlinked) in is_diverged.into_iter().filter(|(_, unlinked)| !unlinked.is_empty()) {
             for id in awake.iter().copied() {
                 if self[id].has_peer(to) {
-                    self.of(id).reports.relay(cx, id, to, &unheard);
+                    self.of(id).reports.relay(cx, id, to, &unlinked);
                 }
             }
         }
@@ -1004,10 +1005,10 @@ fn may_arrive<S: Store>(
     dot: Dot,
     lacks_memory: impl Fn(Incarnation) -> bool,
 ) -> bool {
-    nodes.others().any(|known: &NodeEntry| {
-        let node = known.node.id.incarnation();
+    nodes.others().any(|entry: &NodeEntry| {
+        let node = entry.node.id.incarnation();
         !liveness.has_ended(node)
             && !lacks_memory(node)
-            && (!liveness.is_linked(&known.node.id) || table.peer_has(node, dot))
+            && (!liveness.is_linked(&entry.node.id) || table.peer_has(node, dot))
     })
 }

@@ -179,8 +179,8 @@ mod tests {
         assert_eq!(lag.0.len(), MAX_LAG_SAMPLES);
         for lacked in [1, 10, 100, 3_000, 36_000] {
             let since = lag.since(|dot| dot.seq <= 36_000 - lacked).unwrap();
-            let told = Millis(3_600_100).since(since);
-            assert!((100 * lacked..=135 * lacked).contains(&told), "{lacked}: {told}");
+            let lag_ms = Millis(3_600_100).since(since);
+            assert!((100 * lacked..=135 * lacked).contains(&lag_ms), "{lacked}: {lag_ms}");
         }
         assert_eq!(lag.since(|_| true), None);
     }

@@ -158,9 +158,10 @@ impl<T: TableHost> MergeControl<'_, T> {
         let cx = &*self.cx;
         let long = 3 * cx.settings.sync_interval;
         // The reports on a new link may still be on their way.
-        let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
-        let mut nodes = cx.nodes.others().map(|known| known.node.id.incarnation());
-        nodes.all(|node| is_met(node) || cx.liveness.has_ended(node))
+        let has_reported =
+            |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
+        let mut nodes = cx.nodes.others().map(|entry| entry.node.id.incarnation());
+        nodes.all(|node| has_reported(node) || cx.liveness.has_ended(node))
     }
 
     /// Returns true if a closed table has lost its source, and no held peer can go on with the

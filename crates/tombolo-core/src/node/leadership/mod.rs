@@ -453,13 +453,13 @@ impl TableLeadership {
         priority: LeaderPriority,
         replicated: &TableReplication,
     ) {
-        let known = &cx.catalog[self.table];
-        if known.writable {
+        let entry = &cx.catalog[self.table];
+        if entry.writable {
             for to in self.election.take_uninformed_ready(&replicated.peers().collect()) {
                 self.send(to, AtomicMessage::Ready, &mut cx.effects);
             }
         }
-        if known.config.is_leased() {
+        if entry.config.is_leased() {
             self.election.want();
         }
         // An `eventual` table needs a leader from its first request on, which may come at any time.
@@ -467,15 +467,15 @@ impl TableLeadership {
         if !self.election.is_wanted() {
             return;
         }
-        let known = &cx.catalog[self.table];
+        let entry = &cx.catalog[self.table];
         let is_remote = |peer| cx.is_remote(self.table, peer);
-        if known.writable {
+        if entry.writable {
             self.election.part_from_leader(|it| is_remote(it) && replicated.has_peer(it));
         }
         let peers = &self.side(cx);
         let flapping = &cx.liveness.flapping();
         let priority = if self.is_overdue { LeaderPriority::Leaving } else { priority };
-        let priority = known.writable.then_some(priority);
+        let priority = entry.writable.then_some(priority);
         let skipped = &skippable_peers(cx, self.table, &self.election, peers);
         // Just after the table has become zonal, a peer may still offer a route to another site.
         let remote = replicated.peers().filter(|peer| is_remote(*peer));
@@ -627,7 +627,7 @@ impl TableLeadership {
 // on this module: see [`requests`](crate::node::leadership::requests).
 
 /// Returns the unresponsive peers that an election among this node and `electors` may skip.
-pub(super) fn skippable_peers(
+fn skippable_peers(
     cx: &Context<impl TableHost>,
     table: TableId,
     election: &Election,
@@ -658,7 +658,7 @@ fn is_responsive_majority(
     table: TableId,
     electors: &BTreeSet<Incarnation>,
 ) -> bool {
-    let nodes = cx.nodes.others().chain([cx.nodes.me()]).map(|known| &known.node);
+    let nodes = cx.nodes.others().chain([cx.nodes.me()]).map(|entry| &entry.node);
     let counted = nodes.filter(|node| {
         let process = node.id.incarnation();
         !node.left && !cx.liveness.has_closed_port(process) && !is_in_other_site(cx, table, process)
@@ -681,8 +681,8 @@ fn hides_no_node(
     electors: &BTreeSet<Incarnation>,
     peer: Incarnation,
 ) -> bool {
-    let Some(known) = cx.nodes.find(peer) else { return false };
-    let linked = known.node.linked_to.iter().filter(|it| !is_in_other_site(cx, table, **it));
+    let Some(entry) = cx.nodes.find(peer) else { return false };
+    let linked = entry.node.linked_to.iter().filter(|it| !is_in_other_site(cx, table, **it));
     let route = election.route_of(peer).into_iter().flat_map(|route| &route.path);
     linked.chain(route).all(|node| {
         *node == cx.me()

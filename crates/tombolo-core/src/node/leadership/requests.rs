@@ -206,13 +206,13 @@ impl PendingRequest {
         self.in_doubt.first().map(|unanswered| unanswered.leader).or(last)
     }
 
-    fn answered(&self, reply: Reply) -> Effect {
+    fn reply_effect(&self, reply: Reply) -> Effect {
         Effect::Replied { id: self.request.id, reply, executor: self.suspect() }
     }
 
     /// The answer to a request that ends without a reply.
-    fn unanswered(&self) -> Effect {
-        self.answered(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Retry })
+    fn no_reply_effect(&self) -> Effect {
+        self.reply_effect(if self.suspect().is_some() { Reply::Uncertain } else { Reply::Retry })
     }
 }
 
@@ -320,7 +320,7 @@ impl Requests {
 
     /// Answers all requests, because their table is gone.
     pub(crate) fn end(self, out: &mut Effects) {
-        out.extend(self.open.values().chain(&self.queue).map(PendingRequest::unanswered));
+        out.extend(self.open.values().chain(&self.queue).map(PendingRequest::no_reply_effect));
     }
 
     fn close(&mut self, number: u64) -> Option<PendingRequest> {
@@ -394,7 +394,7 @@ impl Requests {
             pending.stage = RequestStage::Arriving { leader: leader.unwrap_or(dot.origin), reply };
             pending.leaderless = None;
         } else {
-            out.push(pending.answered(reply));
+            out.push(pending.reply_effect(reply));
             self.close(id.number);
             self.admit(now, out);
         }
@@ -426,9 +426,9 @@ impl Requests {
                 RequestStage::Arriving { reply, .. }
                     if reply.dot().is_some_and(|dot| facts.has(dot)) =>
                 {
-                    pending.answered(reply.clone())
+                    pending.reply_effect(reply.clone())
                 }
-                _ if pending.is_over(now) => pending.unanswered(),
+                _ if pending.is_over(now) => pending.no_reply_effect(),
                 _ => return true,
             });
             self.open_bytes -= pending.request.call.len();
@@ -437,7 +437,7 @@ impl Requests {
         self.queue.retain_mut(|pending| {
             pending.leaderless = pending.leaderless.or(Some(now)).filter(|_| is_absent);
             let is_over = pending.is_over(now);
-            out.extend(is_over.then(|| pending.unanswered()));
+            out.extend(is_over.then(|| pending.no_reply_effect()));
             !is_over
         });
     }

@@ -174,7 +174,7 @@ impl FloodGuard {
             };
             // Nobody is expected at the address of a former member.
             match cx.nodes.named(&node.id.name) {
-                Some(known) => dials.add_node(&known.node, now),
+                Some(entry) => dials.add_node(&entry.node, now),
                 None => dials.forget(&node.id),
             }
             if is_new && cx.links.get(from).is_some() {

@@ -76,7 +76,7 @@ impl Membership {
             DialResult::NoResponse => None,
         };
         if let Some(evidence) = evidence {
-            for node in cx.nodes.others().map(|known| &known.node) {
+            for node in cx.nodes.others().map(|entry| &entry.node) {
                 let has_replied = matches!(&met, DialResult::Node(peer) if *peer == node.id);
                 if node.address == address && !has_replied {
                     cx.liveness.dialled(node.id.incarnation(), evidence);
@@ -208,7 +208,7 @@ impl Membership {
 
     /// Passes the members and their lists of links to the failure detector.
     fn update_liveness(&mut self, cx: &mut Context<impl TableHost>, now: Millis) {
-        let changes = cx.liveness.update(cx.nodes.others().map(|known| &known.node), now);
+        let changes = cx.liveness.update(cx.nodes.others().map(|entry| &entry.node), now);
         self.publish_changes(cx, changes);
         // This effect follows the notices, so that the driver still has the path to a member when
         // it learns that the member has left.

@@ -303,7 +303,7 @@ impl LeaseReclaiming {
         self.pass = None;
     }
 
-    pub(super) fn cancel_pass(&mut self, id: LeaseId) {
+    fn cancel_pass(&mut self, id: LeaseId) {
         self.pass.take_if(|(visited, _)| *visited == id);
     }
 }

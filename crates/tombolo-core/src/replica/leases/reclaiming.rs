@@ -118,10 +118,10 @@ impl<S: Store> Replica<S> {
     /// such leases are due.
     pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
-        let unless_short =
+        let unless_under_pressure =
             |last: Option<u64>| if is_under_pressure { Some(u64::MAX) } else { last };
-        let time = unless_short(Some(self.expiry_time().0));
-        let generation = unless_short(index.reclaiming.generation.checked_sub(1));
+        let time = unless_under_pressure(Some(self.expiry_time().0));
+        let generation = unless_under_pressure(index.reclaiming.generation.checked_sub(1));
         let visited = index.reclaiming.pass.as_ref().map(|(id, _)| *id);
         visited
             .or_else(|| index.first_due(LeasePhase::Freeing, time?))
@@ -135,11 +135,12 @@ impl<S: Store> Replica<S> {
         let now = self.expiry_time();
         let index = &mut self.owners.leases;
         let Some(state) = index.leases.get_mut(&id) else { return false };
-        let asks = may_be_reclaimed && !core::mem::replace(&mut state.has_requested_grant, true);
-        if asks {
+        let requests =
+            may_be_reclaimed && !core::mem::replace(&mut state.has_requested_grant, true);
+        if requests {
             index.move_to(id, LeasePhase::Incomplete, now.0);
         }
-        asks
+        requests
     }
 
     /// Puts an incomplete lease off until the end of its term. Returns false if the term is over.
@@ -390,13 +391,13 @@ fn any_record(id: LeaseId) -> Dot {
 }
 
 /// Returns false if the record of a loss note is known to be restored or deleted.
-pub(super) fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
+fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
     if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
 }
 
 impl LeaseReclaiming {
     /// Adds a loss note, within the limits. A provisional note replaces no other note.
-    pub(super) fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
+    fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
         let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
         let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
         if !fits(dot, MAX_NOTES) {
@@ -410,7 +411,7 @@ impl LeaseReclaiming {
     }
 
     /// Drops the provisional notes of a lease whose grace period is over.
-    pub(super) fn drop_provisional_losses(&mut self, id: LeaseId) {
+    fn drop_provisional_losses(&mut self, id: LeaseId) {
         let is_provisional = |dot: &Dot| self.losses[&(id, *dot)] == NoteAge::Provisional;
         let dots: Vec<Dot> = self.losses_of(id).filter(is_provisional).collect();
         dots.iter().for_each(|dot| _ = self.losses.remove(&(id, *dot)));
@@ -430,7 +431,7 @@ impl LeaseReclaiming {
     }
 
     /// Drops the loss notes of leases that cannot return any more, because all members are present.
-    pub(super) fn age_losses(&mut self, now: Millis) {
+    fn age_losses(&mut self, now: Millis) {
         if self.absent_since.is_some() || !self.forgotten.is_empty() {
             self.last_absence = now;
         } else if now.since(self.last_absence) > NOTE_RETENTION && self.loss_checks.is_empty() {
