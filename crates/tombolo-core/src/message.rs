@@ -2,10 +2,10 @@
 //!
 //! A link between two nodes has two lanes, with no order between the lanes. The *data* lane carries
 //! [`Message::Dropped`], [`Message::Declare`], [`Message::Join`], [`Message::Attach`], ops,
-//! [`Message::Ack`], [`Message::Sync`], [`Message::Apart`], [`Message::Atomic`] and
+//! [`Message::Ack`], [`Message::Sync`], [`Message::MergeBlocked`], [`Message::Atomic`] and
 //! [`Message::Released`]; the *control* lane carries what must not wait behind them:
-//! [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`], [`Message::AskClock`] and
-//! [`Message::Clock`].
+//! [`Message::Membership`], [`Message::Report`], [`SyncBody::Offer`], [`Message::ClockRequest`] and
+//! [`Message::ClockReply`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
 //! after the earlier writes of its sender, and a reply after the op. The chunks and the end of
@@ -14,27 +14,25 @@
 //!
 //! When two nodes link, each declares its tables. A node that receives a matching declaration
 //! attaches the table: it announces where its new ops start, sends those ops on the link, and
-//! requests a sync. A response is `Begin`, any number of `Chunk`s, `Done`. Each batch of ops is
+//! requests a sync. A response is `SyncBegin`, any number of `Chunk`s, `Done`. Each batch of ops is
 //! acknowledged by one cumulative sequence number.
 
-mod text;
-
-use crate::atomic::{Remembered, Reply, Request, RequestId, RequestRef};
-use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::declaration::{Epochs, TableConfig};
+use crate::causality::{Dot, DotSet, Dots, VersionVector};
+use crate::client_lease::LeaseNotes;
+use crate::config::{ConfigHistory, TableConfig};
 use crate::entry::{Entry, EntryRef};
-use crate::id::{Incarnation, TableId, mix};
-use crate::lease_notes::LeaseNotes;
-use crate::members::Member;
-use crate::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
-use crate::route::Following;
+use crate::id::{Incarnation, NodeId, TableId, mix};
+use crate::membership::NodeInfo;
+use crate::request::{ExecutedRequest, Reply, Request, RequestId, RequestRef};
 use crate::store::Store;
-use crate::time::{Millis, Stamp};
+use crate::store::page::{ChunkPage, MalformedPage, PageRecords, RECORD_OVERHEAD};
+use crate::time::{Millis, Timestamp};
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 
 /// One op, borrowed from the buffer that it was read from (rule 2). Ops come from their origin.
 /// Only those of a leader are passed on, to the nodes that have no link to it (rule 12).
@@ -70,9 +68,9 @@ pub enum Message {
         /// The table's name.
         name: String,
         /// The declaration of the table at the sender.
-        declaration: TableConfig,
+        config: TableConfig,
         /// The earlier declarations of the table.
-        epochs: Epochs,
+        history: ConfigHistory,
     },
     /// Announces dropped tables (rule 14). Sent on a new link before the tables are declared, and
     /// at every drop.
@@ -117,16 +115,16 @@ pub enum Message {
     /// The sender holds its table apart from the receiver's, or takes no sync from it, because both
     /// were written independently. The message also describes the sender's island, for the policy
     /// `larger_side_wins`.
-    Apart {
+    MergeBlocked {
         /// The table.
         table: TableId,
         /// Number of nodes in the sender's island.
-        members: u32,
+        nodes: u32,
         /// The lowest node name in the sender's island.
         lowest: String,
         /// True if the receiver must hold its table too, even if it replicates with the sender: in
         /// a rehearsal, or because the two have taken the sides of different islands.
-        must_hold: bool,
+        must_block: bool,
     },
     /// A message about the atomic operations on the table (rule 12).
     Atomic {
@@ -142,16 +140,16 @@ pub enum Message {
     /// (rule 12).
     Released,
     /// The members that the sender knows (rule 1).
-    Members(Vec<Member>),
+    Membership(Vec<NodeInfo>),
     /// A request for the receiver's wall clock time.
-    AskClock {
+    ClockRequest {
         /// The sender's steady clock, to be sent back.
-        asked: Millis,
+        sent_at: Millis,
     },
-    /// The answer to [`Message::AskClock`].
-    Clock {
+    /// The answer to [`Message::ClockRequest`].
+    ClockReply {
         /// The sender's steady clock from the request, echoed back.
-        asked: Millis,
+        sent_at: Millis,
         /// The wall clock of the node that answers.
         wall: Millis,
     },
@@ -193,19 +191,19 @@ pub enum JoinState {
 #[derive(Clone, PartialEq, Debug)]
 pub enum SyncBody {
     /// Rule 4a: the request for the entries that the asker lacks.
-    Ask(Ask),
+    Request(SyncRequest),
     /// The digest differs for some origins that the request omitted. The asker must ask again, and
     /// name all origins of these digest parts.
-    AskMore {
+    NeedOrigins {
         /// The parts of the digest that must be named in full.
         parts: Vec<u8>,
     },
     /// Rule 4b: the start of the response, with the responder's `seen` at the capture.
-    Begin(Begin),
+    Begin(SyncBegin),
     /// Rule 4c: one chunk of the entries that the asker lacks.
     Chunk(Chunk),
     /// Rule 4d: the end of the response.
-    Done(SyncEnd),
+    End(SyncEnd),
     /// Rule 18: the sender holds records that another node has reclaimed. The receiver should
     /// ask for a sync.
     Offer,
@@ -214,7 +212,7 @@ pub enum SyncBody {
     Cancel,
     /// Rule 19: the sender cannot merge the receiver's table, and holds its own apart from it. The
     /// receiver must do the same, until the sender attaches again.
-    Full {
+    OutOfMemory {
         /// Bytes by which the sender's memory limit is too low, at least. With 0 it has room again,
         /// and the table's declaration decides about the hold.
         missing: u64,
@@ -228,7 +226,7 @@ pub struct SyncEnd {
     /// reclaimed dots.
     pub live: Vec<LiveSet>,
     /// The dots that were removed ahead, which may be reclaimed ones.
-    pub removed_ahead: Dots,
+    pub pending_removals: Dots,
     /// The reclaimed dots (rule 18).
     pub reclaimed: Dots,
     /// The reclaimed records of leases that may be lost, and the forgotten members (rule 20).
@@ -251,7 +249,7 @@ impl SyncEnd {
     pub(crate) fn is_gone(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
         seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
-            || dot.is_in(&self.removed_ahead)
+            || dot.is_in(&self.pending_removals)
     }
 }
 
@@ -280,7 +278,7 @@ pub enum AtomicMessage {
         serial: u64,
     },
     /// The answer to [`AtomicMessage::Probe`].
-    Echo {
+    ProbeReply {
         /// The number that the probe had.
         serial: u64,
         /// True if the sender executes requests.
@@ -310,41 +308,41 @@ pub enum AtomicMessage {
 
 /// The request of a sync: the causal context of the asker.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Ask {
+pub struct SyncRequest {
     /// The asker's `seen`.
     pub seen: VersionVector,
-    /// The digest of the origins that `seen` and `sums` omit; `None` if no origin is omitted.
-    pub rest: Option<Rest>,
+    /// The digest of the origins that `seen` and `checksums` omit; `None` if no origin is omitted.
+    pub rest: Option<OriginDigest>,
     /// The asker's live dots that its `seen` does not cover.
     pub live_beyond: Dots,
     /// The checksums of the asker's live values, by origin; an absent origin has checksum 0.
-    pub sums: BTreeMap<Incarnation, u64>,
+    pub checksums: BTreeMap<Incarnation, u64>,
     /// The asker's reclaimed dots, which it wants back if they were kept alive (rule 18).
     pub reclaimed: Dots,
     /// The purpose of the response.
-    pub purpose: Purpose,
+    pub purpose: SyncPurpose,
 }
 
 /// Checksums over the origins that a sync request omits because they are gone for good. A table
 /// keeps thousands of such origins (rule 5), and two nodes nearly always agree about them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Rest {
+pub struct OriginDigest {
     /// The parts of the digest whose origins are all named in the request.
-    pub whole: Vec<u8>,
+    pub named_parts: Vec<u8>,
     /// One checksum for each of the 256 parts of the digest.
-    pub sums: Vec<u64>,
+    pub checksums: Vec<u64>,
 }
 
 /// The first message of a sync response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Begin {
+pub struct SyncBegin {
     /// The responder's `seen` at the capture (S of rule 4b), as the components that differ from the
     /// `seen` of the request. A component may also be lower than in the request.
     pub seen: BTreeMap<Incarnation, u64>,
     /// The responder's hybrid logical clock. `seen` may cover a delete whose tombstone is gone, so
     /// that no entry carries its stamp. The asker's next write must still be newer than that
     /// delete.
-    pub clock: Stamp,
+    pub clock: Timestamp,
     /// The responder's fingerprint at the capture. Together with `seen` it serves as a report.
     pub fingerprint: u64,
     /// Number of entries that the asker lacks, for showing the progress of the sync.
@@ -353,21 +351,21 @@ pub struct Begin {
 
 /// The purpose of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Purpose {
+pub enum SyncPurpose {
     /// Merges the responder's table into the asker's. From an asker that held its table apart, the
     /// request also ends the hold.
     #[default]
-    Join,
+    Merge,
     /// Fills an empty table from several peers at once. This peer sends the part `index` of `of`,
     /// by [`part_of`]. The asker's `seen` does not advance at the end.
-    Fill {
+    InitialSync {
         /// Number of the part, from 0.
         index: u32,
         /// Total number of parts.
         of: u32,
     },
     /// Previews a join, without merging anything.
-    Look,
+    Preview,
 }
 
 /// The part that `key` falls into when the keys are split into `of` parts, the same on every node.
@@ -403,7 +401,7 @@ pub struct Chunk {
     pub pages: Vec<ChunkPage>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in
     /// separate chunks: an interrupted sync must not leave a write whose request is unknown.
-    pub requests: Vec<Remembered>,
+    pub requests: Vec<ExecutedRequest>,
 }
 
 /// The content of a key at the responder.
@@ -478,5 +476,178 @@ impl ChunkKey {
     /// Returns true if the responder lists `dot` as live under this key.
     pub fn lists(&self, dot: Dot) -> bool {
         self.entries.iter().any(|entry| entry.dot == dot) || self.others.contains(&dot)
+    }
+}
+
+// MERGED: Routes to the leader of a table, as nodes announce them to their peers (rule 12).
+
+/// The fitness of a node to lead. The lowest standing leads, and among equals the lowest id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum LeaderPriority {
+    /// The node serves clients whose requests not every node can execute.
+    Preferred,
+    /// The standing of a node that has announced nothing else.
+    Ordinary,
+    /// The node has said goodbye, is stalled, or its work is overdue. It leads only while no other
+    /// can.
+    Leaving,
+}
+
+/// A chain of links from a leader to a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Route {
+    /// The leader.
+    pub leader: NodeId,
+    /// The leader's standing.
+    pub priority: LeaderPriority,
+    /// The leader's [`Following::serial`] when it began to lead. A lease for an earlier term is
+    /// void.
+    pub term: u64,
+    /// The nodes of the chain: the leader first, and last the node that has this route.
+    pub path: Vec<Incarnation>,
+    /// The number of links, in which a link that keeps breaking counts as many.
+    pub cost: u32,
+}
+
+impl Route {
+    /// Returns true if both routes lead to the same term of the same leader.
+    pub(crate) fn agrees(&self, other: &Route) -> bool {
+        self.term == other.term && self.path.first() == other.path.first()
+    }
+
+    /// The next node on the way to the leader; `None` for the leader's own route.
+    pub(crate) fn parent(&self) -> Option<Incarnation> {
+        self.path.iter().rev().nth(1).copied()
+    }
+}
+
+/// A node's choice of a leader for one table. Each announcement replaces the one before.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Following {
+    /// The route to the leader; `None` if the node knows no open copy of the table.
+    pub route: Option<Route>,
+    /// The number of times that the route has changed.
+    pub serial: u64,
+    /// True if the node grants its lease to the next node of the route. The leader's own lease
+    /// means that it executes requests.
+    pub lease: bool,
+}
+
+// MERGED: Messages in one line of text, for traces of the protocol.
+
+impl Message {
+    /// The table that the message is about; none if it is about the nodes.
+    pub fn table(&self) -> Option<TableId> {
+        match self {
+            Message::Declare { name, .. } => Some(TableId::of(name)),
+            Message::Attach { table, .. }
+            | Message::Ack { table, .. }
+            | Message::Sync { table, .. }
+            | Message::Report { table, .. }
+            | Message::MergeBlocked { table, .. }
+            | Message::Atomic { table, .. } => Some(*table),
+            Message::Dropped(_)
+            | Message::Join(_)
+            | Message::Released
+            | Message::Membership(_)
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => None,
+        }
+    }
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Message::Declare { name, config, .. } => {
+                write!(f, "declare {name}: {config}")
+            }
+            Message::Dropped(tables) => write!(f, "dropped {} tables", tables.len()),
+            Message::Attach { seq, .. } => write!(f, "attach: my ops follow after {seq}"),
+            Message::Ack { seq, .. } => write!(f, "acknowledge your ops up to {seq}"),
+            Message::Sync { session, body, .. } => write!(f, "sync {session}: {body}"),
+            Message::Report { seen, .. } => {
+                write!(f, "report: `seen` moved for {} origins", seen.iter().count())
+            }
+            Message::MergeBlocked { nodes, lowest, .. } => {
+                write!(f, "held apart by the island of {lowest}, {nodes} nodes")
+            }
+            Message::Atomic { body, .. } => write!(f, "atomic operations: {body}"),
+            Message::Join(state) => f.write_str(match state {
+                JoinState::Searching => "I look for a cluster",
+                JoinState::Joining => "I am joining",
+                JoinState::Joined => "I have joined",
+            }),
+            Message::Membership(nodes) => {
+                let names: alloc::vec::Vec<String> =
+                    nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
+                write!(f, "members: {}", names.join(", "))
+            }
+            Message::Released => f.write_str("my requests do not need you any more"),
+            Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
+            Message::ClockReply { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
+        }
+    }
+}
+
+impl fmt::Display for SyncBody {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SyncBody::Request(request) => {
+                let origins = request.seen.iter().count();
+                let purpose = match request.purpose {
+                    SyncPurpose::Merge => "join",
+                    SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
+                    SyncPurpose::Preview => "preview",
+                };
+                write!(f, "request ({purpose}), `seen` names {origins} origins")
+            }
+            SyncBody::NeedOrigins { parts } => {
+                write!(f, "name more origins, {} parts", parts.len())
+            }
+            SyncBody::Begin(begin) => write!(f, "begin, you lack {} records", begin.lacking),
+            SyncBody::Chunk(chunk) => {
+                let entries = chunk.entries();
+                write!(f, "chunk of {} keys", chunk.keys.len())?;
+                if !chunk.pages.is_empty() {
+                    write!(f, " and {} pages", chunk.pages.len())?;
+                }
+                write!(f, " with {entries} records")
+            }
+            SyncBody::OutOfMemory { missing } => write!(f, "I lack {missing} bytes to merge"),
+            SyncBody::Cancel => f.write_str("stop the response"),
+            SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
+            SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
+                let ahead: u64 = pending_removals.values().map(|dots| dots.len()).sum();
+                write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
+            }
+        }
+    }
+}
+
+impl fmt::Display for AtomicMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AtomicMessage::Ready => f.write_str("my copy is open"),
+            AtomicMessage::Defer { defers: true } => f.write_str("I wait for our merge"),
+            AtomicMessage::Defer { defers: false } => f.write_str("I no longer wait for our merge"),
+            AtomicMessage::CaughtUp { .. } => f.write_str("my side has caught up"),
+            AtomicMessage::Following(following) => match &following.route {
+                Some(route) => {
+                    let lease = if following.lease { "with" } else { "without" };
+                    let links = route.path.len().saturating_sub(1);
+                    write!(f, "I follow {} over {links} links, {lease} my lease", route.leader.name)
+                }
+                None => f.write_str("I follow nobody"),
+            },
+            AtomicMessage::Probe { .. } => f.write_str("do you execute requests?"),
+            AtomicMessage::ProbeReply { serves: true, .. } => f.write_str("I execute requests"),
+            AtomicMessage::ProbeReply { serves: false, .. } => f.write_str("I execute no requests"),
+            AtomicMessage::Relayed { body, .. } => write!(f, "relayed: {body}"),
+            AtomicMessage::Request(request) => write!(f, "request {}", request.id.number),
+            AtomicMessage::Reply { id, attempt, .. } => {
+                write!(f, "reply to request {}, attempt {attempt}", id.number)
+            }
+        }
     }
 }

@@ -14,7 +14,7 @@ fn process(name: &str) -> Incarnation {
 /// Node `a`, with the default timeouts.
 struct Observer {
     liveness: Liveness,
-    members: BTreeMap<String, Member>,
+    nodes: BTreeMap<String, NodeInfo>,
     now: Millis,
     changes: Vec<StateChange>,
 }
@@ -24,22 +24,24 @@ impl Observer {
         let damping = FlapDamping { redial: 100, stable_after: 60_000 };
         let liveness = Liveness::new(process("a"), LivenessTimeouts::default(), damping, Millis(0));
         let mut a =
-            Observer { liveness, members: BTreeMap::new(), now: Millis(0), changes: Vec::new() };
+            Observer { liveness, nodes: BTreeMap::new(), now: Millis(0), changes: Vec::new() };
         peers.iter().for_each(|peer| a.link(peer));
         a.changes.clear();
         a
     }
 
     fn update(&mut self) {
-        self.changes.extend(self.liveness.update(self.members.values(), self.now));
+        self.changes.extend(self.liveness.update(self.nodes.values(), self.now));
     }
 
-    fn member(&mut self, name: &str) -> &mut Member {
-        self.members.entry(name.into()).or_insert_with(|| Member::unheard(id(name), String::new()))
+    fn node(&mut self, name: &str) -> &mut NodeInfo {
+        self.nodes
+            .entry(name.into())
+            .or_insert_with(|| NodeInfo::with_address(id(name), String::new()))
     }
 
     fn link(&mut self, name: &str) {
-        self.member(name);
+        self.node(name);
         self.liveness.link_up(&id(name), self.now);
         self.update();
     }
@@ -61,9 +63,9 @@ impl Observer {
         self.liveness.link_sampled(process(name), &sample, self.now)
     }
 
-    fn hears_links_of(&mut self, name: &str, links: &[&str]) {
-        links.iter().for_each(|other| _ = self.member(other));
-        self.member(name).linked_to = links.iter().map(|other| process(other)).collect();
+    fn learns_links_of(&mut self, name: &str, links: &[&str]) {
+        links.iter().for_each(|other| _ = self.node(other));
+        self.node(name).linked_to = links.iter().map(|other| process(other)).collect();
         self.update();
     }
 
@@ -110,7 +112,7 @@ fn a_peer_is_unresponsive_while_only_its_data_connection_is_stalled() {
 #[test]
 fn the_example_of_the_overview() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.sample("c", probe(700));
     assert_eq!(a.state("c"), Unresponsive);
     assert_eq!(a.liveness.skipped_by_writers(), [process("c")].into());
@@ -119,7 +121,7 @@ fn the_example_of_the_overview() {
     a.wait(7_000);
     assert_eq!(a.state("c"), Indirect);
     assert!(a.liveness.paths().any(|path| path == ["a", "b", "c"].map(process)));
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     a.wait(2_399);
     assert_eq!((a.state("c"), a.reported()), (Suspect, vec![]));
     a.wait(1);
@@ -142,10 +144,10 @@ fn a_link_that_comes_back_in_time_is_not_reported() {
 #[test]
 fn the_silence_before_a_timeout_counts_towards_the_suspicion() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.time_out("c");
     a.wait(900);
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     a.wait(1_249);
     assert_eq!(a.state("c"), Suspect);
     a.wait(1);
@@ -180,13 +182,13 @@ fn a_pause_does_not_extend_a_suspicion_that_began_after_it() {
 }
 
 #[test]
-fn half_of_the_members_are_a_majority_only_with_the_lowest_name() {
+fn half_of_the_nodes_are_a_majority_only_with_the_lowest_name() {
     let mut a = Observer::linked_to(&["b", "c", "d"]);
     a.unlink("b");
     assert!(a.liveness.is_linked_with_majority("z"));
     a.unlink("c");
     assert!(a.liveness.is_linked_with_majority("a") && !a.liveness.is_linked_with_majority("z"));
-    a.member("b").left = true;
+    a.node("b").left = true;
     a.update();
     assert!(a.liveness.is_linked_with_majority("z"));
     a.unlink("d");
@@ -194,11 +196,11 @@ fn half_of_the_members_are_a_majority_only_with_the_lowest_name() {
 }
 
 #[test]
-fn unreachable_members_do_not_keep_each_other_up() {
+fn unreachable_nodes_do_not_keep_each_other_up() {
     let mut a = Observer::linked_to(&["b"]);
-    a.hears_links_of("b", &["c"]);
-    a.hears_links_of("c", &["b", "d"]);
-    a.hears_links_of("d", &["c"]);
+    a.learns_links_of("b", &["c"]);
+    a.learns_links_of("c", &["b", "d"]);
+    a.learns_links_of("d", &["c"]);
     assert!(a.liveness.paths().any(|path| path == ["a", "b", "c", "d"].map(process)));
     assert!(a.liveness.take_paths_changed() && !a.liveness.take_paths_changed());
     a.unlink("b");
@@ -210,11 +212,11 @@ fn unreachable_members_do_not_keep_each_other_up() {
 #[test]
 fn a_closed_port_ends_a_peer_only_if_no_other_node_is_linked_with_it() {
     let mut a = Observer::linked_to(&["b", "c"]);
-    a.hears_links_of("b", &["c"]);
+    a.learns_links_of("b", &["c"]);
     a.unlink("c");
     a.dial("c", Evidence::Refused);
     assert_eq!(a.state("c"), Indirect);
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     assert_eq!((a.state("c"), a.reported()), (Ended, vec![Some(Down)]));
     assert!(a.liveness.has_surely_ended(&id("c")));
     a.dial("c", Evidence::Answered);
@@ -233,12 +235,12 @@ fn a_closed_port_after_a_timeout_may_be_a_firewall() {
 fn closed_ports_of_a_majority_that_was_lost_at_once_may_be_a_firewall() {
     let mut a = Observer::linked_to(&["b", "c", "d", "e"]);
     let beyond = ["c", "d", "e"];
-    a.hears_links_of("b", &beyond);
+    a.learns_links_of("b", &beyond);
     for peer in beyond {
         a.unlink(peer);
         a.dial(peer, Evidence::Refused);
     }
-    a.hears_links_of("b", &[]);
+    a.learns_links_of("b", &[]);
     let surely_ended = |a: &Observer| beyond.map(|it| a.liveness.has_surely_ended(&id(it)));
     assert_eq!(beyond.map(|peer| a.state(peer)), [Ended; 3]);
     assert_eq!(surely_ended(&a), [false; 3]);
@@ -252,10 +254,10 @@ fn closed_ports_of_a_majority_that_was_lost_at_once_may_be_a_firewall() {
 fn peers_that_are_killed_one_after_the_other_have_surely_ended() {
     for (is_first_loss_reported, has_surely_ended) in [(true, true), (false, false)] {
         let mut a = Observer::linked_to(&["b", "c"]);
-        a.hears_links_of("c", &["b"]);
+        a.learns_links_of("c", &["b"]);
         a.unlink("b");
         if is_first_loss_reported {
-            a.hears_links_of("c", &[]);
+            a.learns_links_of("c", &[]);
         }
         a.unlink("c");
         for peer in ["b", "c"] {
@@ -268,7 +270,7 @@ fn peers_that_are_killed_one_after_the_other_have_surely_ended() {
 #[test]
 fn a_goodbye_is_reported_once_and_never_as_down() {
     let mut a = Observer::linked_to(&["b"]);
-    a.member("b").left = true;
+    a.node("b").left = true;
     a.update();
     assert!(a.state("b") == Connected && a.liveness.has_ended(process("b")));
     a.unlink("b");
@@ -281,7 +283,7 @@ fn a_process_goes_before_its_successor_comes() {
     let mut a = Observer::linked_to(&["b"]);
     a.unlink("b");
     let successor = NodeId { started: 2, ..id("b") };
-    a.member("b").id = successor.clone();
+    a.node("b").id = successor.clone();
     a.liveness.link_up(&successor, a.now);
     a.update();
     assert_eq!((a.state("b"), a.reported()), (Ended, vec![None, Some(Up)]));
@@ -326,7 +328,7 @@ fn a_peer_gets_a_new_link_only_if_its_skipped_backlog_drains_slowly() {
 }
 
 #[test]
-fn a_link_fails_only_if_the_peer_had_to_answer() {
+fn a_link_fails_only_if_the_peer_had_to_reply() {
     let mut a = Observer::linked_to(&["b"]);
     let idle = LinkSample { silent_for: 20_000, data_silent_for: 20_000, ..Default::default() };
     assert_eq!(a.sample("b", idle), None);
@@ -405,7 +407,7 @@ fn a_link_that_another_one_replaces_did_not_break() {
 }
 
 #[test]
-fn a_member_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
+fn a_node_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
     let mut a = Observer::linked_to(&["b", "c"]);
     a.unlink("b");
     a.wait(2_400);
@@ -414,10 +416,10 @@ fn a_member_is_due_to_be_forgotten_once_it_has_been_down_for_long() {
 }
 
 #[test]
-fn only_the_latest_members_that_left_stay_listed() {
+fn only_the_latest_nodes_that_left_stay_listed() {
     let mut a = Observer::linked_to(&[]);
     for number in 0..MAX_LEFT_LISTED + 2 {
-        a.member(&format!("pod-{number}")).left = true;
+        a.node(&format!("pod-{number}")).left = true;
         a.update();
         a.wait(1);
     }

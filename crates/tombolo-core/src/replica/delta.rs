@@ -1,8 +1,10 @@
 //! The effect of one change on one key.
 
-use crate::clock::Dot;
-use crate::entry::{Entry, EntryRef, Original, fingerprint_of};
+use crate::causality::Dot;
+use crate::entry::{Entry, EntryRef, OriginalWrite, fingerprint_of};
 use crate::id::Incarnation;
+use crate::store::page::{ChunkPage, PageRecords};
+use crate::store::{KeyCursor, RecordKey, Store};
 use crate::time::Millis;
 use alloc::vec::Vec;
 
@@ -14,7 +16,7 @@ pub struct Delta {
     /// The dots that were removed, or that an outcome supersedes.
     removed: Vec<Dot>,
     /// The events that were removed.
-    events: Vec<Removed>,
+    versions: Vec<RemovedVersion>,
     discarded: Vec<Discarded>,
     values_before: usize,
     values_after: usize,
@@ -24,23 +26,23 @@ pub struct Delta {
 
 /// An event that a change removes, as far as the replica counts it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Removed {
+pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
     /// Its share in the fingerprint; `None` for a tombstone.
-    pub(super) print: Option<u64>,
+    pub(super) fingerprint: Option<u64>,
     /// Its owner, if that is not its origin.
     pub(super) owner: Option<Incarnation>,
-    pub(super) original: Original,
+    pub(super) original: OriginalWrite,
     pub(super) expires: Option<Millis>,
 }
 
-impl Removed {
+impl RemovedVersion {
     #[inline]
-    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Removed {
-        Removed {
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> RemovedVersion {
+        RemovedVersion {
             dot: entry.dot,
-            print: fingerprint_of(key, entry),
-            owner: entry.mark.owner,
+            fingerprint: fingerprint_of(key, entry),
+            owner: entry.meta.owner,
             original: entry.original(),
             expires: entry.expires,
         }
@@ -49,7 +51,7 @@ impl Removed {
     /// Returns the owner of the event, unless the event is a tombstone.
     #[inline]
     pub(super) fn owner_of_value(&self) -> Option<Incarnation> {
-        self.print.map(|_| self.owner.unwrap_or(self.dot.origin))
+        self.fingerprint.map(|_| self.owner.unwrap_or(self.dot.origin))
     }
 }
 
@@ -62,7 +64,7 @@ pub struct Discarded {
     /// The events that were discarded.
     pub lost: Vec<Entry>,
     /// True if the discarded events were siblings that an outcome replaced.
-    pub by_outcome: bool,
+    pub by_resolution: bool,
 }
 
 impl Discarded {
@@ -70,9 +72,9 @@ impl Discarded {
     pub fn new(
         kept: Option<EntryRef<'_>>,
         mut lost: Vec<Entry>,
-        by_outcome: bool,
+        by_resolution: bool,
     ) -> Option<Discarded> {
-        let value = kept.and_then(|event| event.value);
+        let value = kept.and_then(|version| version.value);
         // Skip tombstones left by expiry: no client deleted the key.
         lost.retain(|entry| {
             entry.value.as_deref() != value && (entry.value.is_some() || entry.expires.is_none())
@@ -80,8 +82,8 @@ impl Discarded {
         if lost.is_empty() {
             return None;
         }
-        let kept = kept.filter(|event| event.value.is_some()).map(|event| event.to_entry());
-        Some(Discarded { kept, lost, by_outcome })
+        let kept = kept.filter(|version| version.value.is_some()).map(|version| version.to_entry());
+        Some(Discarded { kept, lost, by_resolution })
     }
 }
 
@@ -92,10 +94,13 @@ impl Delta {
     }
 
     /// Returns the originals of the removed values, except for those that had expired by `time`.
-    pub(crate) fn removed_originals(&self, time: Millis) -> impl Iterator<Item = Original> + Clone {
-        let values = self.events.iter().filter(|event| event.print.is_some());
-        let unexpired = values.filter(move |event| event.expires.is_none_or(|at| time < at));
-        unexpired.map(|event| event.original)
+    pub(crate) fn removed_originals(
+        &self,
+        time: Millis,
+    ) -> impl Iterator<Item = OriginalWrite> + Clone {
+        let values = self.versions.iter().filter(|version| version.fingerprint.is_some());
+        let unexpired = values.filter(move |version| version.expires.is_none_or(|at| time < at));
+        unexpired.map(|version| version.original)
     }
 
     /// Returns true if the key had, or has, more than one value.
@@ -134,7 +139,7 @@ impl Delta {
     #[inline]
     pub(crate) fn clear(&mut self) {
         self.removed.clear();
-        self.events.clear();
+        self.versions.clear();
         self.discarded.clear();
         self.values_before = 0;
         self.values_after = 0;
@@ -145,9 +150,9 @@ impl Delta {
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, event: Removed) {
-        self.removed.push(event.dot);
-        self.events.push(event);
+    pub(super) fn remove(&mut self, version: RemovedVersion) {
+        self.removed.push(version.dot);
+        self.versions.push(version);
     }
 
     #[inline]
@@ -156,14 +161,14 @@ impl Delta {
     }
 
     #[inline]
-    pub(super) fn removed_events(&self) -> &[Removed] {
-        &self.events
+    pub(super) fn removed_versions(&self) -> &[RemovedVersion] {
+        &self.versions
     }
 
     /// Swaps the removed events with `other`, for a caller that cannot borrow the delta.
     #[inline]
-    pub(super) fn swap_removed_events(&mut self, other: &mut Vec<Removed>) {
-        core::mem::swap(&mut self.events, other);
+    pub(super) fn swap_removed_versions(&mut self, other: &mut Vec<RemovedVersion>) {
+        core::mem::swap(&mut self.versions, other);
     }
 
     /// Sets all dots that an outcome supersedes, including those that this replica does not hold.
@@ -197,8 +202,88 @@ impl Delta {
         &mut self,
         kept: Option<EntryRef<'_>>,
         lost: Vec<Entry>,
-        by_outcome: bool,
+        by_resolution: bool,
     ) {
-        self.discarded.extend(Discarded::new(kept, lost, by_outcome));
+        self.discarded.extend(Discarded::new(kept, lost, by_resolution));
+    }
+}
+
+// MERGED: The core's only way to change the store.
+//
+// The live dots, the fingerprint and the feed must follow every version that the store loses. So
+// a [`KeyWriter`] notes each such version in the replica's [`Delta`]. For example, a write of `x`
+// takes the version B.3 from the store, and adds A.7. The delta then has B.3 with its share of the
+// fingerprint, and the replica counts that delta.
+//
+// Most changes can decide about each version by itself, and need one pass: [`KeyWriter::take`].
+// Others must see all versions first. They [choose](KeyWriter::choose) the versions to remove, and
+// then [replace](KeyWriter::replace) those.
+//
+// Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
+// Local writes, ops of peers, syncs, eviction and garbage collection all end here.
+
+/// Changes one record of an open key, and describes the change in a delta.
+pub(super) struct KeyWriter<'w, C> {
+    cursor: C,
+    record: &'w RecordKey<'w>,
+    delta: &'w mut Delta,
+}
+
+/// Opens the key of `record`. The change is added to what `delta` has already.
+#[inline(always)]
+pub(super) fn open<'w, S: Store>(
+    store: &'w mut S,
+    delta: &'w mut Delta,
+    record: &'w RecordKey<'w>,
+) -> KeyWriter<'w, impl KeyCursor> {
+    debug_assert_eq!(*record, S::locate(record.encoded), "both forms name the same record");
+    KeyWriter { cursor: store.open_key(record.key), record, delta }
+}
+
+/// Adds the `records` of `page` to their key, if the store can adopt the page. The store loses no
+/// version by that, so there is no delta.
+pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRecords) -> bool {
+    store.open_key(&page.key).adopt(page, records)
+}
+
+impl<C: KeyCursor> KeyWriter<'_, C> {
+    /// Removes the versions that `should_remove` chooses, and adds `new`. The table must have no watchers.
+    #[inline(always)]
+    pub(super) fn take(
+        &mut self,
+        mut should_remove: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let KeyWriter { cursor, record, delta } = self;
+        debug_assert!(!delta.is_recording(), "only `replace` records the values");
+        let should_remove = |version: &EntryRef<'_>| {
+            should_remove(version)
+                .then(|| delta.remove(RemovedVersion::of(record.encoded, version)))
+                .is_some()
+        };
+        cursor.exchange(record, should_remove, new);
+    }
+
+    /// Notes the versions that `should_remove` chooses as removed, but leaves them in the store.
+    #[inline]
+    pub(super) fn choose(&mut self, mut should_remove: impl FnMut(&EntryRef<'_>) -> bool) {
+        let KeyWriter { cursor, record, delta } = self;
+        cursor.versions(record, &mut |version| {
+            if should_remove(&version) {
+                delta.remove(RemovedVersion::of(record.encoded, &version));
+            }
+        });
+    }
+
+    /// Removes the versions that the delta has as removed, and adds `new`.
+    pub(super) fn replace(&mut self, new: Option<EntryRef<'_>>) {
+        let KeyWriter { cursor, record, delta } = self;
+        if delta.is_recording() {
+            let mut values = Vec::new();
+            cursor.versions(record, &mut |it| values.extend(it.value.map(|_| it.to_entry())));
+            values.sort_by_key(|entry| entry.as_ref().recency());
+            delta.record(values, new);
+        }
+        cursor.exchange(record, |version| delta.removes(version.dot), new);
     }
 }

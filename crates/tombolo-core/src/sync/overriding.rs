@@ -1,14 +1,14 @@
 //! The sink of a sync that finds exclusive writes: those that only the other island made. This
 //! island then overrides them (rule 8).
 
+use crate::causality::Dot;
 use crate::client_lease::LeaseId;
-use crate::clock::Dot;
-use crate::conflict::Resolved;
-use crate::content::Content;
+use crate::content::TableContent;
+use crate::content::conflict::Resolution;
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::message::{Chunk, ChunkKey};
-use crate::replica::{Discarded, Written};
+use crate::replica::{Discarded, LocalWrite};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -58,44 +58,44 @@ impl Overriding {
     /// Returns the exclusive writes in a chunk.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
-        content: &mut Content<S>,
+        content: &mut TableContent<S>,
         chunk: &Chunk,
     ) -> Vec<ExclusiveWrite> {
-        chunk.keys.iter().filter_map(|found| self.find(content, found)).collect()
+        chunk.keys.iter().filter_map(|chunk_key| self.find(content, chunk_key)).collect()
     }
 
     fn find<S: Store>(
         &mut self,
-        content: &mut Content<S>,
-        found: &ChunkKey,
+        content: &mut TableContent<S>,
+        chunk_key: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
         // An override keeps only what readers see, so it would delete a grant or a term. These
         // merge by their own rules.
-        if found.key.starts_with(&LeaseId::RECORDS) {
+        if chunk_key.key.starts_with(&LeaseId::RECORDS) {
             return None;
         }
         let mut writes = Vec::new();
-        for entry in &found.entries {
+        for entry in &chunk_key.entries {
             if content.replica().origins().refuses(entry.dot) {
                 continue;
             }
             // The overriding write must get a higher stamp than this entry.
-            content.replica_mut().observe(entry.stamp);
+            content.replica_mut().observe(entry.timestamp);
             self.exclusive.insert(entry.dot, entry.clone());
             writes.push(entry.dot);
         }
-        (!writes.is_empty()).then(|| ExclusiveWrite { key: found.key.clone(), writes })
+        (!writes.is_empty()).then(|| ExclusiveWrite { key: chunk_key.key.clone(), writes })
     }
 
     /// Rewrites the value of `key`, or writes a delete if there is none, to override the other
     /// island's writes `exclusive` or its delete. Also returns the entry that was rewritten.
     pub(super) fn write<'c, S: Store>(
         &mut self,
-        content: &'c mut Content<S>,
+        content: &'c mut TableContent<S>,
         now: Millis,
         key: &[u8],
         exclusive: &[Dot],
-    ) -> Option<(Written<'c>, Option<Entry>)> {
+    ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
         let replica = content.replica();
         // Later writes of the other island are not overridden: they are concurrent with this write.
         let is_later = |dot: Dot| self.peers.get(&dot.origin).is_some_and(|seen| dot.seq > *seen);
@@ -113,9 +113,9 @@ impl Overriding {
         let shown = mine.pop();
         let resolved = match &shown {
             Some(Entry { value: Some(value), expires, .. }) => {
-                Resolved::Value { value, expires: *expires }
+                Resolution::Value { value, expires: *expires }
             }
-            _ => Resolved::Delete,
+            _ => Resolution::Delete,
         };
         let owner = shown.as_ref().and_then(|entry| replica.owner_of_copy(entry));
         // Record the other island's discarded writes in the ledger.
@@ -124,7 +124,7 @@ impl Overriding {
         if let Some(discarded) = Discarded::new(kept, lost, true) {
             content.note_discarded(now, key, discarded);
         }
-        let written = content.write_outcome(now, key, dots, resolved, owner);
+        let written = content.write_resolution(now, key, dots, resolved, owner);
         Some((written, shown))
     }
 }

@@ -1,7 +1,7 @@
 //! The sink that counts what a join would change, and changes nothing.
 
-use super::removals::Dead;
-use crate::clock::{Dot, VersionVector};
+use super::removals::DeadVersion;
+use crate::causality::{Dot, VersionVector};
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
 use crate::store::Store;
@@ -10,7 +10,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Maximum number of keys of each kind that a preview lists.
-const NAMED: usize = 100;
+const MAX_LISTED_KEYS: usize = 100;
 
 /// The changes that a join with a peer would make here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,7 +40,7 @@ impl Preview {
 
     fn delete(&mut self, key: &[u8]) {
         self.deletes += 1;
-        if self.deleted.len() < NAMED {
+        if self.deleted.len() < MAX_LISTED_KEYS {
             self.deleted.push(key.into());
         }
     }
@@ -48,13 +48,13 @@ impl Preview {
 
 /// A sync response that is being turned into a preview.
 #[derive(Default)]
-pub(super) struct Previewing {
+pub(super) struct PreviewSink {
     preview: Preview,
     /// Events that chunks counted as removed already. The end of the response names them again.
     counted: BTreeSet<Dot>,
 }
 
-impl Previewing {
+impl PreviewSink {
     pub(super) fn into_preview(self) -> Preview {
         self.preview
     }
@@ -66,38 +66,44 @@ impl Previewing {
         chunk: &Chunk,
         seen: &VersionVector,
     ) {
-        for found in &chunk.keys {
-            self.count(replica, found, seen);
+        for chunk_key in &chunk.keys {
+            self.count(replica, chunk_key, seen);
         }
     }
 
     /// Counts as deleted the keys whose values are all dead at the responder.
-    pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[Dead]) {
+    pub(super) fn on_dead<S: Store>(&mut self, replica: &Replica<S>, found: &[DeadVersion]) {
         let dots: BTreeSet<Dot> = found.iter().map(|dead| dead.dot).collect();
         let mut last: Option<&[u8]> = None;
-        for Dead { key, dot, .. } in found {
+        for DeadVersion { key, dot, .. } in found {
             // Siblings that are all removed count as one key. They are found one after the other.
             let is_counted = self.counted.contains(dot) || last == Some(key);
-            if !is_counted && holds_only(replica, key, &dots) {
+            if !is_counted && contains_only(replica, key, &dots) {
                 self.preview.delete(key);
                 last = Some(key);
             }
         }
     }
 
-    fn count<S: Store>(&mut self, replica: &Replica<S>, found: &ChunkKey, seen: &VersionVector) {
+    fn count<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        chunk_key: &ChunkKey,
+        seen: &VersionVector,
+    ) {
         let mut stays: Vec<Box<[u8]>> = Vec::new();
         let mut goes: Vec<Dot> = Vec::new();
-        replica.store().entries(&found.key, &mut |entry| {
+        replica.store().entries(&chunk_key.key, &mut |entry| {
             let Some(value) = entry.value else { return };
-            if seen.covers(entry.dot) && !found.lists(entry.dot) {
+            if seen.covers(entry.dot) && !chunk_key.lists(entry.dot) {
                 goes.push(entry.dot);
             } else {
                 stays.push(value.into());
             }
         });
-        let accepted = found.entries.iter().filter(|entry| {
-            !replica.origins().refuses(entry.dot) && !replica.is_beaten(&found.key, &entry.as_ref())
+        let accepted = chunk_key.entries.iter().filter(|entry| {
+            !replica.origins().refuses(entry.dot)
+                && !replica.is_beaten(&chunk_key.key, &entry.as_ref())
         });
         let new: Vec<Option<&[u8]>> = accepted.map(|entry| entry.value.as_deref()).collect();
         let agree = |mine: &[u8]| new.iter().all(|value| *value == Some(mine));
@@ -107,33 +113,33 @@ impl Previewing {
         if !stays.is_empty() {
             if !stays.iter().all(|mine| agree(mine)) {
                 preview.conflicts += 1;
-                name(&mut preview.conflicting, &found.key);
+                name(&mut preview.conflicting, &chunk_key.key);
             }
         } else if new.iter().all(Option::is_none) {
             if !goes.is_empty() {
-                preview.delete(&found.key);
+                preview.delete(&chunk_key.key);
             }
         } else if !goes.is_empty() {
             preview.updates += 1;
         } else {
             preview.adds += 1;
-            name(&mut preview.added, &found.key);
+            name(&mut preview.added, &chunk_key.key);
         }
         self.counted.extend(goes);
     }
 }
 
 fn name(named: &mut Vec<Box<[u8]>>, key: &[u8]) {
-    if named.len() < NAMED {
+    if named.len() < MAX_LISTED_KEYS {
         named.push(key.into());
     }
 }
 
 /// Returns true if `key` holds no value besides the events `dead`.
-fn holds_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot>) -> bool {
-    let mut holds_only = true;
+fn contains_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot>) -> bool {
+    let mut contains_only = true;
     replica.store().entries(key, &mut |entry| {
-        holds_only &= entry.value.is_none() || dead.contains(&entry.dot);
+        contains_only &= entry.value.is_none() || dead.contains(&entry.dot);
     });
-    holds_only
+    contains_only
 }

@@ -1,16 +1,24 @@
 //! The removals at the end of a response (rule 4d).
 
-use super::small_keys;
-use crate::clock::{Dot, DotSet, Dots, VersionVector};
+use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
-use crate::message::{OpRef, SyncEnd};
-use crate::replica::Replica;
-use crate::store::{Cursor, Store};
+use crate::message::{ChunkKey, OpRef, SyncEnd};
+use crate::replica::{Reclaimer, Replica};
+use crate::store::{Store, WalkCursor};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use core::ops::ControlFlow;
 
 /// Number of the events that come last which one step returns.
-const LAST_AT_ONCE: usize = 1_024;
+const LAST_REMOVALS_PER_STEP: usize = 1_024;
+
+/// Number of entries up to which a key is small. The docs promise 128 elements. The rest is for the
+/// records that clients do not see, such as counter shards and the TTL record.
+pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
+
+/// Bytes up to which a key is small: those of the key itself, and the names and values of its
+/// records. The docs promise half of that, for the same reason.
+const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
 /// The search for events that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
@@ -21,14 +29,14 @@ pub(super) struct Removals {
     /// The dead dots that the walk has found. They stay live while their removal waits.
     found: Dots,
     /// The found events that [may hide others](Store::may_hide_others), and so come last.
-    last: Vec<Dead>,
+    last: Vec<DeadVersion>,
     /// The start of the next step of the walk; none when the walk is over.
-    next: Option<Cursor>,
+    next: Option<WalkCursor>,
 }
 
 /// An event that is dead or reclaimed at the responder.
 #[derive(Clone)]
-pub(super) struct Dead {
+pub(super) struct DeadVersion {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
     /// True if the event has an expiry.
@@ -37,10 +45,10 @@ pub(super) struct Dead {
     pub(super) is_of_small_key: bool,
 }
 
-impl Dead {
-    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
+impl DeadVersion {
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> DeadVersion {
         let expires = entry.expires.is_some();
-        Dead { key: key.into(), dot: entry.dot, expires, is_of_small_key: false }
+        DeadVersion { key: key.into(), dot: entry.dot, expires, is_of_small_key: false }
     }
 }
 
@@ -51,7 +59,7 @@ impl Removals {
             dead: Dots::new(),
             found: Dots::new(),
             last: Vec::new(),
-            next: Some(Cursor::START),
+            next: Some(WalkCursor::START),
         }
     }
 
@@ -62,7 +70,7 @@ impl Removals {
 
     /// Returns true once the first step was done.
     pub(super) fn is_begun(&self) -> bool {
-        self.next != Some(Cursor::START)
+        self.next != Some(WalkCursor::START)
     }
 
     /// The last message of the response.
@@ -71,10 +79,10 @@ impl Removals {
     }
 
     /// Returns the value that `op` writes, if that value is dead or reclaimed at the responder.
-    pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
+    pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<DeadVersion> {
         let dot = op.entry.dot;
         let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);
-        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry))
+        (is_gone && op.entry.value.is_some()).then(|| DeadVersion::of(op.key, &op.entry))
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -86,22 +94,23 @@ impl Removals {
         seen: &VersionVector,
         replica: &Replica<S>,
         until_none: bool,
-    ) -> Option<Vec<Dead>> {
+    ) -> Option<Vec<DeadVersion>> {
         // A join searches until nothing is dead: meanwhile a third node may have sent a value that
         // is dead at the responder. A preview searches once.
-        let is_first = self.next == Some(Cursor::START) && self.dead.is_empty();
+        let is_first = self.next == Some(WalkCursor::START) && self.dead.is_empty();
         if is_first || until_none && (self.dead.is_empty() || self.next.is_none()) {
             self.dead = self.search(seen, replica);
-            self.next = Some(Cursor::START);
+            self.next = Some(WalkCursor::START);
         }
         debug_assert!(self.dead.values().all(|dots| !dots.is_empty()), "the search can end");
         let Some(from) = self.next.clone().filter(|_| !self.dead.is_empty()) else {
-            let rest = self.last.len().saturating_sub(LAST_AT_ONCE);
+            let rest = self.last.len().saturating_sub(LAST_REMOVALS_PER_STEP);
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
         let mut found = self.walk(&from, seen, replica);
         // A preview removes nothing, and needs the events of one key together.
-        let comes_last = |it: &mut Dead| until_none && replica.store().may_hide_others(&it.key);
+        let comes_last =
+            |it: &mut DeadVersion| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
         Some(found)
     }
@@ -120,12 +129,12 @@ impl Removals {
             };
             let mut gone: DotSet = mine - &theirs.live;
             // The responder has not seen dots above its `seen`, so those dots are not dead.
-            gone.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
+            gone.remove_range(seen.seq_of(theirs.origin).saturating_add(1)..);
             if !gone.is_empty() {
                 dead.insert(theirs.origin, gone);
             }
         }
-        for dot in Dot::each(&self.end.removed_ahead) {
+        for dot in Dot::each(&self.end.pending_removals) {
             if origins.is_live(dot) {
                 dead.entry(dot.origin).or_default().insert(dot.seq);
             }
@@ -147,21 +156,21 @@ impl Removals {
     /// key it returns all others, even if the walk has not reached them.
     fn walk<S: Store>(
         &mut self,
-        from: &Cursor,
+        from: &WalkCursor,
         seen: &VersionVector,
         replica: &Replica<S>,
-    ) -> Vec<Dead> {
-        let mut walked: Vec<Dead> = Vec::new();
+    ) -> Vec<DeadVersion> {
+        let mut walked: Vec<DeadVersion> = Vec::new();
         self.next = replica.store().walk(from, &mut |key, entry| {
             if entry.dot.is_in(&self.dead) {
-                walked.push(Dead::of(key, &entry));
+                walked.push(DeadVersion::of(key, &entry));
             }
         });
         let mut found = Vec::new();
-        for run in walked.chunk_by(|a, b| small_keys::have_same_key::<S>(&a.key, &b.key)) {
+        for run in walked.chunk_by(|a, b| have_same_key::<S>(&a.key, &b.key)) {
             // `dead` lacks the events that a third node has sent since the search.
             let is_gone = |dot: Dot| !dot.is_in(&self.found) && self.end.is_gone(dot, seen);
-            let mut together = small_keys::find_dead(replica, S::locate(&run[0].key).key, is_gone);
+            let mut together = find_dead(replica, S::locate(&run[0].key).key, is_gone);
             together.retain(|dead| !replica.store().may_hide_others(&dead.key));
             together.iter().for_each(|dead| _ = self.note_found(dead.dot));
             found.extend(run.iter().filter(|dead| self.note_found(dead.dot)).cloned());
@@ -179,5 +188,150 @@ impl Removals {
             }
         }
         self.found.entry(dot.origin).or_default().insert(dot.seq)
+    }
+}
+
+// MERGED: Lets a sync change a small key in one step.
+//
+// A sync copies records, and each field of a hash is a record. Suppose that node A runs
+// `HDEL h old` and `HSET h x 1 y 2` in one transaction, while node B is cut off. If the heal
+// brought the records one by one, and removed `old` at its end, readers on B would first see `x`
+// without `y`, and then both beside `old`.
+//
+// So all parts of a sync treat a small key as a unit:
+//
+// - The responder [reads](visit) the entire key at once. One chunk has all records that the
+//   requester lacks, and the live dots of the other records.
+// - The requester adds these records, and makes the [`KeyRemovals`] that follow from the dots, in
+//   one batch of the store.
+// - A key that has only lost records is in no chunk. The end of the sync finds all its
+//   [dead records](find_dead) together, and removes them in one batch.
+//
+// Invariant: if a key is small on both nodes, readers see all that one response changes in it, or
+// nothing.
+//
+// There are two exceptions. A range tombstone goes at the end, because its elements may still
+// arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
+// may have to hide an element that a third node is still sending.
+
+/// Passes the entries of the clients' key `key` to `visit_entry`, each with the key of its record. Returns
+/// false if the key is not small. `visit_entry` has then got only some entries.
+///
+/// In a table without collections every key is one record, and the result is always false.
+pub(super) fn visit<S: Store>(
+    replica: &Replica<S>,
+    key: &[u8],
+    visit_entry: &mut dyn FnMut(&[u8], EntryRef<'_>),
+) -> bool {
+    let max_entries = replica.small_key_entries();
+    if max_entries == 0 {
+        return false;
+    }
+    let mut entries = 0;
+    let mut bytes = key.len();
+    let walked = replica.store().walk_key(key, &mut |record, entry| {
+        entries += 1;
+        bytes += record.len() - key.len() + entry.value.map_or(0, <[u8]>::len);
+        if entries > max_entries || bytes > MAX_SMALL_KEY_BYTES {
+            return ControlFlow::Break(());
+        }
+        visit_entry(record, entry);
+        ControlFlow::Continue(())
+    });
+    walked.is_continue()
+}
+
+/// Returns true if two records belong to the same key of clients.
+fn have_same_key<S: Store>(record: &[u8], other: &[u8]) -> bool {
+    S::locate(record).key == S::locate(other).key
+}
+
+/// Splits the records of a chunk into runs, one for each key of clients.
+pub(super) fn by_key<S: Store>(records: &[ChunkKey]) -> impl Iterator<Item = &[ChunkKey]> {
+    records.chunk_by(|one, other| have_same_key::<S>(&one.key, &other.key))
+}
+
+/// Splits dead events into the steps of their removal: all of one small key, or else a single one.
+pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &[DeadVersion]> {
+    found.chunk_by(|one, other| {
+        one.is_of_small_key && other.is_of_small_key && have_same_key::<S>(&one.key, &other.key)
+    })
+}
+
+/// Returns the values of the clients' key `key` that are gone on the responder, without range
+/// tombstones. The result is empty if the key is not small.
+fn find_dead<S: Store>(
+    replica: &Replica<S>,
+    key: &[u8],
+    is_gone: impl Fn(Dot) -> bool,
+) -> Vec<DeadVersion> {
+    let mut found = Vec::new();
+    let is_small = visit(replica, key, &mut |record, entry| {
+        let may_go = || entry.value.is_some() && !replica.range_tombstones().contains(record);
+        if is_gone(entry.dot) && may_go() {
+            found.push(DeadVersion { is_of_small_key: true, ..DeadVersion::of(record, &entry) });
+        }
+    });
+    if is_small { found } else { Vec::new() }
+}
+
+/// The values that a small key loses in the step in which it gets the records of a chunk.
+#[derive(Default)]
+pub(super) struct KeyRemovals {
+    /// The values that the responder has seen, and does not list. TTL records come last.
+    dead: Vec<DeadVersion>,
+    /// Says of each of them if it is dead or reclaimed, as the end of the response will.
+    end: SyncEnd,
+}
+
+impl KeyRemovals {
+    /// Finds the removals for `records`, which are one run of [`by_key`]. There are none unless the
+    /// key is small on both nodes. `seen` is what the responder had seen when it read the key.
+    pub(super) fn find<S: Store>(
+        replica: &Replica<S>,
+        records: &[ChunkKey],
+        seen: &VersionVector,
+        is_reclaimed: &dyn Fn(Dot) -> bool,
+    ) -> KeyRemovals {
+        let Some(ChunkKey { key, rest_of_key: Some(rest), .. }) = records.last() else {
+            return KeyRemovals::default();
+        };
+        let is_listed =
+            |dot| rest.contains(&dot) || records.iter().any(|chunk_key| chunk_key.lists(dot));
+        let is_gone = |dot| seen.covers(dot) && !is_listed(dot);
+        let mut dead = find_dead(replica, S::locate(key).key, is_gone);
+        let is_ttl_record = |dead: &DeadVersion| replica.store().may_hide_others(&dead.key);
+        dead.retain(|dead| !(is_ttl_record(dead) && is_reclaimed(dead.dot)));
+        dead.sort_by_key(is_ttl_record);
+        let mut end = SyncEnd::default();
+        for DeadVersion { dot, .. } in &dead {
+            let dots =
+                if is_reclaimed(*dot) { &mut end.reclaimed } else { &mut end.pending_removals };
+            dots.entry(dot.origin).or_default().insert(dot.seq);
+        }
+        KeyRemovals { dead, end }
+    }
+
+    /// Returns all values that are gone on the responder, in the order of their removal.
+    pub(super) fn dead(&self) -> &[DeadVersion] {
+        &self.dead
+    }
+
+    /// Returns the end that a response would have if it were about this key alone.
+    pub(super) fn end(&self) -> &SyncEnd {
+        &self.end
+    }
+
+    /// Returns true if `dead` stays, because it has only expired on the responder, and is alive
+    /// here (rule 18, "expired collections").
+    pub(super) fn is_kept<S: Store>(
+        &self,
+        replica: &Replica<S>,
+        dead: &DeadVersion,
+        seen: &VersionVector,
+    ) -> bool {
+        let by = Reclaimer::Responder(seen, &self.end);
+        dead.dot.is_in(&self.end.reclaimed)
+            && replica.keeps_stored(&dead.key, dead.dot, replica.time(), by) == Some(true)
     }
 }

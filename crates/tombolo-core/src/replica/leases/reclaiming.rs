@@ -22,22 +22,28 @@
 //! Invariant: a replica reclaims no entry of a lease while it has the lease's grant, and does not
 //! begin to free a lease whose term is running.
 
-use super::index::{LeasePhase, LeaseState};
-use super::losses::may_be_missing;
-use super::progress::NoteAge;
-use crate::client_lease::LeaseId;
-use crate::clock::{Dot, VersionVector};
+use super::index::{LeasePhase, LeaseReclaiming, LeaseState, NoteAge};
+use crate::causality::{Dot, VersionVector};
+use crate::client_lease::{ForgottenNode, LeaseId, LeaseNotes};
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
-use crate::lease_notes::ForgottenMember;
 use crate::replica::Replica;
+use crate::replica::reclaimed_dots::ReclaimedDots;
 use crate::store::Store;
 use crate::time::Millis;
+use crate::timeouts::NOTE_RETENTION;
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Number of waiting records beyond which none waits for a forgotten member.
 const MAX_WAITING_RECORDS: usize = 32_768;
+
+/// Number of loss notes beyond which a new note names only its lease, and no record.
+const MAX_RECORD_NOTES: usize = 32_768;
+
+/// Maximum number of loss notes in a table. They take at most 4 MB of a snapshot's last frame.
+const MAX_NOTES: usize = MAX_RECORD_NOTES + 131_072;
 
 /// Entries of a lease, each as its key and its dot.
 pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
@@ -51,13 +57,13 @@ impl LeaseState {
 
 /// Choosing the next lease, and visiting its entries.
 impl<S: Store> Replica<S> {
-    /// See [`Table::set_absent_members`](crate::Table::set_absent_members). `stable` is empty if no
+    /// See [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` is empty if no
     /// member is absent.
-    pub fn set_absent_members(
+    pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
         stable: VersionVector,
-        forgotten: Vec<ForgottenMember>,
+        forgotten: Vec<ForgottenNode>,
     ) {
         let reclaiming = &mut self.owners.leases.reclaiming;
         if reclaiming.absent_since != absent_since
@@ -76,8 +82,8 @@ impl<S: Store> Replica<S> {
         reclaiming.age_losses(self.time);
     }
 
-    /// See [`Table::forgotten_members`](crate::Table::forgotten_members).
-    pub fn forgotten_members(&self) -> &[ForgottenMember] {
+    /// See [`Table::forgotten_nodes`](crate::Table::forgotten_nodes).
+    pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
         &self.owners.leases.reclaiming.forgotten
     }
 
@@ -86,8 +92,8 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
-    /// Returns true if the last call of [`Replica::set_absent_members`] named an absence.
-    pub fn has_absent_member(&self) -> bool {
+    /// Returns true if the last call of [`Replica::set_absent_nodes`] named an absence.
+    pub fn has_absent_node(&self) -> bool {
         self.owners.leases.reclaiming.absent_since.is_some()
     }
 
@@ -108,13 +114,14 @@ impl<S: Store> Replica<S> {
         self.owners.leases.first_due(LeasePhase::Incomplete, arrived)
     }
 
-    /// Returns a lease without a grant whose records are due for a pass. If memory `is_short`, all
+    /// Returns a lease without a grant whose records are due for a pass. If memory `is_under_pressure`, all
     /// such leases are due.
-    pub fn next_lease_to_free(&self, is_short: bool) -> Option<LeaseId> {
+    pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
-        let unless_short = |last: Option<u64>| if is_short { Some(u64::MAX) } else { last };
-        let time = unless_short(Some(self.expiry_time().0));
-        let generation = unless_short(index.reclaiming.generation.checked_sub(1));
+        let unless_under_pressure =
+            |last: Option<u64>| if is_under_pressure { Some(u64::MAX) } else { last };
+        let time = unless_under_pressure(Some(self.expiry_time().0));
+        let generation = unless_under_pressure(index.reclaiming.generation.checked_sub(1));
         let visited = index.reclaiming.pass.as_ref().map(|(id, _)| *id);
         visited
             .or_else(|| index.first_due(LeasePhase::Freeing, time?))
@@ -123,16 +130,17 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the peers should be asked for the grant of an incomplete lease: somebody is
     /// renewing the lease, and this node may have reclaimed the grant. The lease then waits again.
-    pub fn begin_asking_for_grant(&mut self, id: LeaseId) -> bool {
+    pub fn begin_requesting_grant(&mut self, id: LeaseId) -> bool {
         let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
         let now = self.expiry_time();
         let index = &mut self.owners.leases;
         let Some(state) = index.leases.get_mut(&id) else { return false };
-        let asks = may_be_reclaimed && !core::mem::replace(&mut state.has_asked, true);
-        if asks {
+        let requests =
+            may_be_reclaimed && !core::mem::replace(&mut state.has_requested_grant, true);
+        if requests {
             index.move_to(id, LeasePhase::Incomplete, now.0);
         }
-        asks
+        requests
     }
 
     /// Puts an incomplete lease off until the end of its term. Returns false if the term is over.
@@ -167,14 +175,14 @@ impl<S: Store> Replica<S> {
         found
     }
 
-    /// Returns the records under the next `most` keys of a lease, and the key that follows. The
+    /// Returns the records under the next `limit` keys of a lease, and the key that follows. The
     /// keys continue the present pass, if that concerns the lease.
-    pub fn lease_records(&self, id: LeaseId, most: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
+    pub fn lease_records(&self, id: LeaseId, limit: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
         let index = &self.owners.leases;
         let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
         let mut keys = index.keys_of(id, pass.map_or_else(Box::default, |(_, key)| key.clone()));
         let mut found = LeaseEntries::new();
-        keys.by_ref().take(most).for_each(|key| self.find_values(key, id.owner(), &mut found));
+        keys.by_ref().take(limit).for_each(|key| self.find_values(key, id.owner(), &mut found));
         (found, keys.next().map(Box::from))
     }
 
@@ -201,22 +209,22 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the record `dot` of a lease has to wait for a forgotten member, unless
     /// memory is short. That member no longer counts for stability.
-    pub fn waits_for_forgotten_member(&self, id: LeaseId, dot: Dot) -> bool {
+    pub fn waits_for_forgotten_node(&self, id: LeaseId, dot: Dot) -> bool {
         self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
-            && self.awaited_members(id).any(|member| !member.confirmed.covers(dot))
+            && self.awaited_nodes(id).any(|node| !node.confirmed.covers(dot))
     }
 
     /// Returns the forgotten members that are still awaited, and may know the lease.
-    fn awaited_members(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenMember> {
+    fn awaited_nodes(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenNode> {
         let index = &self.owners.leases;
         let state = index.leases.get(&id);
-        let awaited = index.reclaiming.forgotten.iter().filter(|member| member.is_awaited);
-        awaited.filter(move |member| state.is_some_and(|it| it.is_exposed(member.since)))
+        let awaited = index.reclaiming.forgotten.iter().filter(|node| node.is_awaited);
+        awaited.filter(move |node| state.is_some_and(|it| it.is_exposed(node.since)))
     }
 
     /// Notes that the pass over a lease continues at the key `next`, or is over.
     pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
-        let is_awaited = self.awaited_members(id).next().is_some();
+        let is_awaited = self.awaited_nodes(id).next().is_some();
         let is_exposed = is_awaited || self.is_exposed(id);
         let index = &mut self.owners.leases;
         let is_left =
@@ -236,26 +244,26 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Drops at most `most` leases that have had no entry for `retention` milliseconds. Returns
+    /// Drops at most `limit` leases that have had no entry for `retention` milliseconds. Returns
     /// true if more may be due.
-    pub fn forget_freed_leases(&mut self, retention: u64, most: usize) -> bool {
+    pub fn forget_freed_leases(&mut self, retention: u64, limit: usize) -> bool {
         let now = self.expiry_time().0;
         let index = &mut self.owners.leases;
         // The distance counts in both directions, because the clock may have been set back.
         let is_due = |(freed_at, _): &(u64, LeaseId)| now.abs_diff(*freed_at) >= retention;
-        let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(most).collect();
+        let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(limit).collect();
         for &(freed_at, id) in &due {
             index.queues.remove(&(LeasePhase::Freed, freed_at, id));
             let Some(state) = index.leases.remove(&id) else { continue };
             let reclaiming = &mut index.reclaiming;
             reclaiming.forgotten_reclaims = reclaiming.forgotten_reclaims.max(state.last_reclaim);
             // Without memory pressure, the records would have been freed by now, without a note.
-            let forgotten = reclaiming.forgotten.iter().map(|member| member.since);
+            let forgotten = reclaiming.forgotten.iter().map(|node| node.since);
             if !forgotten.chain(reclaiming.absent_since).any(|since| state.is_exposed(since)) {
                 reclaiming.drop_provisional_losses(id);
             }
         }
-        due.len() == most
+        due.len() == limit
     }
 }
 
@@ -273,7 +281,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.
-    pub fn lease_of_event(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
+    pub fn lease_of_version(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
         let mut lease = None;
         if self.has_leases() {
             self.store.entries(key, &mut |entry| {
@@ -290,9 +298,9 @@ impl<S: Store> Replica<S> {
     /// name a lease that is complete, but only one whose grant is as late as such a grant.
     #[inline]
     pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
-        let id = LeaseId::of_keeper(entry.mark.owner?)?;
+        let id = LeaseId::of_keeper(entry.meta.owner?)?;
         let latest = self.owners.leases.reclaiming.latest_record_without_grant;
-        let is_late = entry.stamp.millis() <= latest && !self.reclaimed.is_empty();
+        let is_late = entry.timestamp.millis() <= latest && !self.reclaimed.is_empty();
         let is_new = entry.value.is_some() && !self.origins.refuses(entry.dot);
         LeaseId::of_grant(key).filter(|granted| *granted == id && is_late && is_new)
     }
@@ -315,7 +323,7 @@ impl<S: Store> Replica<S> {
             let latest = &mut reclaiming.latest_record_without_grant;
             self.store.entries(key, &mut |entry| {
                 if entry.dot == dot {
-                    *latest = entry.stamp.millis().min(now).max(*latest);
+                    *latest = entry.timestamp.millis().min(now).max(*latest);
                 }
             });
         }
@@ -323,10 +331,10 @@ impl<S: Store> Replica<S> {
         let mut forgotten = reclaiming.forgotten.iter().filter(|it| state.is_exposed(it.since));
         if is_exposed || forgotten.clone().next().is_some() {
             // The dot must not die of age while the other side may renew the lease.
-            self.reclaimed.disturb();
+            self.reclaimed.note_possibly_shared();
         }
         let absent_lacks = is_record && is_exposed && !is_stable && !reclaiming.stable.covers(dot);
-        reclaiming.given_up += u64::from(absent_lacks);
+        reclaiming.dropped_count += u64::from(absent_lacks);
         let may_be_lost =
             absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
         if may_be_lost {
@@ -347,7 +355,151 @@ impl<S: Store> Replica<S> {
 
     /// Returns the number of records that were reclaimed since the last call although they may
     /// exist nowhere else, and of the leases that had to end for that reason.
-    pub fn take_given_up_records(&mut self) -> u64 {
-        core::mem::take(&mut self.owners.leases.reclaiming.given_up)
+    pub fn take_lost_records(&mut self) -> u64 {
+        core::mem::take(&mut self.owners.leases.reclaiming.dropped_count)
+    }
+}
+
+// MERGED: Ends a lease that has lost a record, so that its client writes the records again.
+//
+// Suppose that a client writes `ada` through node A during a partition, and then renews only
+// through node B. A runs short of memory, and frees `ada`. After the heal, B's lease would go on
+// without `ada`, and the client would never learn of it.
+//
+// A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
+// so an idle node that is cut off would end leases which are complete on the other side.
+//
+// Instead, each node that frees a record which another side may lack keeps a *loss note*: the
+// lease and the dot of the record. The notes travel with the reclaimed dots, at the end of every
+// snapshot and sync response. So they outlast the process that made them, and reach B with the
+// heal. If a lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable
+// node has that record. Any node that finds this revokes the lease.
+//
+// Notes must not take the place of the records that were freed, so three rules limit them:
+//
+// - A note that was made only because a partition might not be noticed yet is *provisional*. It is
+//   dropped after the grace period, unless an absent or forgotten member may then know the lease.
+//   All other notes are dropped two minutes after the last member has returned.
+// - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
+//   the lease if it returns, even if the other side has all its records.
+// - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
+
+/// Returns the dot that stands for any record of a lease. No write has this dot, because a lease
+/// is no process.
+fn any_record(id: LeaseId) -> Dot {
+    Dot { origin: id.owner(), seq: 1 }
+}
+
+/// Returns false if the record of a loss note is known to be restored or deleted.
+fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
+    if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
+}
+
+impl LeaseReclaiming {
+    /// Adds a loss note, within the limits. A provisional note replaces no other note.
+    fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
+        let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
+        let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
+        if !fits(dot, MAX_NOTES) {
+            self.dropped_count += 1;
+            return;
+        }
+        let known = self.losses.entry((id, dot)).or_insert(age);
+        if *known == NoteAge::Provisional {
+            *known = age;
+        }
+    }
+
+    /// Drops the provisional notes of a lease whose grace period is over.
+    fn drop_provisional_losses(&mut self, id: LeaseId) {
+        let is_provisional = |dot: &Dot| self.losses[&(id, *dot)] == NoteAge::Provisional;
+        let dots: Vec<Dot> = self.losses_of(id).filter(is_provisional).collect();
+        dots.iter().for_each(|dot| _ = self.losses.remove(&(id, *dot)));
+    }
+
+    fn losses_of(&self, id: LeaseId) -> impl Iterator<Item = Dot> + '_ {
+        let first = Dot { origin: Incarnation(0), seq: 0 };
+        let following = self.losses.range((id, first)..).map(|(note, _)| *note);
+        following.take_while(move |(lease, _)| *lease == id).map(|(_, dot)| dot)
+    }
+
+    /// Schedules the check of a live lease for lost records, if the lease has loss notes.
+    pub(super) fn schedule_loss_check(&mut self, id: LeaseId, now: Millis) {
+        if self.losses_of(id).next().is_some() {
+            self.loss_checks.push_back((now, id));
+        }
+    }
+
+    /// Drops the loss notes of leases that cannot return any more, because all members are present.
+    fn age_losses(&mut self, now: Millis) {
+        if self.absent_since.is_some() || !self.forgotten.is_empty() {
+            self.last_absence = now;
+        } else if now.since(self.last_absence) > NOTE_RETENTION && self.loss_checks.is_empty() {
+            self.losses.retain(|_, age| match *age {
+                NoteAge::AgingSince(since) => now.since(since) <= NOTE_RETENTION,
+                NoteAge::Provisional | NoteAge::Kept => {
+                    *age = NoteAge::AgingSince(now);
+                    true
+                }
+            });
+        }
+    }
+}
+
+impl<S: Store> Replica<S> {
+    /// Makes a provisional note that the record `dot` of a lease is being reclaimed, although a
+    /// node may lack it.
+    pub fn note_possible_loss(&mut self, id: LeaseId, dot: Dot) {
+        self.owners.leases.reclaiming.add_loss(id, dot, NoteAge::Provisional);
+    }
+
+    /// Returns the state that a snapshot or a sync response has to carry.
+    pub fn lease_notes(&self) -> LeaseNotes {
+        if !self.remembers_leases() {
+            return LeaseNotes::default();
+        }
+        let reclaiming = &self.owners.leases.reclaiming;
+        let notes = reclaiming.losses.keys();
+        let losses = notes.filter(|(id, dot)| may_be_missing(&self.reclaimed, *id, *dot));
+        LeaseNotes { losses: losses.copied().collect(), forgotten: reclaiming.forgotten.clone() }
+    }
+
+    /// Applies the notes of a snapshot or a sync response, after its reclaimed dots.
+    pub(crate) fn adopt_lease_notes(&mut self, notes: &LeaseNotes) {
+        let now = self.expiry_time();
+        let index = &mut self.owners.leases;
+        let reclaiming = &mut index.reclaiming;
+        let mut live = BTreeSet::new();
+        let is_open = |(id, dot): &&(LeaseId, Dot)| may_be_missing(&self.reclaimed, *id, *dot);
+        for &(id, dot) in notes.losses.iter().filter(is_open) {
+            reclaiming.add_loss(id, dot, NoteAge::Kept);
+            live.extend(index.visible.contains(id.owner()).then_some(id));
+        }
+        reclaiming.loss_checks.extend(live.into_iter().map(|id| (now, id)));
+        let mut known: BTreeSet<_> = reclaiming.forgotten.iter().map(|it| it.process).collect();
+        let unknown = notes.forgotten.iter().filter(|node| known.insert(node.process));
+        reclaiming.forgotten.extend(unknown.cloned());
+    }
+
+    /// Returns the next lease that has been live for `grace` milliseconds without one of its
+    /// records. Call this only while no sync is due.
+    pub fn take_lease_with_lost_record(&mut self, grace: u64) -> Option<LeaseId> {
+        let now = self.expiry_time();
+        let index = &mut self.owners.leases;
+        let reclaiming = &mut index.reclaiming;
+        loop {
+            reclaiming.loss_checks.front().filter(|(at, _)| now.0.abs_diff(at.0) >= grace)?;
+            let (_, id) = reclaiming.loss_checks.pop_front()?;
+            // A lease that has timed out again keeps its notes for its next return.
+            if !index.visible.contains(id.owner()) {
+                continue;
+            }
+            let noted: Vec<Dot> = reclaiming.losses_of(id).collect();
+            noted.iter().for_each(|dot| _ = reclaiming.losses.remove(&(id, *dot)));
+            if noted.iter().any(|dot| may_be_missing(&self.reclaimed, id, *dot)) {
+                reclaiming.dropped_count += 1;
+                return Some(id);
+            }
+        }
     }
 }
