@@ -5,13 +5,13 @@
 //! and deleted after them, in one batch. No table ever holds it, and a watcher can tell which
 //! changes the announcements stand for. A node that gets the writes by a sync gets none.
 
-use crate::encoding::RESERVED;
+use crate::encoding::RESERVED_PREFIX;
 use crate::transaction::Transaction;
 use serde::{Deserialize, Serialize};
 use tombolo_core::Change;
 
 /// Size of the pieces in which long announcements are put, in bytes.
-const PIECE: usize = 64 << 10;
+const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
 
 /// One event of a transaction, as the keyspace notifications of Redis have them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,7 +28,8 @@ pub struct Announcement<'a> {
 impl<'a> Announcement<'a> {
     /// The key of the record. The values that it gets before its delete are, together, the
     /// announcements of one transaction.
-    pub const RECORD: &'static [u8] = &[RESERVED[0], RESERVED[1], RESERVED[2], 8];
+    pub const RECORD: &'static [u8] =
+        &[RESERVED_PREFIX[0], RESERVED_PREFIX[1], RESERVED_PREFIX[2], 8];
 
     /// Encodes the announcements that fields of the hash `key` have expired, and that this has
     /// deleted the key if it `is_emptied`. Each node makes them for its own watchers.
@@ -57,7 +58,7 @@ impl<'a> Announcement<'a> {
 
 /// Returns the values that the record of these announcements gets. There is at least one.
 pub(crate) fn pieces(announced: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
-    announced.chunks(PIECE).chain(announced.is_empty().then_some(announced))
+    announced.chunks(ANNOUNCEMENT_PIECE_BYTES).chain(announced.is_empty().then_some(announced))
 }
 
 /// Returns `changes` between the puts and the delete of the record with their announcements.

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 /// sees the same fingerprints and no arrival knows that nothing has happened.
 #[derive(Default, Debug)]
 pub struct Arrivals {
-    watched: BTreeMap<Box<[u8]>, Watched>,
+    watched: BTreeMap<Box<[u8]>, WatchedKey>,
     /// The watched keys whose waiting clients have news, and that were not taken yet.
     fresh: Vec<Box<[u8]>>,
 }
 
 #[derive(Default, Debug)]
-struct Watched {
+struct WatchedKey {
     watchers: usize,
     arrivals: u64,
     /// `None` without news, and false if elements were only taken.
@@ -60,7 +60,7 @@ impl Arrivals {
         let subject = Subject::of(record);
         let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
         // The consumers of a group also stop waiting when the group is gone.
-        let may_end_group = matches!(subject.aspect, Aspect::Lifetime | Aspect::Cleared)
+        let may_end_group = matches!(subject.aspect, Aspect::Ttl | Aspect::RangeTombstone)
             || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
         let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
         let is_news = is_arrival || may_end_group;

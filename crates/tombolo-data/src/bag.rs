@@ -10,9 +10,9 @@
 //! applies its own writes to it before each further read. So `SCARD` always equals the length of
 //! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
 
-use crate::changes::{Kind, StagedChange};
-use crate::encoding::{CollectionType::Set, Lifetime, Objects, RESERVED, composite};
-use crate::error::TransactionError;
+use crate::changes::{ChangeKind, StagedChange};
+use crate::encoding::{BagFormat, CollectionType::Set, RESERVED_PREFIX, TtlRecord, composite};
+use crate::error::{TransactionError, TxResult};
 use crate::members::Members;
 use crate::meter::{LOOKUP, VISIT, WRITE};
 use crate::records::{BagSnapshot, ShownObject};
@@ -20,8 +20,6 @@ use crate::transaction::Transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use tombolo_core::{Incarnation, LeaseId, Millis, Original};
-
-type Done<T = ()> = Result<T, TransactionError>;
 
 /// Units of work for one search of the index.
 const INDEX_SEARCH: u64 = 2 * LOOKUP;
@@ -43,7 +41,7 @@ pub(crate) struct TransactionBag {
 
 /// One owner's copy of an object.
 struct ObjectCopy {
-    /// The owner, as [`Kind::Put`] names it: `None` is the process that asks for the write.
+    /// The owner, as [`ChangeKind::Put`] names it: `None` is the process that asks for the write.
     owner: Option<Incarnation>,
     value: Vec<u8>,
     expires: Option<Millis>,
@@ -65,8 +63,8 @@ impl Transaction<'_> {
         self.start.has_sets
     }
 
-    fn form(&self) -> Objects {
-        self.records.objects().unwrap_or(Objects(None))
+    fn bag_format(&self) -> BagFormat {
+        self.records.objects().unwrap_or(BagFormat(None))
     }
 
     /// Brings the snapshot of the index up to date with the transaction's writes. Afterwards
@@ -74,7 +72,7 @@ impl Transaction<'_> {
     fn update_snapshot(&mut self) {
         let records = self.records;
         // A key does not know its size, so the allowance grows with that of the table.
-        self.earn_once(&RESERVED, || (2 * records.keys(), 2 * records.bytes()));
+        self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), 2 * records.bytes()));
         let bag = self.bag.take().or_else(|| self.take_snapshot());
         let Some(mut bag) = bag.filter(|_| self.charge(INDEX_SEARCH, 0).is_ok()) else { return };
         if self.note_revoked_objects(&mut bag).is_err() {
@@ -85,7 +83,7 @@ impl Transaction<'_> {
                 return;
             }
             let copies = self.copies(&record);
-            let deadline = copies.iter().map(|it| it.expires.unwrap_or(Lifetime::NEVER)).max();
+            let deadline = copies.iter().map(|it| it.expires.unwrap_or(TtlRecord::NEVER)).max();
             let shown = deadline.zip(copies.last()).map(|(deadline, newest)| ShownObject {
                 deadline,
                 value: &newest.value,
@@ -97,7 +95,7 @@ impl Transaction<'_> {
     }
 
     /// Notes that the objects of the leases that were revoked since the last call have changed.
-    fn note_revoked_objects(&self, bag: &mut TransactionBag) -> Done {
+    fn note_revoked_objects(&self, bag: &mut TransactionBag) -> TxResult {
         let TransactionBag { snapshot, changed, revocations } = bag;
         let leases = &self.revoked_leases()[*revocations..];
         if leases.is_empty() {
@@ -123,8 +121,9 @@ impl Transaction<'_> {
     }
 
     fn take_snapshot(&mut self) -> Option<Box<TransactionBag>> {
-        let may_go_on = &mut |records: usize| self.charge(INDEX_UPDATE * records as u64, 0).is_ok();
-        let snapshot = self.records.bag(may_go_on)?;
+        let may_continue =
+            &mut |records: usize| self.charge(INDEX_UPDATE * records as u64, 0).is_ok();
+        let snapshot = self.records.bag(may_continue)?;
         self.note_unvalidated_read();
         let changed = self.written_objects().map(<[u8]>::to_vec).collect();
         Some(Box::new(TransactionBag { snapshot, changed, revocations: 0 }))
@@ -135,8 +134,8 @@ impl Transaction<'_> {
     pub(crate) fn note_bag_write(&mut self, record: &[u8]) {
         // A large DEL or FLUSHDB is seldom followed by a read, and must not copy all its keys once
         // more. A new snapshot would apply all writes, which at most doubles the work.
-        let most = MIN_NOTED_WRITES.max(self.written() / 2);
-        self.bag.take_if(|bag| bag.changed.len() >= most);
+        let limit = MIN_NOTED_WRITES.max(self.written() / 2);
+        self.bag.take_if(|bag| bag.changed.len() >= limit);
         if let Some(bag) = &mut self.bag {
             bag.changed.insert(record.to_vec());
         }
@@ -170,9 +169,11 @@ impl Transaction<'_> {
             let _ = self.charge(VISIT * (1 + copies.len() as u64), 0);
             copies.retain(|copy| self.outlasts(copy, change));
             let original = match change.kind {
-                Kind::Delete | Kind::Withdraw(_) => continue,
-                Kind::Renew(_, original) if !change.kind.renews_staged_put() => Some(original),
-                Kind::Put(_) | Kind::Renew(..) => None,
+                ChangeKind::Delete | ChangeKind::Withdraw(_) => continue,
+                ChangeKind::UpdateTtl(_, original) if !change.kind.updates_staged_put() => {
+                    Some(original)
+                }
+                ChangeKind::Put(_) | ChangeKind::UpdateTtl(..) => None,
             };
             let owner = change.kind.owner();
             let value = change.value.clone();
@@ -189,8 +190,8 @@ impl Transaction<'_> {
         let mut found = Vec::new();
         for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {
             found.push(change);
-            let keeps_others = self.start.rules.keeps_copies && change.kind != Kind::Delete;
-            if !keeps_others && !matches!(change.kind, Kind::Withdraw(_)) {
+            let keeps_others = self.start.rules.keeps_copies && change.kind != ChangeKind::Delete;
+            if !keeps_others && !matches!(change.kind, ChangeKind::Withdraw(_)) {
                 break;
             }
         }
@@ -201,9 +202,9 @@ impl Transaction<'_> {
     fn outlasts(&self, copy: &ObjectCopy, change: &StagedChange) -> bool {
         let writer = self.start.writer;
         match change.kind {
-            Kind::Delete => false,
-            Kind::Withdraw(owner) => copy.owner != Some(owner),
-            Kind::Put(_) | Kind::Renew(..) => {
+            ChangeKind::Delete => false,
+            ChangeKind::Withdraw(owner) => copy.owner != Some(owner),
+            ChangeKind::Put(_) | ChangeKind::UpdateTtl(..) => {
                 self.start.rules.keeps_copies
                     && copy.value == change.value
                     && copy.owner.unwrap_or(writer) != change.kind.owner().unwrap_or(writer)
@@ -212,7 +213,7 @@ impl Transaction<'_> {
     }
 
     /// Charges for a pass over the stored copies of an object, of which each owner may have one.
-    fn charge_copies(&self, record: &[u8]) -> Done {
+    fn charge_copies(&self, record: &[u8]) -> TxResult {
         let mut copies = 0;
         if self.start.rules.keeps_copies {
             self.records.entries(record, &mut |_| copies += 1);
@@ -253,28 +254,28 @@ impl Transaction<'_> {
     }
 
     /// Returns true if the key of a bag has an object.
-    pub(crate) fn has_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
+    pub(crate) fn has_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         self.charge(LOOKUP, key.len() + object.len())?;
-        let (record, value) = self.form().place(key, object);
+        let (record, value) = self.bag_format().record_of(key, object);
         self.charge_copies(&record)?;
         Ok(self.shown_value(&record, |shown| shown == Some(value)))
     }
 
-    /// Calls `look` with the value that readers see in the record of an object.
-    fn shown_value<R>(&mut self, record: &[u8], look: impl FnOnce(Option<&[u8]>) -> R) -> R {
+    /// Calls `inspect` with the value that readers see in the record of an object.
+    fn shown_value<R>(&mut self, record: &[u8], inspect: impl FnOnce(Option<&[u8]>) -> R) -> R {
         let written = self.changes().and_then(|changes| changes.last(record));
         // After a withdrawal or a revocation, the copies of other owners are still there.
-        let is_withdrawal = |change: &StagedChange| matches!(change.kind, Kind::Withdraw(_));
+        let is_withdrawal = |change: &StagedChange| matches!(change.kind, ChangeKind::Withdraw(_));
         if written.is_some_and(|it| is_withdrawal(it) || !self.revoked_leases().is_empty()) {
-            return look(self.copies(record).last().map(|copy| copy.value.as_slice()));
+            return inspect(self.copies(record).last().map(|copy| copy.value.as_slice()));
         }
-        self.record(record, |entry| look(entry.and_then(|entry| entry.value)))
+        self.record(record, |entry| inspect(entry.and_then(|entry| entry.value)))
     }
 
     /// Writes an object, also one that is there: that renews it. Returns true if it is new.
-    pub(crate) fn add_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
+    pub(crate) fn add_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         let is_new = !self.has_object(key, object)?;
-        let (record, value) = self.form().place(key, object);
+        let (record, value) = self.bag_format().record_of(key, object);
         self.put_copy(&record, self.owner(), value, None).map(|()| is_new)
     }
 
@@ -285,18 +286,18 @@ impl Transaction<'_> {
         owner: Option<Incarnation>,
         value: &[u8],
         expires: Option<Millis>,
-    ) -> Done {
-        self.write_copy(record, Kind::Put(owner), value, expires)
+    ) -> TxResult {
+        self.write_copy(record, ChangeKind::Put(owner), value, expires)
     }
 
     /// Makes a put, a renewal or a withdrawal of one owner's copy of an object.
     fn write_copy(
         &mut self,
         record: &[u8],
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
-    ) -> Done {
+    ) -> TxResult {
         self.charge_copies(record)?;
         self.write(record, kind, value, expires)
     }
@@ -308,38 +309,38 @@ impl Transaction<'_> {
         record: &[u8],
         copy: &ObjectCopy,
         expires: Option<Millis>,
-    ) -> Done {
+    ) -> TxResult {
         let kind = match copy.owner.zip(copy.original) {
-            Some((owner, original)) => Kind::Renew(owner, original),
-            None => Kind::Put(copy.owner),
+            Some((owner, original)) => ChangeKind::UpdateTtl(owner, original),
+            None => ChangeKind::Put(copy.owner),
         };
         self.write_copy(record, kind, &copy.value, expires)
     }
 
     /// Gives the copy that `owner` has of an object another expiry, if the copy still exists.
-    pub(crate) fn renew_copy(
+    pub(crate) fn update_copy_ttl(
         &mut self,
         record: &[u8],
         owner: Incarnation,
         expires: Option<Millis>,
-    ) -> Done {
+    ) -> TxResult {
         let copy = self.copies(record).into_iter().rfind(|copy| copy.owner == Some(owner));
         copy.map_or(Ok(()), |copy| self.set_copy_expiry(record, &copy, expires))
     }
 
     /// Deletes one owner's copy of an object, and keeps those of others.
-    pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> Done {
-        self.write_copy(record, Kind::Withdraw(owner), &[], None)
+    pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> TxResult {
+        self.write_copy(record, ChangeKind::Withdraw(owner), &[], None)
     }
 
     /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy
     /// of that lease, and returns true if the lease had one.
-    pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
+    pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         let is_there = self.has_object(key, object)?;
-        let (record, value) = self.form().place(key, object);
+        let (record, value) = self.bag_format().record_of(key, object);
         let Some(owner) = self.owner() else {
             if is_there {
-                self.write(&record, Kind::Delete, &[], None)?;
+                self.write(&record, ChangeKind::Delete, &[], None)?;
             }
             return Ok(is_there);
         };
@@ -352,15 +353,15 @@ impl Transaction<'_> {
     }
 
     /// Removes all objects of a key. Returns true if there were any.
-    pub(crate) fn remove_objects(&mut self, key: &[u8]) -> Done<bool> {
+    pub(crate) fn remove_objects(&mut self, key: &[u8]) -> TxResult<bool> {
         let records = self.object_records(key);
-        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))?;
+        records.iter().try_for_each(|record| self.write(record, ChangeKind::Delete, &[], None))?;
         Ok(!records.is_empty())
     }
 
     /// Withdraws all copies that `owner` has under a key. Returns true if there were any. The work
     /// is in proportion to these copies, and to the earlier writes of the transaction.
-    pub(crate) fn withdraw_objects(&mut self, key: &[u8], owner: Incarnation) -> Done<bool> {
+    pub(crate) fn withdraw_objects(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
         self.update_snapshot();
         let mut prefix = Vec::new();
         composite::prefix(&mut prefix, key);
@@ -388,19 +389,19 @@ impl Transaction<'_> {
     }
 
     /// Removes the objects of all keys.
-    pub(crate) fn clear_bag(&mut self) -> Done {
+    pub(crate) fn clear_bag(&mut self) -> TxResult {
         let mut keys = Vec::new();
         self.for_each_key(|key| keys.push(key.to_vec()));
         let mut records = Vec::new();
         keys.iter().for_each(|key| self.collect_records(key, &mut records));
-        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))
+        records.iter().try_for_each(|record| self.write(record, ChangeKind::Delete, &[], None))
     }
 
     /// Gives all present objects of a key an expiry.
-    pub(crate) fn renew_objects(&mut self, key: &[u8], expires: Option<Millis>) -> Done {
+    pub(crate) fn update_objects_ttl(&mut self, key: &[u8], expires: Option<Millis>) -> TxResult {
         for record in self.object_records(key) {
             if !self.start.rules.keeps_copies {
-                self.renew(&record, expires)?;
+                self.update_ttl(&record, expires)?;
                 continue;
             }
             let Some(value) = self.shown_value(&record, |it| it.map(<[u8]>::to_vec)) else {
@@ -422,9 +423,9 @@ impl Transaction<'_> {
 
     /// Returns a random key of a bag, if it has any.
     pub(crate) fn random_bag_key(&mut self) -> Option<Box<[u8]>> {
-        let dice = self.random();
+        let random = self.random();
         self.update_snapshot();
-        self.snapshot()?.any_key(dice, self.start.now)
+        self.snapshot()?.any_key(random, self.start.now)
     }
 
     /// Does [`Transaction::scan`] for a bag. The keys come in the order of their hashes.
@@ -432,18 +433,18 @@ impl Transaction<'_> {
         &mut self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&[u8]),
+        visit: &mut dyn FnMut(&[u8]),
     ) -> u64 {
         self.update_snapshot();
         let Some(bag) = self.snapshot() else { return 0 };
         // The page is paid for before it is read, so that a huge count halts a short allowance.
-        let most = count.min(bag.keys(self.start.now)) as u64;
-        if self.charge(2 * INDEX_SEARCH * most, 0).is_err() {
+        let limit = count.min(bag.keys(self.start.now)) as u64;
+        if self.charge(2 * INDEX_SEARCH * limit, 0).is_err() {
             return 0;
         }
         bag.scan(cursor, count, self.start.now, &mut |key| {
             if self.charge(0, key.len()).is_ok() {
-                see(key);
+                visit(key);
             }
         })
     }

@@ -5,15 +5,15 @@
 //! [several callers](crate::SharedCall). One makes the writes of a transaction that ran on the
 //! requester's node, and one restores [saved](crate::saved) keys.
 
-use crate::changes::Kind;
-use crate::changes::encoded::{Effect, EncodedChange};
+use crate::changes::ChangeKind;
+use crate::changes::encoded::{EncodedChange, EncodedKind};
 use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult};
-use crate::reads::Reads;
-use crate::rules::Pressure;
+use crate::reads::ReadSet;
+use crate::rules::MemoryPressure;
 use crate::saved;
 use crate::shared_call::{self, SharedCall};
-use crate::transaction::{Draft, Transaction};
+use crate::transaction::{ReadWriteSet, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tombolo_core::{Incarnation, LeaseId, Millis, Refused};
@@ -22,22 +22,22 @@ use tombolo_core::{Incarnation, LeaseId, Millis, Refused};
 pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
 
 /// Name of the procedure that executes operations.
-const OPERATIONS: &str = "tombolo.operations";
+const OPERATIONS_PROCEDURE: &str = "tombolo.operations";
 
 /// Name of the procedure that executes the operations of several callers.
-const SHARED: &str = "tombolo.shared";
+const SHARED_PROCEDURE: &str = "tombolo.shared";
 
 /// Name of the procedure that makes the writes of a proposal.
-const PROPOSAL: &str = "tombolo.proposal";
+const PROPOSAL_PROCEDURE: &str = "tombolo.proposal";
 
 /// Name of the procedure that restores saved keys.
-const RESTORE: &str = "tombolo.restore";
+const RESTORE_PROCEDURE: &str = "tombolo.restore";
 
 /// Name in a call that withdraws a request. A leader without it refuses the call, to no effect.
-const WITHDRAWAL: &str = "tombolo.withdrawal";
+const CANCELLATION_PROCEDURE: &str = "tombolo.withdrawal";
 
 /// Number of bytes that most calls take without their argument.
-const HEADER: usize = 64;
+const CALL_HEADER_BYTES: usize = 64;
 
 /// A call of a procedure.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -47,9 +47,9 @@ pub struct Call<'a> {
     /// True if the procedure may take long, so that it must not hold the table's lock.
     pub is_long: bool,
     /// Keys that must be unchanged. Otherwise the call is refused with [`Refused::Changed`].
-    pub condition: Reads,
+    pub condition: ReadSet,
     /// The shortage of memory on the asker's node.
-    pub pressure: Pressure,
+    pub pressure: MemoryPressure,
     /// The argument of the procedure.
     #[serde(skip)]
     pub argument: &'a [u8],
@@ -60,8 +60,8 @@ pub struct Call<'a> {
 struct Proposal<'a> {
     /// The time of the transaction, in milliseconds.
     began: u64,
-    /// True if the transaction [spares](Transaction::spare) records. It has left them out.
-    is_sparing: bool,
+    /// True if the transaction [spares](Transaction::protect) records. It has left them out.
+    is_protecting: bool,
     #[serde(borrow)]
     changes: Vec<EncodedChange<'a>>,
 }
@@ -70,66 +70,66 @@ impl<'a> Call<'a> {
     /// The call that executes operations in their order: all of them, or none if one fails.
     /// `argument` gets their encoding, and [`Call::results`] decodes the answer.
     pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
-        *argument = encode_into(&operations, 4 * HEADER);
-        Call { procedure: OPERATIONS, argument, ..Call::default() }
+        *argument = encode_into(&operations, 4 * CALL_HEADER_BYTES);
+        Call { procedure: OPERATIONS_PROCEDURE, argument, ..Call::default() }
     }
 
     /// The call that executes the parts of `shared`. `argument` takes over their encoding, and
     /// [`SharedCall::result_of`] decodes the answer.
     pub fn of_shared(shared: &mut SharedCall, argument: &'a mut Vec<u8>) -> Call<'a> {
         *argument = shared.take_argument();
-        Call { procedure: SHARED, argument, ..Call::default() }
+        Call { procedure: SHARED_PROCEDURE, argument, ..Call::default() }
     }
 
     /// The call that does what [`saved::restore`] does. [`Call::results`] decodes the answer, which
     /// has no results.
     pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
-        Call { procedure: RESTORE, argument: pieces, ..Call::default() }
+        Call { procedure: RESTORE_PROCEDURE, argument: pieces, ..Call::default() }
     }
 
     /// Encodes the call that drops the same requester's request `number`, if that still waits at
     /// the leader. With a `part`, it drops only that part of a [`SharedCall`]. The withdrawal does
     /// not wait for its own turn at the leader, and runs no procedure.
-    pub fn withdrawal(number: u64, part: Option<usize>) -> Arc<[u8]> {
+    pub fn cancellation(number: u64, part: Option<usize>) -> Arc<[u8]> {
         let argument = &encode(&(number, part));
-        Call { procedure: WITHDRAWAL, argument, ..Call::default() }.encode()
+        Call { procedure: CANCELLATION_PROCEDURE, argument, ..Call::default() }.encode()
     }
 
-    /// Returns the number of the request to drop and its part, if this is a [`Call::withdrawal`].
-    pub fn withdrawn(&self) -> Option<(u64, Option<usize>)> {
-        let argument = (self.procedure == WITHDRAWAL).then_some(self.argument)?;
+    /// Returns the number of the request to drop and its part, if this is a [`Call::cancellation`].
+    pub fn cancelled_request(&self) -> Option<(u64, Option<usize>)> {
+        let argument = (self.procedure == CANCELLATION_PROCEDURE).then_some(self.argument)?;
         postcard::from_bytes(argument).ok()
     }
 
     /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
-    pub fn results(answer: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
-        postcard::from_bytes(answer).ok()
+    pub fn results(reply: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
+        postcard::from_bytes(reply).ok()
     }
 
     /// The call that makes the writes of a transaction, if all that it read is unchanged on the
     /// leader. `argument` gets their encoding. The transaction must have been
-    /// [proposing](crate::Start::proposing).
-    pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
+    /// [proposing](crate::TransactionContext::proposing).
+    pub fn of_proposal(read_write_set: ReadWriteSet, argument: &'a mut Vec<u8>) -> Call<'a> {
         let encode_change = |change| {
-            let mut encoded = EncodedChange::of(change, draft.start.rules.keeps_copies);
+            let mut encoded = EncodedChange::of(change, read_write_set.start.rules.keeps_copies);
             // A TTL update keeps the value that the leader has.
-            if matches!(encoded.effect, Effect::Renew | Effect::RenewCopy(_)) {
+            if matches!(encoded.effect, EncodedKind::UpdateTtl | EncodedKind::UpdateCopyTtl(_)) {
                 encoded.value = &[];
             }
             encoded
         };
         *argument = encode(&Proposal {
-            began: draft.start.now.0,
-            is_sparing: draft.staged.is_spared.is_some(),
-            changes: draft.staged.changes.iter().map(encode_change).collect(),
+            began: read_write_set.start.now.0,
+            is_protecting: read_write_set.staged.is_protected.is_some(),
+            changes: read_write_set.staged.changes.iter().map(encode_change).collect(),
         });
-        let condition = draft.reads.expect("a proposal notes its reads");
-        Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
+        let condition = read_write_set.reads.expect("a proposal notes its reads");
+        Call { procedure: PROPOSAL_PROCEDURE, condition, argument, ..Call::default() }
     }
 
     /// Encodes the call as the content of a request.
     pub fn encode(&self) -> Arc<[u8]> {
-        let mut bytes = encode_into(self, HEADER + self.argument.len());
+        let mut bytes = encode_into(self, CALL_HEADER_BYTES + self.argument.len());
         bytes.extend_from_slice(self.argument);
         bytes.into()
     }
@@ -152,12 +152,12 @@ impl<'a> Call<'a> {
 
     /// Returns true for a call from [`Call::of_proposal`].
     pub fn is_proposal(&self) -> bool {
-        self.procedure == PROPOSAL
+        self.procedure == PROPOSAL_PROCEDURE
     }
 
     /// Returns true for a call from [`Call::of_shared`].
     pub(crate) fn is_shared(&self) -> bool {
-        self.procedure == SHARED
+        self.procedure == SHARED_PROCEDURE
     }
 
     /// Returns true if the call has watched keys, which must not have come and gone.
@@ -168,10 +168,10 @@ impl<'a> Call<'a> {
     /// Returns the built-in procedure that the call names, if it names one.
     pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
         match self.procedure {
-            OPERATIONS => Some(&execute_operations),
-            SHARED => Some(&shared_call::execute),
-            RESTORE => Some(&restore),
-            PROPOSAL => Some(&make_writes),
+            OPERATIONS_PROCEDURE => Some(&execute_operations),
+            SHARED_PROCEDURE => Some(&shared_call::execute_shared),
+            RESTORE_PROCEDURE => Some(&restore),
+            PROPOSAL_PROCEDURE => Some(&execute_proposal),
             _ => None,
         }
     }
@@ -191,14 +191,14 @@ impl<'a> Call<'a> {
             return Err(Refused::Changed);
         }
         let now = transaction.start.now;
-        let answer = procedure(transaction, self.argument)?;
+        let reply = procedure(transaction, self.argument)?;
         // A proposal has changed the time to that of its reads.
         let times = [transaction.start.now, now];
         let may_read = transaction.start.now == now || transaction.stage();
-        if !may_read || self.condition.has_expiring_member(transaction.records, times) {
+        if !may_read || self.condition.has_expiring_element(transaction.records, times) {
             return Err(Refused::Changed);
         }
-        Ok(answer)
+        Ok(reply)
     }
 }
 
@@ -206,8 +206,8 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_into(value, 0)
 }
 
-fn encode_into(value: &impl Serialize, room: usize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(room)).expect("a vector takes any size")
+fn encode_into(value: &impl Serialize, capacity: usize) -> Vec<u8> {
+    postcard::to_extend(value, Vec::with_capacity(capacity)).expect("a vector takes any size")
 }
 
 fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
@@ -224,8 +224,8 @@ fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, 
     Ok(encode(&done.map(|()| Vec::<AtomicResult>::new())))
 }
 
-fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-    let Proposal { began, is_sparing, changes } =
+fn execute_proposal(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
+    let Proposal { began, is_protecting, changes } =
         postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
     // The time of a direct transaction must not change.
     if !transaction.stage() {
@@ -233,8 +233,8 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     }
     // The writes were decided at the asker's time. A deadline among them may have passed since.
     transaction.start.now = Millis(began);
-    if is_sparing {
-        transaction.spare(|_| false);
+    if is_protecting {
+        transaction.protect(|_| false);
     }
     // The asker made the same changes without an error, so only the leader's memory can differ.
     changes.iter().try_for_each(|change| restage(transaction, change)).or(Err(Refused::Memory))?;
@@ -249,20 +249,22 @@ fn restage(
     let EncodedChange { record, value, effect, .. } = *change;
     let expires = change.expires();
     let kind = match effect {
-        Effect::Renew => return transaction.renew(record, expires),
-        Effect::RenewCopy(owner) => {
-            return transaction.renew_copy(record, Incarnation(owner), expires);
+        EncodedKind::UpdateTtl => return transaction.update_ttl(record, expires),
+        EncodedKind::UpdateCopyTtl(owner) => {
+            return transaction.update_copy_ttl(record, Incarnation(owner), expires);
         }
-        Effect::Withdraw(owner) => return transaction.withdraw_copy(record, Incarnation(owner)),
-        Effect::Put => Kind::Put(None),
-        Effect::PutFor(owner) => Kind::Put(Some(Incarnation(owner))),
-        Effect::Delete => Kind::Delete,
+        EncodedKind::Withdraw(owner) => {
+            return transaction.withdraw_copy(record, Incarnation(owner));
+        }
+        EncodedKind::Put => ChangeKind::Put(None),
+        EncodedKind::PutFor(owner) => ChangeKind::Put(Some(Incarnation(owner))),
+        EncodedKind::Delete => ChangeKind::Delete,
     };
     match kind {
         _ if record.starts_with(&LeaseId::RECORDS) => {
             transaction.write_of_lease(record, kind, value)
         }
-        Kind::Put(owner) if transaction.start.rules.is_bag => {
+        ChangeKind::Put(owner) if transaction.start.rules.is_bag => {
             transaction.put_copy(record, owner, value, expires)
         }
         _ => transaction.write(record, kind, value, expires.filter(|_| kind.has_value())),

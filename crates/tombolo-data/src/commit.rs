@@ -13,21 +13,21 @@
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
 use crate::announcements;
-use crate::changes::{ChangeList, Kind, PutRun, RunPages, StagedChange};
-use crate::encoding::{PartKey, RESERVED, Role, Sum};
+use crate::changes::{ChangeKind, ChangeList, PutRun, RunPages, StagedChange};
+use crate::encoding::{CounterShard, PartKey, RESERVED_PREFIX, RecordRole};
 use crate::error::TransactionError;
-use crate::eviction::{Evictor, Neighbours};
+use crate::eviction::{Evictor, NeighbourTables};
 use crate::keyspace::Keyspace;
 use crate::late_commit::LateKeys;
 use crate::open_keys::OpenKeys;
-use crate::recent::Recent;
+use crate::recent::RecentArrivals;
 use crate::records::Records;
-use crate::rules::{Order, Pressure, Rules};
+use crate::rules::{MemoryPressure, Order, TableRules};
 use crate::sparing;
 use crate::staged::Staged;
 use crate::subject::{Aspect, Subject};
 use crate::table_writer::{self, TableWriter};
-use crate::transaction::{Draft, Start, Transaction};
+use crate::transaction::{ReadWriteSet, Transaction, TransactionContext};
 use std::ptr;
 use std::sync::Arc;
 use tombolo_core::{
@@ -67,21 +67,21 @@ pub struct Writer<'w, 'r, S> {
     /// The records that `table` stores.
     pub records: &'r dyn Records,
     /// The other tables that can make room for a write.
-    pub neighbours: &'w dyn Neighbours,
+    pub neighbours: &'w dyn NeighbourTables,
     /// The receiver of the ops.
     pub outbox: &'w mut dyn Outbox,
     /// The time of the table.
     pub now: Millis,
     /// The shortage of the node's memory.
-    pub pressure: Pressure,
+    pub pressure: MemoryPressure,
     /// The node's memory limit in bytes, which no transaction may exceed by itself.
-    pub room: usize,
+    pub memory_limit: usize,
     /// True if the process has stood still, and does not know yet whether it still leads.
     pub has_stalled: bool,
 }
 
 /// The request that a commit executes, with its answer.
-pub(crate) type Answered<'a> = (&'a Request, &'a Arc<[u8]>);
+pub(crate) type ExecutedRequest<'a> = (&'a Request, &'a Arc<[u8]>);
 
 /// Changes of records, in the order in which they are made.
 trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
@@ -118,32 +118,32 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
 
     /// Returns the conditions for a transaction that begins now.
     #[inline(always)]
-    pub fn start(&mut self) -> Start {
+    pub fn start(&mut self) -> TransactionContext {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);
         let writer = self.origin();
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
         let seed = self.table.me().0 ^ transactions.rotate_left(32);
-        let few = self.table.limits().step;
-        Start {
+        let max_single_deletes = self.table.limits().step;
+        TransactionContext {
             rules,
             now: stamp.millis(),
             stamp,
-            epoch: self.table.write_epoch(),
+            config_version: self.table.write_epoch(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
-            asks: false,
-            members: self.table.roster().members,
+            may_call_function: false,
+            cluster_size: self.table.roster().members,
             leads_all: rules.is_strict
                 || !self.table.lacks_members() && !self.table.has_far_peers(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
             has_sets: false,
             lease: None,
             unique,
-            room: Some(self.room),
-            few,
+            memory_limit: Some(self.memory_limit),
+            max_single_deletes,
             seed,
         }
     }
@@ -151,7 +151,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Begins a transaction that is committed before the table's lock is released.
     #[inline]
     pub fn begin(&mut self) -> Transaction<'r> {
-        Transaction::reusing(self.records, self.start(), self.keyspace.spare.take())
+        Transaction::reusing(self.records, self.start(), self.keyspace.reusable.take())
     }
 
     /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
@@ -161,23 +161,30 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     ///
     /// [`Refusal`]. Nothing of the transaction is written then.
     #[inline]
-    pub fn commit(&mut self, draft: Draft, order: Order) -> Result<Option<u64>, Refusal> {
+    pub fn commit(
+        &mut self,
+        read_write_set: ReadWriteSet,
+        order: Order,
+    ) -> Result<Option<u64>, Refusal> {
         self.may_write(order)?;
-        self.commit_for(draft, None)
+        self.commit_for(read_write_set, None)
     }
 
     /// Commits a transaction, which may execute a request. The caller has checked the lease.
     pub(crate) fn commit_for(
         &mut self,
-        draft: Draft,
-        request: Option<Answered<'_>>,
+        read_write_set: ReadWriteSet,
+        request: Option<ExecutedRequest<'_>>,
     ) -> Result<Option<u64>, Refusal> {
-        if !draft.holds(self.records) {
+        if !read_write_set.is_valid(self.records) {
             return Err(Refusal::Changed);
         }
-        assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
-        self.reserve(&draft);
-        let Draft { start, mut staged, meter: _until_written, .. } = draft;
+        assert!(
+            read_write_set.start.memory_limit.is_some(),
+            "a transaction that only reads has no commit"
+        );
+        self.reserve(&read_write_set);
+        let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
         let pages = staged.changes.run.take_pages();
         let written = self.write_staged(&staged, pages, start.now, request);
         // Entries can return to a stream only behind a sync that has broken off.
@@ -185,13 +192,13 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
         staged.clear();
-        self.keyspace.spare = Some(staged);
+        self.keyspace.reusable = Some(staged);
         written
     }
 
-    /// Keeps later transactions from using the numbers that `draft` gave to sums and places.
-    pub fn reserve(&mut self, draft: &Draft) {
-        self.keyspace.unique = self.keyspace.unique.max(draft.start.unique);
+    /// Keeps later transactions from using the numbers that `read_write_set` gave to sums and places.
+    pub fn reserve(&mut self, read_write_set: &ReadWriteSet) {
+        self.keyspace.unique = self.keyspace.unique.max(read_write_set.start.unique);
     }
 
     /// Makes room for the changes of a transaction that `began` at that time, and replays them.
@@ -200,7 +207,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         staged: &Staged,
         pages: Option<RunPages>,
         began: Millis,
-        request: Option<Answered<'_>>,
+        request: Option<ExecutedRequest<'_>>,
     ) -> Result<Option<u64>, Refusal> {
         let Staged { changes, announced, .. } = staged;
         if changes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
@@ -215,11 +222,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
                 (record, *kind, kind.change(role, value, *expires, requester))
             });
         let as_staged = as_staged.chain(changes.run.iter().map(|(record, value)| {
-            (record, Kind::Put(None), Change::Put { value, expires: None, owner: Some(requester) })
+            (
+                record,
+                ChangeKind::Put(None),
+                Change::Put { value, expires: None, owner: Some(requester) },
+            )
         }));
         let sized = as_staged.clone().map(|(record, _, change)| (record, change));
-        self.make_room(sized, &|key| changes.has_key(key))?;
-        let yielding = sparing::yielding(staged, self.records, now);
+        self.ensure_memory(sized, &|key| changes.has_key(key))?;
+        let yielding = sparing::low_ranked_records(staged, self.records, now);
         let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
         let pieces = announced.as_deref().map_or(0, |it| announcements::pieces(it).count());
         let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
@@ -227,7 +238,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
         let amended = as_staged.filter_map(|(record, kind, change)| {
             let change = match change {
-                Change::Delete if staged.is_spared.is_some() => Change::Retract,
+                Change::Delete if staged.is_protected.is_some() => Change::Retract,
                 Change::Put { value, expires, owner } if yields(record) => {
                     Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
                 }
@@ -263,7 +274,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// transaction that `began` at that time.
     fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
         let is_too_wide = |part: &PartKey<'_>| {
-            part.role == Role::Cleared && table_writer::reaches_unseen_writes(self.table, *part)
+            part.role == RecordRole::RangeTombstone
+                && table_writer::reaches_unseen_writes(self.table, *part)
         };
         let tombstones = changes.records().filter_map(PartKey::parse).filter(is_too_wide);
         let deleted = tombstones.filter_map(|part| self.records.collection(part.key, began));
@@ -296,7 +308,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     ) -> Result<Result<Option<u64>, Refusal>, TransactionError> {
         let rules = self.keyspace.rules;
         let is_plain = |key: &[u8]| {
-            !key.starts_with(&RESERVED) && self.records.collection(key, self.now).is_none()
+            !key.starts_with(&RESERVED_PREFIX) && self.records.collection(key, self.now).is_none()
         };
         if rules.has_collections && !strings.clone().all(|(key, _)| is_plain(key)) {
             let mut transaction = self.begin();
@@ -325,8 +337,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
     ) -> Result<(), Refusal> {
         self.may_write(Order::Table)?;
-        let is_spared = |key: &[u8]| strings.clone().any(|(written, _)| written == key);
-        self.make_room(changes_of(strings.clone(), None), &is_spared)
+        let is_protected = |key: &[u8]| strings.clone().any(|(written, _)| written == key);
+        self.ensure_memory(changes_of(strings.clone(), None), &is_protected)
     }
 
     /// Writes the changes of a transaction that `began` at that time, with timestamps from `now`
@@ -343,13 +355,13 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         mut changes: impl Changes<'c>,
         mut paged: Option<(&PutRun, RunPages)>,
         batch: Option<BatchKind>,
-        request: Option<Answered<'_>>,
+        request: Option<ExecutedRequest<'_>>,
     ) -> Option<u64> {
         assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
         let before = self.table.last_written();
         let owner = self.requester(request.map(|(request, _)| request));
         let Writer { table, keyspace, outbox, .. } = self;
-        let Keyspace { rules, buffers, cleaner, recent, evictor, .. } = keyspace;
+        let Keyspace { rules, buffers, collector, recent, evictor, .. } = keyspace;
         if let Some(kind) = batch {
             table.begin_batch(kind);
         }
@@ -373,7 +385,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             };
             written.expect("only a direct write can fail");
         }
-        let finished = writer.finish(&mut |key, found| cleaner.note(key, found, began));
+        let finished = writer.finish(&mut |key, found| collector.note(key, found, began));
         finished.expect("only a direct write can fail");
         if batch.is_some() {
             table.commit(|_| ());
@@ -388,40 +400,40 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         &mut self,
         before: u64,
         is_atomic: bool,
-        request: Option<Answered<'_>>,
+        request: Option<ExecutedRequest<'_>>,
     ) -> Option<u64> {
         let last = Some(self.table.last_written()).filter(|last| *last > before)?;
         let has_several = last > before + 1;
-        if let Some((request, answer)) = request {
+        if let Some((request, reply)) = request {
             debug_assert!(is_atomic || !has_several, "one op stands for all writes of a request");
             let first = Dot { origin: self.table.me(), seq: before + 1 };
-            self.table.note_executed(first, request, Arc::clone(answer));
+            self.table.note_executed(first, request, Arc::clone(reply));
         }
         self.outbox.send(last, is_atomic && has_several);
         Some(last)
     }
 
-    /// Makes room for changes, without evicting a key that `is_spared`.
+    /// Makes room for changes, without evicting a key that `is_protected`.
     #[inline]
-    fn make_room<'c>(
+    fn ensure_memory<'c>(
         &mut self,
         changes: impl Changes<'c>,
-        is_spared: &dyn Fn(&[u8]) -> bool,
+        is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> Result<(), Refusal> {
-        if self.pressure == Pressure::None && self.keyspace.rules.max_bytes == usize::MAX {
+        if self.pressure == MemoryPressure::None && self.keyspace.rules.max_bytes == usize::MAX {
             return Ok(());
         }
         let replaced = |record: &[u8]| self.table.replaced_bytes(record);
-        let bytes = self.room().needed(changes, replaced, self.records, self.now);
-        if bytes > 0 && !self.evict_for(bytes, is_spared) {
+        let bytes = self.memory().needed_bytes(changes, replaced, self.records, self.now);
+        if bytes > 0 && !self.evict_for(bytes, is_protected) {
             return Err(Refusal::MemoryFull);
         }
         Ok(())
     }
 
-    pub(crate) fn begin_upkeep(&mut self) -> Transaction<'r> {
+    pub(crate) fn begin_maintenance(&mut self) -> Transaction<'r> {
         let mut transaction = self.begin();
-        if self.keyspace.announces_upkeep {
+        if self.keyspace.announces_maintenance {
             transaction.begin_announcing();
         }
         transaction
@@ -440,8 +452,13 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
         // A forgotten member may have deleted the increments. Its delete would miss the outcome.
         // Readers merge the siblings by themselves.
-        let lacks_members = |sum: Sum| sum.members() > self.table.roster().accounted;
-        if value.filter(|value| counts(value)).and_then(Sum::parse).is_some_and(lacks_members) {
+        let lacks_nodes =
+            |shard: CounterShard| shard.cluster_size() > self.table.roster().accounted;
+        if value
+            .filter(|value| counts(value))
+            .and_then(CounterShard::parse)
+            .is_some_and(lacks_nodes)
+        {
             return None;
         }
         let resolved = match value.zip(last) {
@@ -449,7 +466,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             _ => resolved,
         };
         let written = self.table.resolve(self.now, resolvable, resolved)?;
-        Some(send(self.outbox, &resolvable.key, value, &written))
+        Some(send_single_op(self.outbox, &resolvable.key, value, &written))
     }
 
     /// Deletes the renewals of values that another node deleted concurrently (rule 9). Call this
@@ -457,7 +474,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     pub fn delete_overtaken(&mut self) -> bool {
         let before = self.table.last_written();
         while let Some((key, written)) = self.table.delete_overtaken(self.now) {
-            send(self.outbox, &key, None, &written);
+            send_single_op(self.outbox, &key, None, &written);
         }
         self.table.last_written() > before
     }
@@ -467,7 +484,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     pub(crate) fn delete_grant(&mut self, id: LeaseId) {
         let [grant, _] = id.records();
         if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
-            send(self.outbox, &grant, None, &written);
+            send_single_op(self.outbox, &grant, None, &written);
         }
     }
 
@@ -477,7 +494,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         for ExclusiveWrite { key, writes } in exclusive {
             if let Some((written, shown)) = self.table.override_writes(self.now, key, writes) {
                 let value = shown.as_ref().and_then(|entry| entry.value.as_deref());
-                send(self.outbox, key, value, &written);
+                send_single_op(self.outbox, key, value, &written);
             }
         }
     }
@@ -495,7 +512,7 @@ fn changes_of<'c>(
 pub(crate) struct OpSender<'o> {
     outbox: &'o mut dyn Outbox,
     /// `None` unless the table has one leader, which checks `WATCH` for the other nodes.
-    recent: Option<&'o mut Recent>,
+    recent: Option<&'o mut RecentArrivals>,
     /// `None` if the table never evicts.
     evictor: Option<&'o mut Evictor>,
     /// The request that the commit executes. Only the first op carries it, because receivers apply
@@ -507,16 +524,21 @@ impl<'o> OpSender<'o> {
     #[inline]
     pub(crate) fn new(
         outbox: &'o mut dyn Outbox,
-        rules: &Rules,
-        recent: &'o mut Recent,
+        rules: &TableRules,
+        recent: &'o mut RecentArrivals,
         evictor: &'o mut Evictor,
-        request: Option<Answered<'o>>,
+        request: Option<ExecutedRequest<'o>>,
     ) -> OpSender<'o> {
         // A small reply travels with the op, so that another leader can repeat it. A large one
         // would only burden the peers.
-        let request = request.map(|(request, answer)| {
-            let told = Some(&answer[..]).filter(|told| told.len() <= TOLD_BYTES);
-            RequestRef { id: request.id, floor: request.floor, told, lost: told.is_none() }
+        let request = request.map(|(request, reply)| {
+            let payload = Some(&reply[..]).filter(|payload| payload.len() <= TOLD_BYTES);
+            RequestRef {
+                id: request.id,
+                floor: request.floor,
+                told: payload,
+                lost: payload.is_none(),
+            }
         });
         let recent = rules.is_ordered.then_some(recent);
         let evictor = (rules.evict != Evict::NoEviction).then_some(evictor);
@@ -531,8 +553,7 @@ impl<'o> OpSender<'o> {
         {
             recent.note(key, op.entry.dot.seq);
         }
-        let sets_ttl =
-            || op.entry.expires.is_some() || Subject::of(op.key).aspect == Aspect::Lifetime;
+        let sets_ttl = || op.entry.expires.is_some() || Subject::of(op.key).aspect == Aspect::Ttl;
         if let Some(evictor) =
             self.evictor.as_mut().filter(|_| op.entry.value.is_some() && sets_ttl())
         {
@@ -546,7 +567,12 @@ impl<'o> OpSender<'o> {
 }
 
 /// Sends the op of a single write, and returns its sequence number.
-fn send(outbox: &mut dyn Outbox, key: &[u8], value: Option<&[u8]>, written: &Written<'_>) -> u64 {
+fn send_single_op(
+    outbox: &mut dyn Outbox,
+    key: &[u8],
+    value: Option<&[u8]>,
+    written: &Written<'_>,
+) -> u64 {
     outbox.add(&written.op(key, value, None));
     outbox.send(written.dot.seq, false);
     written.dot.seq

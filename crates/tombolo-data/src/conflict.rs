@@ -14,8 +14,8 @@ const FUNCTION_CALL: u64 = 256;
 impl Transaction<'_> {
     /// Returns true if the transaction may call the table's function.
     #[inline]
-    pub fn asks(&self) -> bool {
-        self.start.asks
+    pub fn may_call_function(&self) -> bool {
+        self.start.may_call_function
     }
 
     /// Checks the reads since the last call. Call it before the commit.
@@ -36,9 +36,9 @@ impl Transaction<'_> {
     /// Never waits for the function.
     pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
         let before = self.is_unresolved;
-        let asks = std::mem::replace(&mut self.start.asks, false);
+        let may_call_function = std::mem::replace(&mut self.start.may_call_function, false);
         let has_value = self.record(record, |entry| entry.is_some());
-        self.start.asks = asks;
+        self.start.may_call_function = may_call_function;
         self.is_unresolved = before;
         has_value
     }
@@ -76,7 +76,7 @@ impl Transaction<'_> {
         if !self.needs_function(&siblings) {
             return siblings.is_empty();
         }
-        self.asks()
+        self.may_call_function()
             && self.charge(FUNCTION_CALL, 0).is_ok()
             && matches!(self.records.decide(key, &siblings), Ok(None))
     }
@@ -97,7 +97,7 @@ impl Transaction<'_> {
         record: &[u8],
         mut siblings: Vec<Entry>,
     ) -> Option<Entry> {
-        if self.asks()
+        if self.may_call_function()
             && let Ok(decided) = self.records.decide(record, &siblings)
         {
             return decided.filter(|entry| entry.as_ref().is_visible(self.start.now));

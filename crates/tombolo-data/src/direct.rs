@@ -20,7 +20,7 @@
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
 
-use crate::changes::{CHANGE_OVERHEAD, Kind};
+use crate::changes::{CHANGE_OVERHEAD, ChangeKind};
 use crate::encoding::PartKey;
 use crate::open_keys::{KeyView, OpenKeys};
 use crate::records::Collection;
@@ -28,7 +28,7 @@ use crate::staged::Staged;
 use crate::table_writer::TableWriter;
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store};
 
-type Done = Result<(), NeedsStaging>;
+type DirectResult = Result<(), NeedsStaging>;
 
 /// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
 /// and it keeps every version of a record, where a staged one compacts them.
@@ -40,8 +40,8 @@ trait DirectTable {
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
-    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done;
-    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done;
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult;
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult;
     fn savepoint(&self) -> Savepoint;
     fn roll_back(&mut self, savepoint: Savepoint);
     /// Undoes all writes, and ends the direct transaction.
@@ -72,11 +72,11 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
         self.writer.table.store()
     }
 
-    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done {
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult {
         self.writer.write_string(key, change)
     }
 
-    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
         self.writer.write_part(part, change)
     }
 
@@ -109,7 +109,7 @@ impl<S: OpenKeys> Drop for OpenTable<'_, S> {
 pub(crate) struct Direct<'a> {
     table: &'a mut dyn DirectTable,
     /// The memory of the table's last staged transaction, in case this one becomes staged.
-    spare: &'a mut Option<Box<Staged>>,
+    reusable: &'a mut Option<Box<Staged>>,
     /// The process that asked for the writes, and owns the new values.
     requester: Incarnation,
     /// The beginning of the innermost attempt.
@@ -127,13 +127,13 @@ impl<'a> Direct<'a> {
     #[inline]
     pub(crate) fn new<S: OpenKeys>(
         table: &'a mut OpenTable<'_, S>,
-        spare: &'a mut Option<Box<Staged>>,
+        reusable: &'a mut Option<Box<Staged>>,
         requester: Incarnation,
         free_bytes: usize,
     ) -> Self {
         Direct {
             table,
-            spare,
+            reusable,
             requester,
             savepoint: Savepoint::default(),
             free_bytes: free_bytes.min(MAX_DIRECT_BYTES),
@@ -166,7 +166,7 @@ impl<'a> Direct<'a> {
         self.has_opened
     }
 
-    /// Passes the one version of `record` to `see`, if it has any.
+    /// Passes the one version of `record` to `visit`, if it has any.
     ///
     /// # Errors
     ///
@@ -175,24 +175,24 @@ impl<'a> Direct<'a> {
         &mut self,
         record: &[u8],
         now: Millis,
-        see: &mut dyn FnMut(EntryRef<'_>),
+        visit: &mut dyn FnMut(EntryRef<'_>),
     ) -> Result<(), NeedsStaging> {
         let Some(part) = PartKey::parse(record) else {
             let view = self.open(record, now);
-            view.string.into_iter().for_each(see);
+            view.string.into_iter().for_each(visit);
             return if view.has_siblings { Err(NeedsStaging) } else { Ok(()) };
         };
         self.collection(part.key, now);
         let store = self.table.store();
-        let has_markers = !store.clear_markers().is_empty();
+        let has_range_tombstones = !store.clear_markers().is_empty();
         let mut versions = 0;
         store.entries(record, &mut |entry| {
-            versions += 1 + usize::from(has_markers && store.is_cleared(record, &entry));
+            versions += 1 + usize::from(has_range_tombstones && store.is_cleared(record, &entry));
         });
         if versions > 1 {
             return Err(NeedsStaging);
         }
-        store.entries(record, see);
+        store.entries(record, visit);
         Ok(())
     }
 
@@ -205,10 +205,10 @@ impl<'a> Direct<'a> {
     pub(crate) fn write_string(
         &mut self,
         key: &[u8],
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
-    ) -> Done {
+    ) -> DirectResult {
         self.admit(key.len() + value.len())?;
         self.table.write_string(key, kind.change(None, value, expires, self.requester))
     }
@@ -222,17 +222,17 @@ impl<'a> Direct<'a> {
     pub(crate) fn write_part(
         &mut self,
         part: PartKey<'_>,
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
-    ) -> Done {
+    ) -> DirectResult {
         self.admit(part.encoded_length() + value.len())?;
         self.table.write_part(part, kind.change(Some(part.role), value, expires, self.requester))
     }
 
     /// Checks that the transaction may write a record of `size` bytes.
     #[inline]
-    fn admit(&mut self, size: usize) -> Done {
+    fn admit(&mut self, size: usize) -> DirectResult {
         if self.must_restart() {
             return Err(NeedsStaging);
         }
@@ -281,7 +281,7 @@ impl<'a> Direct<'a> {
             return None;
         }
         self.table.abort();
-        Some(self.spare.take().unwrap_or_default())
+        Some(self.reusable.take().unwrap_or_default())
     }
 
     /// Returns the work that the meter had counted when the transaction found that it must restart.

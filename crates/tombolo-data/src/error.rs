@@ -3,6 +3,9 @@
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Encoding, Kind, OwnerDown, Policy, TableConfig};
 
+/// The result of an operation in a transaction.
+pub(crate) type TxResult<T = ()> = Result<T, TransactionError>;
+
 /// Error of an operation in a [`Transaction`](crate::Transaction).
 ///
 /// After [`TooLarge`](Self::TooLarge) and [`MemoryFull`](Self::MemoryFull) an operation on several
@@ -139,18 +142,18 @@ pub enum StringsOnly {
 
 impl StringsOnly {
     /// Returns the first setting that rules out collections, or `None` if the table takes them.
-    pub(crate) fn of(declaration: &TableConfig) -> Option<StringsOnly> {
-        let cause = if declaration.kind != Kind::Set {
+    pub(crate) fn of(config: &TableConfig) -> Option<StringsOnly> {
+        let cause = if config.kind != Kind::Set {
             StringsOnly::Kind
-        } else if declaration.encoding != Encoding::Bytes {
+        } else if config.encoding != Encoding::Bytes {
             StringsOnly::Typed
-        } else if declaration.owner_down != OwnerDown::Keep {
+        } else if config.owner_down != OwnerDown::Keep {
             StringsOnly::Hides
-        } else if declaration.policy != Policy::Newest && !declaration.is_strict() {
+        } else if config.policy != Policy::Newest && !config.is_strict() {
             StringsOnly::Policy
         } else {
             StringsOnly::Ttl
         };
-        (!declaration.takes_collections()).then_some(cause)
+        (!config.takes_collections()).then_some(cause)
     }
 }

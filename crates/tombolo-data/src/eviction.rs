@@ -1,6 +1,6 @@
 //! Eviction: tables with an eviction policy delete keys when the memory is nearly full.
 //!
-//! The node that executes a write makes room for it, in the written table or in its [`Neighbours`].
+//! The node that executes a write makes room for it, in the written table or in its [`NeighbourTables`].
 //! An eviction is a write, so it reaches every node. A key without a TTL is simply deleted.
 //!
 //! A key with a TTL expires early instead. Suppose that a user's requests go to node B during a
@@ -13,56 +13,56 @@
 //! A collection is not evicted while a sync has brought only a part of it, because the rest would
 //! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
 
-use crate::changes::Kind;
-use crate::encoding::{Lifetime, PartKey};
+use crate::changes::ChangeKind;
+use crate::encoding::{PartKey, TtlRecord};
 use crate::error::TransactionError;
-use crate::records::{Collection, PLACES, Part, Records, Sampled};
-use crate::transaction::{Start, Transaction};
-use crate::usage::Usage;
+use crate::records::{Collection, CollectionRecord, Records, SAMPLE_SLOTS, SampledKey};
+use crate::transaction::{Transaction, TransactionContext};
+use crate::usage::UsageLevel;
 use std::{ops::Range, sync::Arc, vec::IntoIter};
 use tombolo_core::{Dot, Evict, Millis, Store, Table, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
-const SAMPLE: usize = 128;
+const SAMPLE_KEYS: usize = 128;
 
-/// Number of samples after which a search makes do with [`FEW`] candidates. Eligible keys may be
+/// Number of samples after which a search makes do with [`MIN_CANDIDATES`] candidates. Eligible keys may be
 /// rare if the policy evicts only keys with an expiry.
-const SAMPLES: usize = 32;
+const USUAL_SAMPLES: usize = 32;
 
-/// Number of candidates for which a search takes up to [`MOST_SAMPLES`] samples.
-const FEW: usize = 8;
+/// Number of candidates for which a search takes up to [`MAX_SAMPLES`] samples.
+const MIN_CANDIDATES: usize = 8;
 
 /// Maximum number of samples that a search takes.
-const MOST_SAMPLES: usize = 256;
+const MAX_SAMPLES: usize = 256;
 
 /// Least pause after the hand has gone round without a candidate, in milliseconds.
-const AGAIN: u64 = 10;
+const MIN_EVICTION_PAUSE_MS: u64 = 10;
 
 /// Number of keys for which that pause lasts a millisecond. The round takes a 20th of that.
-const KEYS_OF_PAUSE: u64 = 1_000;
+const KEYS_PER_PAUSE_MS: u64 = 1_000;
 
 /// Shortest time in which LFU halves the uses of a key, in milliseconds.
-const HALF_LIFE: u64 = 60_000;
+const LFU_HALF_LIFE_MS: u64 = 60_000;
 
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
-const MOST: usize = 10_000;
+const MAX_CANDIDATES_PER_TRANSACTION: usize = 10_000;
 
 /// Size of the largest collection that expires early. That takes a write for each element, whereas
 /// one write deletes a collection of any size.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
 /// Bytes that a record takes beside its key and value.
-pub(crate) const OVERHEAD: usize = 48;
+pub(crate) const RECORD_OVERHEAD: usize = 48;
 
 /// The other tables in which a node may evict. They share the node's memory with the written one.
-pub trait Neighbours {
-    /// Passes each table to `see`, with its policy and its records.
-    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records));
+pub trait NeighbourTables {
+    /// Passes each table to `visit`, with its policy and its records.
+    fn for_each(&self, visit: &mut dyn FnMut(TableId, Evict, &dyn Records));
 }
 
 /// No other tables.
-impl Neighbours for () {
+impl NeighbourTables for () {
     fn for_each(&self, _: &mut dyn FnMut(TableId, Evict, &dyn Records)) {}
 }
 
@@ -71,7 +71,7 @@ impl Neighbours for () {
 pub struct Victim {
     key: Box<[u8]>,
     /// The level of use when the key was chosen.
-    usage: Usage,
+    usage: UsageLevel,
     /// True if the key had a TTL then.
     expires: bool,
     pub(crate) bytes: usize,
@@ -118,14 +118,16 @@ impl Victim {
         transaction: &mut Transaction<'_>,
         replication: &dyn ReplicationState,
     ) -> Result<bool, TransactionError> {
-        let Start { rules, now, .. } = transaction.start;
+        let TransactionContext { rules, now, .. } = transaction.start;
         if !rules.has_collections || rules.is_strict {
             return Ok(false);
         }
         let string = transaction.record(&self.key, |entry| entry.map(|entry| entry.expires));
         let found = match (string, transaction.collection(&self.key)) {
             (Some(Some(_)), None) => {
-                return transaction.write(&self.key, Kind::Delete, &[], Some(now)).map(|()| true);
+                return transaction
+                    .write(&self.key, ChangeKind::Delete, &[], Some(now))
+                    .map(|()| true);
             }
             (None, Some(found)) => found,
             _ => return Ok(false),
@@ -133,21 +135,21 @@ impl Victim {
         // An element of another leader may be on its way, and needs the TTL record.
         let has_one_writer = rules.is_ordered && !rules.is_zonal;
         // A key returns entirely or not at all, so the other nodes must have every element.
-        let can_return = |element: Part<'_>| {
+        let can_return = |element: CollectionRecord<'_>| {
             let entry = element.entry();
             replication.is_stable(entry.dot)
-                && !entry.value.is_some_and(|value| element.key().is_sealed(value))
+                && !entry.value.is_some_and(|value| element.key().is_frozen(value))
         };
         let is_reclaimable = (has_one_writer || replication.is_partitioned())
-            && found.lifetime().and_then(Lifetime::expires).is_some_and(|at| now < at)
+            && found.ttl_record().and_then(TtlRecord::expires).is_some_and(|at| now < at)
             && (1..=MAX_RECLAIMED_ELEMENTS).contains(&found.count())
-            && found.remains().next().is_none()
+            && found.garbage().next().is_none()
             && found.entries().all(can_return);
         if !is_reclaimable {
             return Ok(false);
         }
         // The TTL record goes first: a node that still had it would keep the elements.
-        transaction.delete_part(PartKey::lifetime(&self.key))?;
+        transaction.delete_part(PartKey::ttl(&self.key))?;
         found.entries().try_for_each(|element| transaction.free_part(element.key(), Some(now)))?;
         Ok(true)
     }
@@ -156,12 +158,12 @@ impl Victim {
     fn delete(&self, transaction: &mut Transaction<'_>) -> Result<bool, TransactionError> {
         // Upkeep frees no emptied lifetime while the table is catching up.
         let found = transaction.records.is_catching_up().then(|| transaction.collection(&self.key));
-        let is_plain = |found: &Arc<dyn Collection>| found.remains().next().is_none();
-        let has_lifetime =
-            found.flatten().filter(is_plain).is_some_and(|it| it.lifetime().is_some());
+        let is_plain = |found: &Arc<dyn Collection>| found.garbage().next().is_none();
+        let has_ttl_record =
+            found.flatten().filter(is_plain).is_some_and(|it| it.ttl_record().is_some());
         let is_deleted = transaction.delete_stored(&self.key)?;
-        if is_deleted && has_lifetime {
-            transaction.delete_part(PartKey::lifetime(&self.key))?;
+        if is_deleted && has_ttl_record {
+            transaction.delete_part(PartKey::ttl(&self.key))?;
         }
         Ok(is_deleted)
     }
@@ -197,7 +199,8 @@ impl<S: Store> ReplicationState for Table<S> {
     }
 
     fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
-        let is_ahead = |element: Part<'_>| self.may_have_overtaken_sync(element.entry().dot);
+        let is_ahead =
+            |element: CollectionRecord<'_>| self.may_have_overtaken_sync(element.entry().dot);
         self.is_catching_up()
             && self.progress().next().is_some()
             && records.collection(key, now).is_some_and(|found| found.entries().any(is_ahead))
@@ -215,7 +218,7 @@ fn postpone_final_evictions(
     replication: &dyn ReplicationState,
 ) {
     let is_partly_stable = |found: Arc<dyn Collection>| {
-        let is_stable = |element: Part<'_>| replication.is_stable(element.entry().dot);
+        let is_stable = |element: CollectionRecord<'_>| replication.is_stable(element.entry().dot);
         found.count() <= MAX_RECLAIMED_ELEMENTS
             && found.entries().any(is_stable)
             && !found.entries().all(is_stable)
@@ -231,14 +234,14 @@ fn postpone_final_evictions(
 }
 
 /// A function that is passed a table: a neighbour's id, the policy, and the records.
-type SeeTable<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
+type TableVisitor<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
 
 struct Candidate {
     /// The neighbour that has the key. `None` for the written table.
     table: Option<TableId>,
     policy: Evict,
     /// Rank among the candidates of one policy: the lowest is evicted first.
-    rank: (Usage, Millis),
+    rank: (UsageLevel, Millis),
     victim: Victim,
 }
 
@@ -255,14 +258,14 @@ pub(crate) struct Evictor {
     /// Beginning of the last such round, or of the first round.
     halved: Option<Millis>,
     /// Number of places that the hand has passed since the last candidate.
-    barren: u64,
+    fruitless_slots: u64,
     /// The time in which no search begins.
     pause: Range<Millis>,
 }
 
 /// The result of one step of evicting.
 #[derive(Default)]
-pub(crate) struct Evicted {
+pub(crate) struct EvictionProgress {
     /// Number of keys that the transaction deletes.
     pub(crate) keys: u64,
     /// Bytes of the victims in other tables.
@@ -272,30 +275,30 @@ pub(crate) struct Evicted {
 }
 
 impl Evictor {
-    /// Evicts keys of about `bytes` bytes, none of which `is_spared`. Without `neighbours`, all are
+    /// Evicts keys of about `bytes` bytes, none of which `is_protected`. Without `neighbours`, all are
     /// of the transaction's table.
     pub(crate) fn evict(
         &mut self,
         transaction: &mut Transaction<'_>,
         replication: &dyn ReplicationState,
-        neighbours: Option<&dyn Neighbours>,
+        neighbours: Option<&dyn NeighbourTables>,
         bytes: usize,
-        is_spared: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Evicted, TransactionError> {
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<EvictionProgress, TransactionError> {
         if !transaction.stage() {
             return Err(TransactionError::Halted);
         }
-        let mut evicted = Evicted::default();
+        let mut evicted = EvictionProgress::default();
         let mut freed = 0;
         // The table does not change before the commit, so a second search could find the same keys.
         let mut may_search = true;
-        for _ in 0..MOST {
+        for _ in 0..MAX_CANDIDATES_PER_TRANSACTION {
             if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
                 evicted.searched = self.search(transaction, replication, neighbours.unwrap_or(&()));
             }
             let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
             match table {
-                None if !is_spared(&victim.key) && victim.evict(transaction, replication)? => {
+                None if !is_protected(&victim.key) && victim.evict(transaction, replication)? => {
                     debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
                     evicted.keys += 1;
                     freed += victim.bytes;
@@ -315,7 +318,7 @@ impl Evictor {
 
     /// Returns true if a victim was chosen before. That happens once the hand has gone round.
     fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
-        let mut latest = self.displaced.iter().rev().take(SAMPLE);
+        let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
         latest.any(|(other, known)| *other == table && known.key == victim.key)
     }
 
@@ -326,7 +329,7 @@ impl Evictor {
 
     /// Ends the pause of the searches, because a key gets an expiry.
     pub(crate) fn wake(&mut self) {
-        self.barren = 0;
+        self.fruitless_slots = 0;
         self.pause = Range::default();
     }
 
@@ -337,33 +340,36 @@ impl Evictor {
         &mut self,
         transaction: &Transaction<'_>,
         replication: &dyn ReplicationState,
-        neighbours: &dyn Neighbours,
+        neighbours: &dyn NeighbourTables,
     ) -> u64 {
         let now = transaction.start.now;
-        let tables = |see: &mut SeeTable<'_>| {
+        let tables = |visit: &mut TableVisitor<'_>| {
             let policy = transaction.start.rules.evict;
             if policy != Evict::NoEviction {
-                see(None, policy, transaction.records);
+                visit(None, policy, transaction.records);
             }
-            neighbours.for_each(&mut |table, policy, records| see(Some(table), policy, records));
+            neighbours.for_each(&mut |table, policy, records| visit(Some(table), policy, records));
         };
         let mut keys = 0;
         tables(&mut |_, _, records| keys += records.keys() as u64);
-        let width = (PLACES * SAMPLE as u64 / keys.max(1)).max(1);
+        let width = (SAMPLE_SLOTS * SAMPLE_KEYS as u64 / keys.max(1)).max(1);
         let mut found = Vec::new();
-        let mut left = if keys > 0 { PLACES } else { 0 };
-        for taken in 0..MOST_SAMPLES {
-            if left == 0 || found.len() >= if taken < SAMPLES { SAMPLE / 2 } else { FEW } {
+        let mut left = if keys > 0 { SAMPLE_SLOTS } else { 0 };
+        for taken in 0..MAX_SAMPLES {
+            if left == 0
+                || found.len()
+                    >= if taken < USUAL_SAMPLES { SAMPLE_KEYS / 2 } else { MIN_CANDIDATES }
+            {
                 break;
             }
-            let mut places = self.hand..PLACES.min(self.hand + width.min(left));
+            let mut slots = self.hand..SAMPLE_SLOTS.min(self.hand + width.min(left));
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
-                places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
+                slots.end = records.sample(slots.clone(), now, &age, &mut |sampled| {
                     let is_complete =
                         |_: &_| table.is_some() || !replication.is_cut_by_sync(sampled.key);
                     let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
-                    let Sampled { key, usage, bytes, expires, .. } = sampled;
+                    let SampledKey { key, usage, bytes, expires, .. } = sampled;
                     let victim = Victim {
                         key: key.into(),
                         usage: age(usage),
@@ -373,24 +379,25 @@ impl Evictor {
                     found.push(Candidate { table, policy, rank, victim });
                 });
             });
-            left -= places.end - places.start;
-            self.advance(places.end, now);
+            left -= slots.end - slots.start;
+            self.advance(slots.end, now);
         }
-        self.barren = if found.is_empty() { self.barren + PLACES - left } else { 0 };
-        if self.barren >= PLACES {
-            self.barren = 0;
-            self.pause = now..now.plus(AGAIN.max(keys / KEYS_OF_PAUSE));
+        self.fruitless_slots =
+            if found.is_empty() { self.fruitless_slots + SAMPLE_SLOTS - left } else { 0 };
+        if self.fruitless_slots >= SAMPLE_SLOTS {
+            self.fruitless_slots = 0;
+            self.pause = now..now.plus(MIN_EVICTION_PAUSE_MS.max(keys / KEYS_PER_PAUSE_MS));
         }
         let mut chosen = best_quarter(found);
         if replication.is_partitioned() {
             postpone_final_evictions(&mut chosen, transaction, replication);
         }
         self.chosen = chosen.into_iter();
-        PLACES - left
+        SAMPLE_SLOTS - left
     }
 
     /// Returns the level of use that a key has after a visit.
-    fn aged(&self, policy: Evict, usage: Usage) -> Usage {
+    fn aged(&self, policy: Evict, usage: UsageLevel) -> UsageLevel {
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         match goes_by_number {
             true if self.halves => usage.halved(),
@@ -400,11 +407,11 @@ impl Evictor {
     }
 
     /// Moves the hand. LFU forgets by time, so that no flood of writes displaces the popular keys.
-    fn advance(&mut self, place: u64, now: Millis) {
-        self.hand = place % PLACES;
+    fn advance(&mut self, slot: u64, now: Millis) {
+        self.hand = slot % SAMPLE_SLOTS;
         let halved = self.halved.get_or_insert(now);
         if self.hand == 0 {
-            self.halves = now >= halved.plus(HALF_LIFE) || halved.is_far_after(now);
+            self.halves = now >= halved.plus(LFU_HALF_LIFE_MS) || halved.is_far_after(now);
             if self.halves {
                 *halved = now;
             }
@@ -414,7 +421,7 @@ impl Evictor {
 
 /// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
 #[deny(clippy::wildcard_enum_match_arm)]
-fn rank(policy: Evict, key: &Sampled<'_>) -> Option<(Usage, Millis)> {
+fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
     if policy.only_expiring() && key.expires.is_none() {
         return None;
     }
@@ -424,8 +431,8 @@ fn rank(policy: Evict, key: &Sampled<'_>) -> Option<(Usage, Millis)> {
             Some((key.usage, key.written))
         }
         // The hand goes by the hashes of the keys, so the sample is random.
-        Evict::AllKeysRandom | Evict::VolatileRandom => Some((Usage::NEW, Millis(0))),
-        Evict::VolatileTtl => Some((Usage::NEW, key.expires?)),
+        Evict::AllKeysRandom | Evict::VolatileRandom => Some((UsageLevel::NEW, Millis(0))),
+        Evict::VolatileTtl => Some((UsageLevel::NEW, key.expires?)),
         _ => unreachable!("clippy refuses an eviction policy without an arm"),
     }
 }

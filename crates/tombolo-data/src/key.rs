@@ -1,22 +1,22 @@
 //! Operations on keys of any type.
 
-use crate::changes::Kind;
+use crate::changes::ChangeKind;
 use crate::editor::Editor;
 use crate::encoding::stream::copied;
-use crate::encoding::{Bytes, CollectionType, Lifetime, PartKey, Role, Sum, Tally};
-use crate::error::TransactionError;
+use crate::encoding::{
+    Bytes, CollectionType, CounterShard, OriginTally, PartKey, RecordRole, TtlRecord,
+};
+use crate::error::{TransactionError, TxResult};
 use crate::meter::{LOOKUP, VISIT};
-use crate::records::{Collection, Found, Member};
+use crate::records::{Collection, CollectionRef, Member};
 use crate::transaction::Transaction;
 use crate::value::Value;
 use std::ptr;
 use std::time::SystemTime;
 use tombolo_core::{EntryRef, Millis};
 
-type Done<T = ()> = Result<T, TransactionError>;
-
 /// Length of the longest value that is copied before the meter was asked for the memory, in bytes.
-const UNANNOUNCED_COPY: usize = 4_096;
+const MAX_UNCHARGED_COPY_BYTES: usize = 4_096;
 
 impl Transaction<'_> {
     /// Returns true if `key` holds a value.
@@ -39,8 +39,9 @@ impl Transaction<'_> {
         let now = self.start.now;
         let deadline = self.read_key(key, |string, found, _| {
             string.map(|string| string.expires).or_else(|| {
-                let found = found.as_ref().map(Found::get).filter(|it| it.of().is_some())?;
-                Some(found.lifetime().and_then(Lifetime::expires).filter(|at| now < *at))
+                let found =
+                    found.as_ref().map(CollectionRef::get).filter(|it| it.of().is_some())?;
+                Some(found.ttl_record().and_then(TtlRecord::expires).filter(|at| now < *at))
             })
         });
         self.hits += u64::from(deadline.is_some());
@@ -57,7 +58,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn delete(&mut self, key: &[u8]) -> Done<bool> {
+    pub fn delete(&mut self, key: &[u8]) -> TxResult<bool> {
         if !self.start.rules.function_may_delete || self.conflict(key).is_none() {
             return self.delete_stored(key);
         }
@@ -65,7 +66,7 @@ impl Transaction<'_> {
         let existed = self.exists(key);
         // If the function has failed, readers see the newest sibling, and a delete must still work.
         // A transaction that may not call the function has to run again where it may.
-        if self.asks() {
+        if self.may_call_function() {
             self.is_unresolved = was_unresolved;
         }
         self.delete_stored(key).map(|_| existed)
@@ -78,7 +79,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn delete_stored(&mut self, key: &[u8]) -> Done<bool> {
+    pub fn delete_stored(&mut self, key: &[u8]) -> TxResult<bool> {
         if self.is_reserved(key) {
             return Ok(false);
         }
@@ -86,12 +87,12 @@ impl Transaction<'_> {
             return self.remove_objects(key);
         }
         self.charge_lookup(key)?;
-        let had_members = self.remove_members(key)?;
+        let had_elements = self.remove_elements(key)?;
         let had_string = self.read_to_replace(key);
         if had_string {
-            self.write(key, Kind::Delete, &[], None)?;
+            self.write(key, ChangeKind::Delete, &[], None)?;
         }
-        Ok(had_string || had_members)
+        Ok(had_string || had_elements)
     }
 
     /// Inside [`Transaction::with_lease`], deletes only what the lease has written under `key`: its
@@ -101,7 +102,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn delete_owned(&mut self, key: &[u8]) -> Done<bool> {
+    pub fn delete_owned(&mut self, key: &[u8]) -> TxResult<bool> {
         let Some(lease) = self.owner() else { return self.delete(key) };
         if self.has_sets() {
             return self.withdraw_objects(key, lease);
@@ -117,37 +118,38 @@ impl Transaction<'_> {
     /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a
     /// number, which would take the increments of another island away from it.
     #[inline]
-    pub(crate) fn make_way_for_string(&mut self, key: &[u8], lasts: bool) -> Done {
+    pub(crate) fn remove_replaced_collection(&mut self, key: &[u8], lasts: bool) -> TxResult {
         let now = self.start.now;
-        let facts = |it: &dyn Collection| (it.lifetime(), it.of(), may_expire_sums(it, now));
-        let Some((lifetime, of, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
+        let facts = |it: &dyn Collection| (it.ttl_record(), it.of(), may_expire_shards(it, now));
+        let Some((ttl_record, of, may_expire)) = self.read_collection(key, |it| it.map(facts))
+        else {
             return Ok(());
         };
         if of.is_some() {
-            self.remove_members(key)?;
+            self.remove_elements(key)?;
         }
         // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
-        if lasts && may_expire && !self.is_sparing() {
-            self.put_lifetime(key, lifetime, None)?;
+        if lasts && may_expire && !self.is_protecting() {
+            self.put_ttl_record(key, ttl_record, None)?;
         }
         Ok(())
     }
 
     /// Removes the members of every type. Returns true if there were any.
-    fn remove_members(&mut self, key: &[u8]) -> Done<bool> {
+    fn remove_elements(&mut self, key: &[u8]) -> TxResult<bool> {
         let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
             return Ok(false);
         };
         self.earn_for(key, Some(&*found));
-        match found.tally().filter(|_| found.count() > self.start.few) {
-            Some(tally) => self.clear_members(&*found, tally)?,
+        match found.tally().filter(|_| found.count() > self.start.max_single_deletes) {
+            Some(tally) => self.write_range_tombstone(&*found, tally)?,
             None => found.entries().try_for_each(|it| self.remove_part(it.key(), it.entry()))?,
         }
         Ok(true)
     }
 
     /// Removes the members of a large collection by a clear marker (rule 15).
-    fn clear_members(&mut self, found: &dyn Collection, tally: &Tally) -> Done {
+    fn write_range_tombstone(&mut self, found: &dyn Collection, tally: &OriginTally) -> TxResult {
         if !self.stage() {
             return Err(TransactionError::Halted);
         }
@@ -155,27 +157,32 @@ impl Transaction<'_> {
         let me = self.start.writer;
         if tally.may_need_resets(me) {
             self.charge(VISIT * found.count() as u64, 0)?;
-            let sums = found.entries().filter(|part| part.role().is_sum());
-            let mut shared = sums.filter(|sum| Sum::needs_reset(me, sum.key().name, sum.entry()));
+            let shards = found.entries().filter(|part| part.role().is_shard());
+            let mut shared = shards
+                .filter(|shard| CounterShard::needs_reset(me, shard.key().name, shard.entry()));
             shared.try_for_each(|it| self.remove_part(it.key(), it.entry()))?;
         }
-        for record in self.staged_members(found.key())? {
-            self.write(&record, Kind::Delete, &[], None)?;
+        for record in self.staged_elements(found.key())? {
+            self.write(&record, ChangeKind::Delete, &[], None)?;
         }
-        let name = tally.reach().to_bytes();
+        let name = tally.range().to_bytes();
         if name.is_empty() {
             return Ok(());
         }
-        self.put_part(PartKey { role: Role::Cleared, key: found.key(), name: &name }, &[], None)
+        self.put_part(
+            PartKey { role: RecordRole::RangeTombstone, key: found.key(), name: &name },
+            &[],
+            None,
+        )
     }
 
     /// Returns the records of the members and increments under `key` whose last change has a value.
-    fn staged_members(&self, key: &[u8]) -> Done<Vec<Vec<u8>>> {
+    fn staged_elements(&self, key: &[u8]) -> TxResult<Vec<Vec<u8>>> {
         let changes = self.changes().ok_or(TransactionError::ReadOnly)?;
         let mut records = Vec::new();
         for (part, change) in changes.of_collection(key, 0) {
-            let is_member = change.kind.has_value() && !part.is_reset(&change.value);
-            let record = (is_member && part.role.of().is_some()).then(|| part.to_bytes());
+            let is_element = change.kind.has_value() && !part.is_reset(&change.value);
+            let record = (is_element && part.role.of().is_some()).then(|| part.to_bytes());
             let is_last =
                 |record: &Vec<u8>| changes.last(record).is_some_and(|it| ptr::eq(it, change));
             records.extend(record.filter(is_last));
@@ -186,13 +193,13 @@ impl Transaction<'_> {
 
     /// Removes what this node has seen of a collection's record, which shows `entry`. Increments
     /// that its writer has added to a sum meanwhile stay.
-    pub(crate) fn remove_part(&mut self, part: PartKey<'_>, entry: EntryRef<'_>) -> Done {
+    pub(crate) fn remove_part(&mut self, part: PartKey<'_>, entry: EntryRef<'_>) -> TxResult {
         // Without a clear marker, only a reset surely cancels a concurrent fold.
-        let is_shared = part.role.is_sum()
-            && (Sum::needs_reset(self.start.writer, part.name, entry)
-                || entry.value.is_some_and(Sum::is_sealed));
-        match entry.value.filter(|_| is_shared).and_then(Sum::parse) {
-            Some(sum) => self.put_part(part, &sum.reset().to_bytes(), None),
+        let is_shared = part.role.is_shard()
+            && (CounterShard::needs_reset(self.start.writer, part.name, entry)
+                || entry.value.is_some_and(CounterShard::is_frozen));
+        match entry.value.filter(|_| is_shared).and_then(CounterShard::parse) {
+            Some(shard) => self.put_part(part, &shard.reset().to_bytes(), None),
             None => self.delete_part(part),
         }
     }
@@ -203,26 +210,27 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn set_expiry(&mut self, key: &[u8], expires: Option<SystemTime>) -> Done {
+    pub fn set_expiry(&mut self, key: &[u8], expires: Option<SystemTime>) -> TxResult {
         self.set_deadline(key, self.stored_expiry(expires))
     }
 
-    fn set_deadline(&mut self, key: &[u8], deadline: Option<Millis>) -> Done {
+    fn set_deadline(&mut self, key: &[u8], deadline: Option<Millis>) -> TxResult {
         if self.is_reserved(key) || deadline.is_some_and(|at| at <= self.start.now) {
             return self.delete_stored(key).map(drop);
         }
         if self.has_sets() {
-            return self.renew_objects(key, deadline);
+            return self.update_objects_ttl(key, deadline);
         }
-        self.check_members(key)?;
-        self.renew(key, deadline)?;
+        self.check_unprotected(key)?;
+        self.update_ttl(key, deadline)?;
         let now = self.start.now;
-        let facts = |it: &dyn Collection| (it.lifetime(), it.of(), may_expire_sums(it, now));
-        let Some((lifetime, of, may_expire)) = self.read_collection(key, |it| it.map(facts)) else {
+        let facts = |it: &dyn Collection| (it.ttl_record(), it.of(), may_expire_shards(it, now));
+        let Some((ttl_record, of, may_expire)) = self.read_collection(key, |it| it.map(facts))
+        else {
             return Ok(());
         };
         if of.is_some() || may_expire && self.exists(key) {
-            self.put_lifetime(key, lifetime, deadline)?;
+            self.put_ttl_record(key, ttl_record, deadline)?;
         }
         Ok(())
     }
@@ -233,11 +241,11 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError`].
-    pub fn copy(&mut self, from: &[u8], to: &[u8]) -> Done<bool> {
+    pub fn copy(&mut self, from: &[u8], to: &[u8]) -> TxResult<bool> {
         if from == to {
             return Ok(self.exists(from));
         }
-        let (string, members) = self.whole_value(from, |value| match value {
+        let (string, members) = self.entire_value(from, |value| match value {
             Value::String(text) => (Some((text.bytes().to_vec(), text.expires())), None),
             other => (None, other.members()),
         });
@@ -272,7 +280,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError`].
-    pub fn rename(&mut self, from: &[u8], to: &[u8]) -> Done<bool> {
+    pub fn rename(&mut self, from: &[u8], to: &[u8]) -> TxResult<bool> {
         let copied = self.copy(from, to)?;
         if copied && from != to {
             self.delete_stored(from)?;
@@ -280,17 +288,17 @@ impl Transaction<'_> {
         Ok(copied)
     }
 
-    /// Does [`Transaction::renew`] for a record of a collection.
-    pub(crate) fn renew_part(
+    /// Does [`Transaction::update_ttl`] for a record of a collection.
+    pub(crate) fn update_part_ttl(
         &mut self,
         part: PartKey<'_>,
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        self.with_record(part, |this, record| this.renew(record, expires))
+        self.with_record(part, |this, record| this.update_ttl(record, expires))
     }
 
     /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
-    pub(crate) fn renew(
+    pub(crate) fn update_ttl(
         &mut self,
         record: &[u8],
         expires: Option<Millis>,
@@ -299,38 +307,41 @@ impl Transaction<'_> {
         let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
             let owner = entry.owner();
-            let kind =
-                if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
+            let kind = if is_put {
+                ChangeKind::Put(Some(owner))
+            } else {
+                ChangeKind::UpdateTtl(owner, entry.original())
+            };
             Some((Bytes::copied(entry.value?), kind))
         };
         // The meter has to grant the memory of a long value before it is copied.
         let found = self.record(record, |entry| {
             let size = entry?.value?.len();
-            Some((size, entry.filter(|_| size <= UNANNOUNCED_COPY).and_then(copy)))
+            Some((size, entry.filter(|_| size <= MAX_UNCHARGED_COPY_BYTES).and_then(copy)))
         });
         let Some((size, short)) = found else { return Ok(()) };
         self.charge(0, size)?;
-        let Some((value, renewal)) = short.or_else(|| self.record(record, |entry| copy(entry?)))
+        let Some((value, kind)) = short.or_else(|| self.record(record, |entry| copy(entry?)))
         else {
             return Ok(());
         };
-        self.write(record, renewal, &value, expires)
+        self.write(record, kind, &value, expires)
     }
 
     /// Sets or clears the deadline of the collection under `key`, which had the lifetime `before`.
-    pub(crate) fn put_lifetime(
+    pub(crate) fn put_ttl_record(
         &mut self,
         key: &[u8],
-        before: Option<Lifetime>,
+        before: Option<TtlRecord>,
         deadline: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let after = before.unwrap_or_default().renewed(self.start.now, deadline);
-        self.put_part(PartKey::lifetime(key), &after.to_bytes(), None)
+        let after = before.unwrap_or_default().updated(self.start.now, deadline);
+        self.put_part(PartKey::ttl(key), &after.to_bytes(), None)
     }
 }
 
 /// Returns true if a deadline lies ahead that would end the increments of another island.
-fn may_expire_sums(found: &dyn Collection, now: Millis) -> bool {
-    let deadline = found.lifetime().and_then(Lifetime::expires);
+fn may_expire_shards(found: &dyn Collection, now: Millis) -> bool {
+    let deadline = found.ttl_record().and_then(TtlRecord::expires);
     found.of().is_none_or(|of| of == CollectionType::Counter) && deadline.is_some_and(|at| now < at)
 }

@@ -12,8 +12,8 @@
 //! A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
 //! millisecond in which it began, it is rolled back, and runs again as a staged one.
 
-use crate::changes::{ChangeList, Kind};
-use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
+use crate::changes::{ChangeKind, ChangeList};
+use crate::encoding::{CollectionType, PartKey, RecordRole, TtlRecord};
 use crate::records::Records;
 use std::collections::BTreeSet;
 use tombolo_core::{Change, Incarnation, Millis};
@@ -36,9 +36,9 @@ impl<'c> LateKeys<'c> {
         last: Millis,
     ) -> Option<LateKeys<'c>> {
         let expires = |key: &&[u8]| {
-            let ttl = match changes.last(&PartKey::lifetime(key).to_bytes()) {
-                Some(change) => Lifetime::parse(&change.value),
-                None => records.collection(key, began).and_then(|found| found.lifetime()),
+            let ttl = match changes.last(&PartKey::ttl(key).to_bytes()) {
+                Some(change) => TtlRecord::parse(&change.value),
+                None => records.collection(key, began).and_then(|found| found.ttl_record()),
             };
             ttl.is_some_and(|ttl| began < ttl.deadline && ttl.deadline <= last)
         };
@@ -47,10 +47,12 @@ impl<'c> LateKeys<'c> {
             return None;
         }
         let parts = changes.records().filter_map(PartKey::parse);
-        let deleted: BTreeSet<&[u8]> =
-            parts.filter(|part| part.role == Role::Cleared).map(|part| part.key).collect();
+        let deleted: BTreeSet<&[u8]> = parts
+            .filter(|part| part.role == RecordRole::RangeTombstone)
+            .map(|part| part.key)
+            .collect();
         let is_stored = |record: &&[u8]| match PartKey::parse(record) {
-            Some(PartKey { role: Role::Member(of), key, name })
+            Some(PartKey { role: RecordRole::Element(of), key, name })
                 if keys.contains(key) && !deleted.contains(key) =>
             {
                 let found = records.collection(key, began);
@@ -68,28 +70,28 @@ impl<'c> LateKeys<'c> {
     pub(crate) fn amend<'v>(
         &self,
         record: &[u8],
-        kind: Kind,
+        kind: ChangeKind,
         change: Change<'v>,
         me: Incarnation,
     ) -> Option<Change<'v>> {
         let (value, expires, owner) = match change {
             Change::Put { value, expires, owner } => (value, expires, owner.unwrap_or(me)),
-            Change::Renew { value, expires, owner, .. } if kind.renews_staged_put() => {
+            Change::Renew { value, expires, owner, .. } if kind.updates_staged_put() => {
                 (value, expires, owner)
             }
             _ => return Some(change),
         };
         let is_late = |part: &PartKey<'_>| self.keys.contains(part.key) && !part.is_reset(value);
         match PartKey::parse(record).filter(is_late).map(|part| part.role) {
-            None | Some(Role::Lifetime | Role::Cleared) => Some(change),
+            None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
             // A counter shard keeps its earlier increments. One that follows a delete has a new
             // record. The marks of a stream must match its entries, so only its deletes are made.
-            Some(Role::Increments(_) | Role::Member(CollectionType::Stream)) => None,
+            Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
             // A TTL update has the time of the old value, so the deadline covers it.
-            Some(Role::Member(_)) if self.stored.contains(record) => {
+            Some(RecordRole::Element(_)) if self.stored.contains(record) => {
                 Some(Change::Renew { value, expires, owner, original: None })
             }
-            Some(Role::Member(_)) => Some(Change::Delete),
+            Some(RecordRole::Element(_)) => Some(Change::Delete),
         }
     }
 }

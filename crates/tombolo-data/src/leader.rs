@@ -4,27 +4,27 @@ use crate::announcements::Announcement;
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
 use crate::encoding::PartKey;
-use crate::eviction::OVERHEAD;
+use crate::eviction::RECORD_OVERHEAD;
 use crate::keyspace::Keyspace;
 use crate::open_keys::OpenKeys;
-use crate::records::Due;
-use crate::rules::{Order, Rules};
+use crate::records::DueCollection;
+use crate::rules::{Order, TableRules};
 use crate::shared_call;
 use crate::subject::Subject;
 use crate::transact::Transacted;
-use crate::transaction::{Draft, Transaction};
-use crate::upkeep::{Knowledge, Upkeep};
+use crate::transaction::{ReadWriteSet, Transaction};
+use crate::upkeep::{ClusterView, GcProgress};
 use std::{mem, sync::Arc};
 use tombolo_core::{Budget, Done, Dot, Limits, Millis, Refused, Reply, Request, Served};
 
 /// Maximum number of leftovers that one transaction deletes to make room.
-const MOST_FREED: usize = 4_096;
+const MAX_FREED_RECORDS: usize = 4_096;
 
 /// Maximum number of steps without a write before a search for leftovers gives up.
-const ATTEMPTS: usize = 1_024;
+const MAX_GARBAGE_SEARCH_STEPS: usize = 1_024;
 
 /// Number of expired collections that watchers are told of in one step.
-const TOLD: usize = 256;
+const EXPIRIES_PER_STEP: usize = 256;
 
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
@@ -34,14 +34,14 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return served;
         }
         let checked_run = |transaction: &mut Transaction<'_>| {
-            let answer = call.run(transaction, run);
+            let reply = call.run(transaction, run);
             // The conflict function may be missing on the leader, and a slow one would delay the
             // requests for all other keys. So the requester runs the call, and proposes it.
             transaction.check_decided().or(Err(Refused::UnresolvedConflict))?;
-            answer.map(Arc::from)
+            reply.map(Arc::from)
         };
         let transacted = self.with_pressure_of(call, |writer| {
-            writer.transact_for(Some((request, |answer| answer)), checked_run)
+            writer.transact_for(Some((request, |reply| reply)), checked_run)
         });
         match transacted {
             Ok(written) => {
@@ -64,7 +64,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Returns the result of a request that has an answer already, or must not be executed here.
     ///
     /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass
-    /// an optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
+    /// an optimistic transaction to [`Call::run`], and both results to [`Writer::reply`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
         if !self.leads() {
             return Some(Served::Reply(Reply::Again));
@@ -83,37 +83,38 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return false;
         };
         let keys: Vec<&[u8]> = condition.keys().collect();
-        let is_spared = |(origin, _)| {
+        let is_untouched = |(origin, _)| {
             let checked = condition.checked(origin).unwrap_or(0);
             origin == me || self.table.is_spared_by(origin, checked, &keys)
         };
-        !self.table.seen().iter().all(is_spared)
-            || !self.keyspace.recent.spares(condition.keys(), checked)
+        !self.table.seen().iter().all(is_untouched)
+            || !self.keyspace.recent.has_none_after(condition.keys(), checked)
     }
 
     /// Commits the transaction that has executed a request, and returns the request's result.
     /// `None` if a key that the transaction read has changed: run it again.
-    pub fn answer(
+    pub fn commit_request(
         &mut self,
         request: &Request,
         call: &Call<'_>,
-        draft: Draft,
-        answer: Result<Vec<u8>, Refused>,
+        read_write_set: ReadWriteSet,
+        reply: Result<Vec<u8>, Refused>,
     ) -> Option<Served> {
         // While the transaction ran without the lock, the leases may have been lost, or a watched
         // key may have been written.
         if let Some(served) = self.early_result(request, call) {
             return Some(served);
         }
-        let told: Arc<[u8]> = match answer {
-            Ok(answer) => answer.into(),
+        let payload: Arc<[u8]> = match reply {
+            Ok(reply) => reply.into(),
             // The refusal may be the result of reads that never held together.
-            Err(_) if !draft.holds(self.records) => return None,
+            Err(_) if !read_write_set.is_valid(self.records) => return None,
             Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
         };
-        let commit = |writer: &mut Self| writer.commit_for(draft, Some((request, &told)));
+        let commit =
+            |writer: &mut Self| writer.commit_for(read_write_set, Some((request, &payload)));
         let written = self.with_pressure_of(call, commit);
-        self.served(request, call, written.map(|last| (told, last)))
+        self.served(request, call, written.map(|last| (payload, last)))
     }
 
     /// Returns the result of a request with this reply and this commit. `None` if the request must
@@ -128,14 +129,18 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             written = self.with_pressure_of(call, |writer| writer.serve_when_full(request, call));
         }
         match written {
-            Ok((told, Some(seq))) => {
+            Ok((payload, Some(seq))) => {
                 let dot = Dot { origin: self.table.me(), seq };
-                Some(Served::Done { dot, told: Some(told), lost: false })
+                Some(Served::Done { dot, told: Some(payload), lost: false })
             }
-            Ok((told, None)) => {
+            Ok((payload, None)) => {
                 let last = Dot { origin: self.table.me(), seq: self.table.last_written() };
                 let read = (last.seq > 0).then_some(last);
-                Some(Served::Reply(Reply::Done(Done { read, told: Some(told), ..Done::default() })))
+                Some(Served::Reply(Reply::Done(Done {
+                    read,
+                    told: Some(payload),
+                    ..Done::default()
+                })))
             }
             Err(Refusal::Changed) => None,
             Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),
@@ -147,7 +152,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// memory are refused, so that a delete, for example, does not fail beside an insert.
     fn serve_when_full(&mut self, request: &Request, call: &Call<'_>) -> Transacted<Arc<[u8]>> {
         let mut transaction = self.begin();
-        let room = self.room();
+        let memory = self.memory();
         let me = self.table.me();
         let needs_memory = |transaction: &Transaction<'_>| {
             let changes = &transaction.staged.as_ref().expect("`begin` stages").changes;
@@ -156,7 +161,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 (record, staged.kind.change(role, &staged.value, staged.expires, me))
             });
             let replaced = |record: &[u8]| self.table.replaced_bytes(record);
-            room.needed(of_part, replaced, self.records, self.now) > 0
+            memory.needed_bytes(of_part, replaced, self.records, self.now) > 0
         };
         let reply = shared_call::execute_parts(&mut transaction, call.argument, needs_memory);
         let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
@@ -170,88 +175,92 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Does one short step of removing what readers do not see any more, and of folding sums. Call
     /// this at least once a second while the table has collections or leases, and again at once
     /// while there is more.
-    pub fn upkeep(&mut self) -> Upkeep {
+    pub fn collect_garbage(&mut self) -> GcProgress {
         // What seems to have expired may have been renewed.
         if self.table.defers_expiries() {
-            return Upkeep::default();
+            return GcProgress::default();
         }
-        let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
-        let has_leases_left = self.table.needs_lease_upkeep() && self.clean_leases();
+        let TableRules { has_collections, is_strict, .. } = self.keyspace.rules;
+        let has_leases_left = self.table.needs_lease_upkeep() && self.collect_leases();
         if !has_collections || self.table.is_paused() {
-            return Upkeep { has_more: has_leases_left, ..Upkeep::default() };
+            return GcProgress { has_more: has_leases_left, ..GcProgress::default() };
         }
         if is_strict {
             // The leader adds the step to a round: see `Writer::clean_in`.
-            return Upkeep { needs_leader: true, ..Upkeep::default() };
+            return GcProgress { needs_leader: true, ..GcProgress::default() };
         }
         let leads = self.leads();
-        let cleaner = &mut self.keyspace.cleaner;
-        let needs_leader = cleaner.begin_round(self.table, self.records, self.now, leads);
+        let collector = &mut self.keyspace.collector;
+        let needs_leader = collector.begin_round(self.table, self.records, self.now, leads);
         if self.may_write(Order::Table).is_err() {
-            self.keyspace.cleaner.give_up();
+            self.keyspace.collector.discard_work();
         }
-        let has_more = self.keyspace.cleaner.has_work();
+        let has_more = self.keyspace.collector.has_work();
         if has_more {
-            self.clean(None, &|_| false);
+            self.collect_step(None, &|_| false);
         }
-        let folding = self.fold();
-        Upkeep {
-            has_more: has_more || has_leases_left || folding.has_more,
-            needs_leader: needs_leader || folding.needs_leader,
+        let compaction = self.compact_shards();
+        GcProgress {
+            has_more: has_more || has_leases_left || compaction.has_more,
+            needs_leader: needs_leader || compaction.needs_leader,
             conflicts: mem::take(&mut self.keyspace.conflicts),
         }
     }
 
     /// Does one step of telling the watchers of the values and collections that have expired.
     /// `after` is the last collection of the step before. Returns true if there is more to do.
-    pub fn tell_expiries(&mut self, after: &mut Due) -> bool {
-        let mut due = self.records.due(Some(after), self.now, TOLD);
+    pub fn notify_expiries(&mut self, after: &mut DueCollection) -> bool {
+        let mut due = self.records.due(Some(after), self.now, EXPIRIES_PER_STEP);
         for (_, key) in &due {
-            self.table.note_expiry(&PartKey::lifetime(key).to_bytes(), self.now);
+            self.table.note_expiry(&PartKey::ttl(key).to_bytes(), self.now);
         }
-        let has_more = due.len() == TOLD;
+        let has_more = due.len() == EXPIRIES_PER_STEP;
         due.pop().into_iter().for_each(|last| *after = last);
         self.table.tell_expiries(self.now, Announcement::RECORD) | has_more
     }
 
     /// Does one step of folding sums, if there are any to look at.
-    fn fold(&mut self) -> Upkeep {
-        if !self.keyspace.folder.plan(self.table.roster(), self.table.claims()) {
-            return Upkeep::default();
+    fn compact_shards(&mut self) -> GcProgress {
+        if !self.keyspace.compactor.plan(self.table.roster(), self.table.claims()) {
+            return GcProgress::default();
         }
         // Two leaders would answer each other's seals with new ones for ever.
         let leads = self.leads() && self.table.is_first_site();
-        let mut transaction = self.begin_upkeep();
-        let knowledge = Knowledge::of(self.table, &self.keyspace.cleaner.attendance);
-        let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
+        let mut transaction = self.begin_maintenance();
+        let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
+        let has_more = self.keyspace.compactor.step(&mut transaction, &cluster, leads);
         let needs_leader = !self.leads() && transaction.written() > 0;
         if leads && has_more.is_ok() {
             let done = self.commit(transaction.finish(), Order::Leader);
             debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");
         }
-        Upkeep { has_more: has_more == Ok(true), needs_leader, ..Upkeep::default() }
+        GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
     }
 
     /// Deletes about `bytes` bytes of leftovers without waiting for absent members, but none under
-    /// a key that `is_spared`. Returns false if it has found none.
-    pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
+    /// a key that `is_protected`. Returns false if it has found none.
+    pub(crate) fn free_collection_garbage(
+        &mut self,
+        bytes: usize,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
         let usual = self.table.limits();
         // From other writers, members from just before the deadline may be on their way.
         let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_far_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // The node measures its memory only now and then. The writes until then need leftovers too.
-        let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
+        let step = (bytes / RECORD_OVERHEAD).clamp(1, MAX_FREED_RECORDS);
         let limits = Limits { max_drift, step, ..usual };
         let due = Millis(self.now.0.saturating_sub(max_drift));
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_GARBAGE_SEARCH_STEPS {
             // The keys that a round has left may have nothing to free. That is no reason to evict.
-            let is_last = !self.keyspace.cleaner.has_work();
-            let has_dead = self.keyspace.rules.has_collections
-                && self.keyspace.cleaner.find_dead(self.records, due, &limits, is_spared);
+            let is_last = !self.keyspace.collector.has_work();
+            let has_garbage = self.keyspace.rules.has_collections
+                && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
             // Leftovers that are put off count as freed, and others may be behind them.
-            let put_off = self.keyspace.cleaner.put_off();
-            let has_freed = has_dead && self.clean(Some(limits), is_spared)
-                || self.keyspace.cleaner.put_off() > put_off;
+            let postponed_keys = self.keyspace.collector.postponed_keys();
+            let has_freed = has_garbage && self.collect_step(Some(limits), is_protected)
+                || self.keyspace.collector.postponed_keys() > postponed_keys;
             if has_freed || is_last {
                 return has_freed;
             }
@@ -259,18 +268,22 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         false
     }
 
-    /// Cleans the next keys of a round. With `short`, the limits of a step that makes room, nothing
+    /// Cleans the next keys of a round. With `pressure_limits`, the limits of a step that makes room, nothing
     /// waits for an absent member. Returns true if it has written.
-    fn clean(&mut self, short: Option<Limits>, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        let mut transaction = self.begin_upkeep();
-        let Keyspace { cleaner, .. } = self.keyspace;
-        let mut knowledge = Knowledge::of(self.table, &cleaner.attendance);
-        knowledge.limits = short.unwrap_or(knowledge.limits);
-        knowledge.is_short = short.is_some();
-        let Ok(losers) = cleaner.step(&mut transaction, &knowledge, is_spared) else {
+    fn collect_step(
+        &mut self,
+        pressure_limits: Option<Limits>,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let mut transaction = self.begin_maintenance();
+        let Keyspace { collector, .. } = self.keyspace;
+        let mut cluster = ClusterView::of(self.table, &collector.progress);
+        cluster.limits = pressure_limits.unwrap_or(cluster.limits);
+        cluster.is_under_pressure = pressure_limits.is_some();
+        let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
             return false;
         };
-        self.table.note_overrun(Budget::Leftovers, cleaner.take_given_up());
+        self.table.note_overrun(Budget::Leftovers, collector.take_freed_early());
         let done = self.commit(transaction.finish(), Order::Table);
         debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
         for (record, entry) in losers {

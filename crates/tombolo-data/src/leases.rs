@@ -6,18 +6,16 @@
 //! in which this node frees its own copy of a lease that has timed out.
 
 use crate::absence::LeaseContacts;
-use crate::changes::Kind;
+use crate::changes::ChangeKind;
 use crate::commit::Writer;
-use crate::error::TransactionError;
+use crate::error::{TransactionError, TxResult};
 use crate::meter::{LOOKUP, VISIT, WRITE};
 use crate::open_keys::OpenKeys;
-use crate::rules::Pressure;
+use crate::rules::MemoryPressure;
 use crate::transaction::Transaction;
-use crate::upkeep::round_of;
+use crate::upkeep::round_interval;
 use std::time::Duration;
 use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, VisibleOwners};
-
-type Done<T = ()> = Result<T, TransactionError>;
 
 /// Number of live leases that one user may have in a table. A user needs no permission for any key
 /// to take a lease, so this bounds the memory that such a user can fill.
@@ -35,7 +33,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::NoLeases`], [`TransactionError::TooManyLeases`], and those of a write.
-    pub fn grant_lease(&mut self, user: u64, span: Duration) -> Done<LeaseId> {
+    pub fn grant_lease(&mut self, user: u64, span: Duration) -> TxResult<LeaseId> {
         let owners = self.records.owners().ok_or(TransactionError::NoLeases)?;
         self.charge(2 * LOOKUP, 0)?;
         if self.has_too_many_leases(user, &owners)? {
@@ -55,7 +53,7 @@ impl Transaction<'_> {
 
     /// Returns true if `user` may take no further lease. The grants and revocations of this
     /// transaction count, but not those that are in flight on other nodes.
-    fn has_too_many_leases(&self, user: u64, owners: &VisibleOwners) -> Done<bool> {
+    fn has_too_many_leases(&self, user: u64, owners: &VisibleOwners) -> TxResult<bool> {
         let mut live = owners.live_leases_of(user);
         if live + self.written() < MAX_LEASES_PER_USER {
             return Ok(false);
@@ -78,7 +76,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::NoLease`], and those of a write.
-    pub fn renew_lease(&mut self, user: u64, id: LeaseId) -> Done<Duration> {
+    pub fn renew_lease(&mut self, user: u64, id: LeaseId) -> TxResult<Duration> {
         let lease = self.live_lease(user, id)?;
         let until = lease.until.max(self.start.now.plus(lease.span));
         self.keep_lease(id, &id.records()[1], Some(&ClientLease { until, ..lease }.term()))?;
@@ -90,7 +88,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::NoLease`].
-    pub fn lease_left(&mut self, user: u64, id: LeaseId) -> Done<Duration> {
+    pub fn lease_left(&mut self, user: u64, id: LeaseId) -> TxResult<Duration> {
         Ok(Duration::from_millis(self.live_lease(user, id)?.until.0 - self.start.now.0))
     }
 
@@ -101,7 +99,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn revoke_lease(&mut self, user: u64, id: LeaseId) -> Done<bool> {
+    pub fn revoke_lease(&mut self, user: u64, id: LeaseId) -> TxResult<bool> {
         self.charge(2 * LOOKUP, 0)?;
         let is_own = self.lease(id).is_some_and(|lease| lease.user == user);
         if is_own {
@@ -115,7 +113,7 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn revoke_any_lease(&mut self, id: LeaseId) -> Done<bool> {
+    pub fn revoke_any_lease(&mut self, id: LeaseId) -> TxResult<bool> {
         self.charge(2 * LOOKUP, 0)?;
         self.lease(id).map_or(Ok(false), |_| self.end_lease(id).map(|()| true))
     }
@@ -144,7 +142,7 @@ impl Transaction<'_> {
         self.start.lease.map(LeaseId::owner)
     }
 
-    fn live_lease(&self, user: u64, id: LeaseId) -> Done<ClientLease> {
+    fn live_lease(&self, user: u64, id: LeaseId) -> TxResult<ClientLease> {
         self.charge(2 * LOOKUP, 0)?;
         self.records.owners().ok_or(TransactionError::NoLeases)?;
         let lease = self.lease(id).filter(|it| it.user == user && it.is_live(self.start.now));
@@ -153,32 +151,37 @@ impl Transaction<'_> {
 
     /// No commit validates this read: a record that comes after the end of its lease ends too.
     pub(crate) fn lease(&self, id: LeaseId) -> Option<ClientLease> {
-        ClientLease::read(id, &|record, see: &mut dyn FnMut(EntryRef<'_>)| match self
+        ClientLease::read(id, &|record, visit: &mut dyn FnMut(EntryRef<'_>)| match self
             .changes()
             .and_then(|changes| changes.last_version(record))
         {
-            Some(written) => written.into_iter().for_each(see),
-            None => self.records.entries(record, see),
+            Some(written) => written.into_iter().for_each(visit),
+            None => self.records.entries(record, visit),
         })
     }
 
-    pub(crate) fn end_lease(&mut self, id: LeaseId) -> Done {
+    pub(crate) fn end_lease(&mut self, id: LeaseId) -> TxResult {
         self.charge(REVOCATION, 0)?;
         id.records().iter().try_for_each(|record| self.keep_lease(id, record, None))
     }
 
     /// Writes or deletes the grant or the term. They do not get the table's time to live.
-    fn keep_lease(&mut self, id: LeaseId, record: &[u8], value: Option<&[u8]>) -> Done {
-        let kind = value.map_or(Kind::Delete, |_| Kind::Put(Some(id.keeper())));
+    fn keep_lease(&mut self, id: LeaseId, record: &[u8], value: Option<&[u8]>) -> TxResult {
+        let kind = value.map_or(ChangeKind::Delete, |_| ChangeKind::Put(Some(id.keeper())));
         self.write_of_lease(record, kind, value.unwrap_or_default())
     }
 
     /// Writes a record of a lease, which [`Transaction::write`] refuses.
-    pub(crate) fn write_of_lease(&mut self, record: &[u8], kind: Kind, value: &[u8]) -> Done {
+    pub(crate) fn write_of_lease(
+        &mut self,
+        record: &[u8],
+        kind: ChangeKind,
+        value: &[u8],
+    ) -> TxResult {
         self.charge(WRITE, record.len())?;
         let staged = self.staged.as_mut().ok_or(TransactionError::ReadOnly)?;
         staged.changes.push(record, None, kind, value, None);
-        if let Some(id) = LeaseId::of_grant(record).filter(|_| kind == Kind::Delete) {
+        if let Some(id) = LeaseId::of_grant(record).filter(|_| kind == ChangeKind::Delete) {
             staged.revoked.push(id);
             // The index of the written keys may list keys of this lease.
             staged.written_keys = None;
@@ -191,17 +194,17 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Does one step of freeing the leases that have ended. Returns true if there may be more.
     ///
     /// Every node does this by itself, whether or not it leads.
-    pub(crate) fn clean_leases(&mut self) -> bool {
-        let round = round_of(self.table.limits());
-        self.keyspace.cleaner.lease_contacts.report_to(self.table, self.now, round);
+    pub(crate) fn collect_leases(&mut self) -> bool {
+        let round = round_interval(self.table.limits());
+        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, round);
         if let Some(id) = self.table.take_lease_with_lost_record() {
             self.delete_grant(id);
             return true;
         }
-        let has_more = self.table.free_leases(self.now, self.pressure > Pressure::None);
+        let has_more = self.table.free_leases(self.now, self.pressure > MemoryPressure::None);
         if !self.table.needs_lease_upkeep() {
             // Nothing updates the contacts from now on, so they would be too old at the next lease.
-            self.keyspace.cleaner.lease_contacts = LeaseContacts::default();
+            self.keyspace.collector.lease_contacts = LeaseContacts::default();
         }
         has_more
     }

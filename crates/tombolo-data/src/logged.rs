@@ -8,19 +8,19 @@
 
 use crate::announcements;
 use crate::call::{Call, Procedure};
-use crate::changes::encoded::{Effect, EncodedChange};
+use crate::changes::encoded::{EncodedChange, EncodedKind};
 use crate::commit::Writer;
 use crate::open_keys::OpenKeys;
-use crate::room::Room;
+use crate::room::TableMemory;
 use crate::subject::Subject;
 use crate::transaction::Transaction;
-use crate::upkeep::Knowledge;
+use crate::upkeep::ClusterView;
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 
 /// The beginning of an entry. It is followed by the steps.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct EntryHeader {
     /// Number of the last write of the state that the round was computed on.
     after: u64,
     time: u64,
@@ -28,25 +28,25 @@ struct Head {
 
 /// The effect of one request.
 #[derive(Serialize, Deserialize)]
-struct Step<'a> {
+struct EntryStep<'a> {
     /// The origin and the number of the request. `None` for the upkeep.
     request: Option<(u64, u64)>,
     #[serde(with = "crate::bytes")]
-    answer: &'a [u8],
+    reply: &'a [u8],
     /// The last number that was used for a sum or a place.
     unique: u64,
     #[serde(borrow)]
     writes: Vec<EncodedChange<'a>>,
 }
 
-impl<'a> Step<'a> {
+impl<'a> EntryStep<'a> {
     /// Puts the writes between those of the record with their announcements.
     fn announce(&mut self, announced: &'a [u8]) {
         let record = announcements::Announcement::RECORD;
         let write = |value, effect| EncodedChange::new(record, value, effect);
-        let puts = announcements::pieces(announced).map(|piece| write(piece, Effect::Put));
+        let puts = announcements::pieces(announced).map(|piece| write(piece, EncodedKind::Put));
         self.writes.splice(..0, puts);
-        self.writes.push(write(&[], Effect::Delete));
+        self.writes.push(write(&[], EncodedKind::Delete));
     }
 }
 
@@ -55,11 +55,11 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
     let EncodedChange { record, value, effect, .. } = *encoded;
     let expires = encoded.expires();
     let change = match effect {
-        Effect::Put | Effect::PutFor(_) => Change::Put { value, expires, owner: None },
-        Effect::Renew | Effect::RenewCopy(_) => {
+        EncodedKind::Put | EncodedKind::PutFor(_) => Change::Put { value, expires, owner: None },
+        EncodedKind::UpdateTtl | EncodedKind::UpdateCopyTtl(_) => {
             Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
         }
-        Effect::Delete | Effect::Withdraw(_) => {
+        EncodedKind::Delete | EncodedKind::Withdraw(_) => {
             expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
         }
     };
@@ -68,7 +68,7 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
 
 /// The state of a strict table beside its records, which a snapshot must have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Position {
+pub struct LogPosition {
     /// The time of the last entry, in milliseconds since the Unix epoch.
     pub time: u64,
     /// Number of the last write.
@@ -80,42 +80,43 @@ pub struct Position {
 /// Error for an entry that is malformed, or was computed on another state of its table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("an entry of the Raft log does not match the state of its table")]
-pub struct Misplaced;
+pub struct LogMismatch;
 
 /// An entry of the log for one table.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
+pub struct LogEntry<'a> {
     /// The time of the entry, which readers must use before they see its first write.
     pub time: Millis,
     after: u64,
     steps: &'a [u8],
 }
 
-impl<'a> Entry<'a> {
-    /// Parses the result of [`NewEntry::finish`].
+impl<'a> LogEntry<'a> {
+    /// Parses the result of [`LogEntryBuilder::finish`].
     ///
     /// # Errors
     ///
-    /// [`Misplaced`].
-    pub fn parse(bytes: &'a [u8]) -> Result<Entry<'a>, Misplaced> {
-        let (Head { after, time }, steps) = postcard::take_from_bytes(bytes).or(Err(Misplaced))?;
-        Ok(Entry { time: Millis(time), after, steps })
+    /// [`LogMismatch`].
+    pub fn parse(bytes: &'a [u8]) -> Result<LogEntry<'a>, LogMismatch> {
+        let (EntryHeader { after, time }, steps) =
+            postcard::take_from_bytes(bytes).or(Err(LogMismatch))?;
+        Ok(LogEntry { time: Millis(time), after, steps })
     }
 }
 
 /// The entry of a round while it is computed; from [`Writer::begin_entry`]. It needs no lock,
 /// because the table changes only by entries, and a table has one round at a time. A round that
 /// was given up may still run, but its entry is never proposed.
-pub struct NewEntry<'r> {
+pub struct LogEntryBuilder<'r> {
     transaction: Transaction<'r>,
     /// The room before the writes of the round.
-    room: Room,
+    memory: TableMemory,
     /// The entry so far.
     entry: Vec<u8>,
     has_steps: bool,
 }
 
-impl NewEntry<'_> {
+impl LogEntryBuilder<'_> {
     /// Executes a request. Returns its result, unless it has written: then the entry has that.
     pub fn execute(
         &mut self,
@@ -124,19 +125,20 @@ impl NewEntry<'_> {
         run: &Procedure<'_>,
     ) -> Option<Result<Vec<u8>, Refused>> {
         let pending = self.transaction.changes().map_or(0, |changes| changes.bytes());
-        let pressure = self.room.pressure.max(call.pressure);
-        let room = Room { pressure, held: self.room.held + pending, ..self.room };
+        let pressure = self.memory.pressure.max(call.pressure);
+        let memory =
+            TableMemory { pressure, used_bytes: self.memory.used_bytes + pending, ..self.memory };
         let start = self.transaction.start;
         let entry = &mut self.entry;
         let result = self.transaction.attempt(|transaction| {
-            let answer = call.run(transaction, run)?;
+            let reply = call.run(transaction, run)?;
             let announced = transaction.is_announcing().then(|| transaction.take_announcements());
             compact(transaction);
-            let mut step = step(transaction, Some(id), &answer);
+            let mut step = step(transaction, Some(id), &reply);
             if step.writes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
-                return Ok(Some(answer));
+                return Ok(Some(reply));
             }
-            if !fits(room, transaction, &step) {
+            if !fits(memory, transaction, &step) {
                 return Err(Refused::Memory);
             }
             announced.iter().for_each(|announced| step.announce(announced));
@@ -178,76 +180,83 @@ fn compact(transaction: &mut Transaction<'_>) {
 }
 
 /// Returns the changes of the present attempt.
-fn step<'t>(transaction: &'t Transaction<'_>, id: Option<RequestId>, answer: &'t [u8]) -> Step<'t> {
+fn step<'t>(
+    transaction: &'t Transaction<'_>,
+    id: Option<RequestId>,
+    reply: &'t [u8],
+) -> EntryStep<'t> {
     let changes = transaction.changes().into_iter().flat_map(|it| it.since(it.savepoint_serial()));
     let writes = changes.map(|change| EncodedChange::of(change, false));
     let request = id.map(|id| (id.origin.0, id.number));
-    Step { request, answer, unique: transaction.start.unique, writes: writes.collect() }
+    EntryStep { request, reply, unique: transaction.start.unique, writes: writes.collect() }
 }
 
-/// Returns true if `room` allows the writes of a step. A strict table evicts nothing.
-fn fits(room: Room, transaction: &Transaction<'_>, step: &Step<'_>) -> bool {
+/// Returns true if `memory` allows the writes of a step. A strict table evicts nothing.
+fn fits(memory: TableMemory, transaction: &Transaction<'_>, step: &EntryStep<'_>) -> bool {
     let Transaction { records, start, .. } = transaction;
     let replaced = |record: &[u8]| {
-        let mut held = None;
-        records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
-        held
+        let mut length = None;
+        records.read(record, start.now, &mut |entry| length = entry.value.map(<[u8]>::len));
+        length
     };
     let changes = step.writes.iter().map(decode);
-    room.allows(room.needed(changes, replaced, *records, start.now), false)
+    memory.allows(memory.needed_bytes(changes, replaced, *records, start.now), false)
 }
 
 impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Begins a round at `time`, or at the time of the last entry if that is later. The entry will
     /// be appended to `entry`.
-    pub fn begin_entry(&mut self, time: Millis, mut entry: Vec<u8>) -> NewEntry<'r> {
+    pub fn begin_entry(&mut self, time: Millis, mut entry: Vec<u8>) -> LogEntryBuilder<'r> {
         assert!(self.keyspace.rules.is_strict, "only a strict table has a log");
         self.now = time.max(self.keyspace.time);
         let transaction = self.begin();
-        append(&mut entry, &Head { after: self.table.logged(), time: transaction.start.now.0 });
-        NewEntry { transaction, room: self.room(), entry, has_steps: false }
+        append(
+            &mut entry,
+            &EntryHeader { after: self.table.logged(), time: transaction.start.now.0 },
+        );
+        LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }
 
     /// Adds a short step of removing what readers do not see any more to a round without requests.
     /// Returns true if another step should follow at once.
-    pub fn clean_in(&mut self, round: &mut NewEntry<'_>) -> bool {
-        let cleaner = &mut self.keyspace.cleaner;
-        cleaner.begin_round(self.table, self.records, round.transaction.start.now, true);
-        let knowledge = Knowledge::of(self.table, &cleaner.attendance);
-        let _ = round.transaction.attempt(|transaction| {
-            cleaner.step(transaction, &knowledge, &|_| false)?;
+    pub fn collect_garbage_into(&mut self, batch: &mut LogEntryBuilder<'_>) -> bool {
+        let collector = &mut self.keyspace.collector;
+        collector.begin_round(self.table, self.records, batch.transaction.start.now, true);
+        let cluster = ClusterView::of(self.table, &collector.progress);
+        let _ = batch.transaction.attempt(|transaction| {
+            collector.step(transaction, &cluster, &|_| false)?;
             compact(transaction);
             let mut step = step(transaction, None, &[]);
             if !step.writes.is_empty() {
-                if self.keyspace.announces_upkeep {
+                if self.keyspace.announces_maintenance {
                     step.announce(&[]);
                 }
-                append(&mut round.entry, &step);
-                round.has_steps = true;
+                append(&mut batch.entry, &step);
+                batch.has_steps = true;
             }
             Ok::<_, crate::TransactionError>(())
         });
-        cleaner.has_work()
+        collector.has_work()
     }
 
-    /// Applies an entry. Calls `answered` for each request, with the number of its last write.
+    /// Applies an entry. Calls `on_reply` for each request, with the number of its last write.
     ///
     /// # Errors
     ///
-    /// [`Misplaced`]. The table differs from the leader's then.
+    /// [`LogMismatch`]. The table differs from the leader's then.
     pub fn apply(
         &mut self,
-        entry: Entry<'_>,
-        mut answered: impl FnMut(RequestId, &[u8], u64),
-    ) -> Result<(), Misplaced> {
-        let Entry { time, after, mut steps } = entry;
+        entry: LogEntry<'_>,
+        mut on_reply: impl FnMut(RequestId, &[u8], u64),
+    ) -> Result<(), LogMismatch> {
+        let LogEntry { time, after, mut steps } = entry;
         if after != self.table.logged() || time < self.keyspace.time {
-            return Err(Misplaced);
+            return Err(LogMismatch);
         }
         self.keyspace.time = time;
         while !steps.is_empty() {
-            let step: Step<'_>;
-            (step, steps) = postcard::take_from_bytes(steps).or(Err(Misplaced))?;
+            let step: EntryStep<'_>;
+            (step, steps) = postcard::take_from_bytes(steps).or(Err(LogMismatch))?;
             let changes = step.writes.iter().map(decode);
             for (seq, (record, change)) in (self.table.logged() + 1..).zip(changes.clone()) {
                 let arrival = change.value().and_then(|value| Subject::arrival(record, value));
@@ -257,15 +266,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             self.keyspace.unique = self.keyspace.unique.max(step.unique);
             if let Some((origin, number)) = step.request {
                 let id = RequestId { origin: Incarnation(origin), number };
-                answered(id, step.answer, self.table.logged());
+                on_reply(id, step.reply, self.table.logged());
             }
         }
         Ok(())
     }
 
     /// Returns the position of the table in its log.
-    pub fn position(&self) -> Position {
-        Position {
+    pub fn position(&self) -> LogPosition {
+        LogPosition {
             time: self.keyspace.time.0,
             logged: self.table.logged(),
             stamp: self.table.last_stamp().0,
@@ -274,7 +283,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     }
 
     /// Ends the installation of a snapshot, which was taken at `position`.
-    pub fn resume_at(&mut self, position: Position) {
+    pub fn resume_at(&mut self, position: LogPosition) {
         self.table.end_install(position.logged, tombolo_core::Stamp(position.stamp));
         self.keyspace.time = Millis(position.time);
         self.keyspace.unique = self.keyspace.unique.max(position.unique);

@@ -5,10 +5,10 @@ use rustc_apfloat::{Float, Round, Status};
 use std::ops::{Add, Sub};
 
 /// Maximum length of a number's text, as in Redis.
-const LONGEST: usize = 5 * 1024 - 1;
+const MAX_TEXT_BYTES: usize = 5 * 1024 - 1;
 
 /// Number of digits after the point to which a result is rounded.
-const PLACES: usize = 17;
+const DECIMAL_PLACES: usize = 17;
 
 /// A floating-point number with a significand of 64 bits: the `long double` of C on x86-64.
 ///
@@ -21,7 +21,7 @@ impl LongDouble {
     /// Parses a number, which may be a spelled-out infinity. `None` for NaN, and for a number that
     /// is too large or too close to 0.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
-        let text = str::from_utf8(text).ok().filter(|text| text.len() <= LONGEST)?;
+        let text = str::from_utf8(text).ok().filter(|text| text.len() <= MAX_TEXT_BYTES)?;
         // This leaves the syntax to the standard library, and its words for infinity too.
         let double = text.parse::<f64>().ok().filter(|it| !it.is_nan())?;
         if !text.contains(|letter: char| letter.is_ascii_digit()) {
@@ -54,12 +54,12 @@ impl LongDouble {
 
 /// Returns the digits of `significand` divided by 2 to the power of `shift`. A tie goes to even.
 fn with_fraction(significand: u128, shift: u32) -> String {
-    let one = 10_u128.pow(PLACES as u32);
+    let one = 10_u128.pow(DECIMAL_PLACES as u32);
     // The product has 121 bits at most, so a longer shift gives 0 as well.
     let scaled = significand * one;
     let shift = shift.min(127);
     let rounded = (scaled + (1 << (shift - 1)) - 1 + (scaled >> shift & 1)) >> shift;
-    let text = format!("{}.{:0PLACES$}", rounded / one, rounded % one);
+    let text = format!("{}.{:0DECIMAL_PLACES$}", rounded / one, rounded % one);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 

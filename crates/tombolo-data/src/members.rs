@@ -1,8 +1,8 @@
 //! The members of a hash, a set, a sorted set or a list, and the records of a stream, for reading.
 
-use crate::encoding::{Bytes, CollectionType, Extents, as_integer};
+use crate::encoding::{Bytes, CollectionType, RunExtents, as_integer};
 use crate::meter::{LOOKUP, Meter, VISIT};
-use crate::records::ORDERED;
+use crate::records::MAX_ORDERED_ELEMENTS;
 use crate::records::{Collection, Member};
 use crate::time::ClockOffset;
 use std::borrow::{Borrow, Cow};
@@ -107,7 +107,7 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
 
     pub(crate) fn deadline(&self) -> Option<Millis> {
         // Members that were written after the deadline are a new collection, which has no expiry.
-        self.found.as_ref()?.lifetime()?.expires().filter(|at| self.now < *at)
+        self.found.as_ref()?.ttl_record()?.expires().filter(|at| self.now < *at)
     }
 
     /// The member with this name, unless its own expiry has passed.
@@ -153,19 +153,19 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     }
 
     /// See [`Collection::extents`].
-    pub(crate) fn extents(&self) -> Cow<'_, Extents> {
+    pub(crate) fn extents(&self) -> Cow<'_, RunExtents> {
         self.found.as_ref().map(|found| found.extents()).unwrap_or_default()
     }
 
-    /// See [`Collection::filed`].
-    pub(crate) fn filed<'m>(
+    /// See [`Collection::indexed_by`].
+    pub(crate) fn indexed_by<'m>(
         &'m self,
         number: u64,
         from: &[u8],
         to: &[u8],
     ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m, C, M>) {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
-        let (count, all) = found.map(|found| found.filed(number, from, to)).unzip();
+        let (count, all) = found.map(|found| found.indexed_by(number, from, to)).unzip();
         (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
     }
 
@@ -175,7 +175,7 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     /// A small hash or set is in the order in which its members were first written, except that a
     /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
-        let is_sorted = self.of.has_positions() && self.ranks() <= ORDERED;
+        let is_sorted = self.of.has_positions() && self.ranks() <= MAX_ORDERED_ELEMENTS;
         let mut sorted =
             if is_sorted { self.sorted(ranks.clone()) } else { Vec::new() }.into_iter();
         let mut others = self.found.as_ref().filter(|_| !is_sorted).map(|found| found.range(ranks));
@@ -188,7 +188,7 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     /// The members with these ranks, in the order of their positions.
     fn sorted(&self, ranks: Range<usize>) -> Vec<Member<'_>> {
         let mut sorted = Vec::with_capacity(self.ranks());
-        sorted.extend(self.indexed(0..ORDERED));
+        sorted.extend(self.indexed(0..MAX_ORDERED_ELEMENTS));
         sorted.sort_unstable_by_key(|member| member.position);
         // Integers share a position, and so do members that two islands have added.
         for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
@@ -199,14 +199,14 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         sorted
     }
 
-    /// Passes the values of the elements of a list with these ranks to `see`. That is faster than
+    /// Passes the values of the elements of a list with these ranks to `visit`. That is faster than
     /// [`Members::range`], which also unpacks their names.
-    pub fn values(&self, ranks: Range<usize>, mut see: impl FnMut(&[u8])) {
+    pub fn values(&self, ranks: Range<usize>, mut visit: impl FnMut(&[u8])) {
         debug_assert_eq!(self.of, CollectionType::List, "other values may have increments");
         let Some(found) = &self.found else { return };
         found.values(ranks, &mut |value| {
             let goes_on = self.charge(VISIT, value.len());
-            goes_on.then(|| see(value)).is_some()
+            goes_on.then(|| visit(value)).is_some()
         });
     }
 
@@ -239,24 +239,24 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.range(0..self.ranks()).filter(|member| self.shows(member))
     }
 
-    /// The member that `dice` selects, if there is any. For a random one, pass a random number.
-    pub fn any(&self, dice: u64) -> Option<Member<'_>> {
+    /// The member that `random` selects, if there is any. For a random one, pass a random number.
+    pub fn any(&self, random: u64) -> Option<Member<'_>> {
         let first =
-            dice.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
+            random.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
         let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
         self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(member))
     }
 
-    /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `see`, and
+    /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `visit`, and
     /// returns the next cursor, which is 0 at the end and valid on every node. Members that exist
     /// throughout a scan are passed once.
-    pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
+    pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(Member<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };
         found.scan(cursor, count, &mut |member| {
             if self.shows(&member)
                 && let Some(member) = self.visit(member)
             {
-                see(member);
+                visit(member);
             }
         })
     }

@@ -17,23 +17,23 @@ pub(crate) const LOOKUP: u64 = 16;
 /// Units for one write.
 pub(crate) const WRITE: u64 = 64;
 /// Number of bytes that are read or copied for one unit.
-const BYTES: usize = 32;
+const BYTES_PER_UNIT: usize = 32;
 
 /// Units that a transaction earns for each key, member or word of a request that it works on.
-const PER_ITEM: u64 = 256;
+const UNITS_EARNED_PER_ITEM: u64 = 256;
 /// Units that it earns for each byte of these.
-const PER_BYTE: u64 = 2;
+const UNITS_EARNED_PER_BYTE: u64 = 2;
 
 /// Units for about a second.
-const SECOND: u64 = 1 << 26;
+const UNITS_PER_SECOND: u64 = 1 << 26;
 
-/// Units between two questions to the [`Overseer`].
-const ROUND: u64 = 4_096;
+/// Units between two questions to the [`Supervisor`].
+const CHECK_PERIOD_UNITS: u64 = 4_096;
 
 /// Returns the units for reading or copying `bytes` bytes.
 #[inline]
 pub(crate) fn of_bytes(bytes: usize) -> u64 {
-    (bytes / BYTES) as u64
+    (bytes / BYTES_PER_UNIT) as u64
 }
 
 /// The work that a transaction may do.
@@ -50,26 +50,26 @@ impl Allowance {
     /// About two milliseconds: the work for which other clients of the same thread may wait.
     pub const SHORT: Allowance = Allowance::Fixed(1 << 17);
     /// About a second, beside the work that is in proportion to the data.
-    pub const LONG: Allowance = Allowance::Proportional(SECOND);
+    pub const LONG: Allowance = Allowance::Proportional(UNITS_PER_SECOND);
 }
 
 /// Reason why a meter has halted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Halt {
+pub enum HaltReason {
     /// The [`Allowance`] is used up.
     Work,
-    /// The [`Overseer`] has ended the transaction.
+    /// The [`Supervisor`] has ended the transaction.
     Denied,
 }
 
 /// The party that watches over a long transaction, and grants it memory.
-pub trait Overseer: Send + Sync {
+pub trait Supervisor: Send + Sync {
     /// Notes that the transaction makes progress, and is about to allocate `ahead` bytes. Returns
     /// false if it must end.
     fn allows(&self, ahead: usize) -> bool;
 
     /// Number of further bytes that the transaction could allocate at nobody's expense.
-    fn room(&self) -> usize;
+    fn free_memory(&self) -> usize;
 
     /// Notes that further allocations serve to remove data, which a full node must allow.
     fn begin_removal(&self) {}
@@ -80,17 +80,17 @@ pub trait Overseer: Send + Sync {
 
 /// Counts the work of one transaction at a time. Clones share the count.
 #[derive(Clone)]
-pub struct Meter(Arc<State>);
+pub struct Meter(Arc<MeterState>);
 
 // The fields are atomic only so that members can be sent to other threads. One thread changes them.
-struct State {
+struct MeterState {
     spent: AtomicU64,
     limit: AtomicU64,
     /// The count up to which [`Meter::spend`] has nothing to check.
     unchecked: AtomicU64,
     is_proportional: AtomicBool,
     is_denied: AtomicBool,
-    overseer: Option<Box<dyn Overseer>>,
+    supervisor: Option<Box<dyn Supervisor>>,
 }
 
 impl fmt::Debug for Meter {
@@ -101,14 +101,14 @@ impl fmt::Debug for Meter {
 
 impl Meter {
     /// Creates a meter that allows any amount of work.
-    pub fn new(overseer: Option<Box<dyn Overseer>>) -> Meter {
-        Meter(Arc::new(State {
+    pub fn new(supervisor: Option<Box<dyn Supervisor>>) -> Meter {
+        Meter(Arc::new(MeterState {
             spent: 0.into(),
             limit: u64::MAX.into(),
             unchecked: 0.into(),
             is_proportional: false.into(),
             is_denied: false.into(),
-            overseer,
+            supervisor,
         }))
     }
 
@@ -119,13 +119,14 @@ impl Meter {
         let state = &*self.0;
         state.spent.store(0, Relaxed);
         state.limit.store(limit, Relaxed);
-        state.unchecked.store(limit.min(ROUND), Relaxed);
+        state.unchecked.store(limit.min(CHECK_PERIOD_UNITS), Relaxed);
         state.is_proportional.store(allowance != Allowance::Fixed(limit), Relaxed);
     }
 
     /// Begins a long allowance anew if it is due. Returns true then.
     pub(crate) fn renew(&self) -> bool {
-        let is_due = self.is_proportional() && self.spent() > SECOND / 2 && self.halt().is_none();
+        let is_due =
+            self.is_proportional() && self.spent() > UNITS_PER_SECOND / 2 && self.halt().is_none();
         if is_due {
             self.begin(Allowance::LONG);
         }
@@ -148,7 +149,8 @@ impl Meter {
     #[inline]
     pub fn earn(&self, items: usize, bytes: usize) {
         if self.is_proportional() && self.halt().is_none() {
-            let earned = items as u64 * PER_ITEM + bytes as u64 * PER_BYTE;
+            let earned =
+                items as u64 * UNITS_EARNED_PER_ITEM + bytes as u64 * UNITS_EARNED_PER_BYTE;
             self.0.limit.store(self.0.limit.load(Relaxed).saturating_add(earned), Relaxed);
         }
     }
@@ -173,24 +175,28 @@ impl Meter {
     #[cold]
     pub fn check(&self, bytes: usize) -> bool {
         let state = &*self.0;
-        if self.halt().is_none() && state.overseer.as_ref().is_some_and(|it| !it.allows(bytes)) {
+        if self.halt().is_none() && state.supervisor.as_ref().is_some_and(|it| !it.allows(bytes)) {
             state.is_denied.store(true, Relaxed);
         }
         let goes_on = self.halt().is_none();
-        let next = state.spent.load(Relaxed).saturating_add(ROUND).min(state.limit.load(Relaxed));
+        let next = state
+            .spent
+            .load(Relaxed)
+            .saturating_add(CHECK_PERIOD_UNITS)
+            .min(state.limit.load(Relaxed));
         state.unchecked.store(if goes_on { next } else { 0 }, Relaxed);
         goes_on
     }
 
     /// Number of further bytes that the transaction could allocate at nobody's expense.
-    pub fn room(&self) -> usize {
-        self.0.overseer.as_ref().map_or(usize::MAX, |overseer| overseer.room())
+    pub fn free_memory(&self) -> usize {
+        self.0.supervisor.as_ref().map_or(usize::MAX, |supervisor| supervisor.free_memory())
     }
 
     /// Returns the overseer, which only a long transaction has.
     #[inline]
-    pub fn overseer(&self) -> Option<&dyn Overseer> {
-        self.0.overseer.as_deref()
+    pub fn supervisor(&self) -> Option<&dyn Supervisor> {
+        self.0.supervisor.as_deref()
     }
 
     /// Uses up the allowance, for work that is known to exceed it.
@@ -205,11 +211,11 @@ impl Meter {
 
     /// Returns the reason if the meter has halted.
     #[inline]
-    pub fn halt(&self) -> Option<Halt> {
+    pub fn halt(&self) -> Option<HaltReason> {
         if self.0.is_denied.load(Relaxed) {
-            return Some(Halt::Denied);
+            return Some(HaltReason::Denied);
         }
-        (self.0.spent.load(Relaxed) > self.0.limit.load(Relaxed)).then_some(Halt::Work)
+        (self.0.spent.load(Relaxed) > self.0.limit.load(Relaxed)).then_some(HaltReason::Work)
     }
 }
 
@@ -222,10 +228,10 @@ mod tests {
         let meter = Meter::new(None);
         meter.begin(Allowance::Proportional(10));
         meter.earn(1, 0);
-        assert!(meter.spend(10 + PER_ITEM));
+        assert!(meter.spend(10 + UNITS_EARNED_PER_ITEM));
         assert!(!meter.spend(1));
         meter.earn(1_000, 0);
-        assert_eq!(meter.halt(), Some(Halt::Work));
+        assert_eq!(meter.halt(), Some(HaltReason::Work));
         assert!(!meter.spend(0));
     }
 
@@ -238,19 +244,19 @@ mod tests {
     }
 
     #[test]
-    fn the_overseer_hears_of_a_large_allocation_before_it_is_made() {
+    fn the_supervisor_learns_of_a_large_allocation_before_it_is_made() {
         struct Below(usize);
-        impl Overseer for Below {
+        impl Supervisor for Below {
             fn allows(&self, ahead: usize) -> bool {
                 ahead < self.0
             }
-            fn room(&self) -> usize {
+            fn free_memory(&self) -> usize {
                 self.0
             }
         }
         let meter = Meter::new(Some(Box::new(Below(1 << 20))));
         assert!(meter.take(0, (1 << 20) - 1));
         assert!(!meter.take(0, 1 << 20));
-        assert_eq!(meter.halt(), Some(Halt::Denied));
+        assert_eq!(meter.halt(), Some(HaltReason::Denied));
     }
 }

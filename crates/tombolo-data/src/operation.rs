@@ -191,17 +191,18 @@ impl Transaction<'_> {
                 return Ok(AtomicResult::Unmet(previous));
             }
         }
-        Ok(AtomicResult::Done(self.edit_unless_spared(key, edit)?.map(Vec::into).or(previous)))
+        Ok(AtomicResult::Done(self.edit_unless_protected(key, edit)?.map(Vec::into).or(previous)))
     }
 
     /// Makes a change. It has no result if it has left a record in place that it was to remove.
-    fn edit_unless_spared(
+    fn edit_unless_protected(
         &mut self,
         key: &[u8],
         edit: &Edit,
     ) -> Result<Option<Vec<u8>>, TransactionError> {
-        let spared = |it: &Self| it.staged.as_ref().map_or(0, |staged| staged.spared);
-        let before = spared(self);
+        let skipped_deletes =
+            |it: &Self| it.staged.as_ref().map_or(0, |staged| staged.skipped_deletes);
+        let before = skipped_deletes(self);
         let result = self.edit(key, edit)?;
         let removes = matches!(
             edit,
@@ -211,7 +212,7 @@ impl Transaction<'_> {
                 | Edit::RemoveMember(_)
                 | Edit::RemoveScore(_)
         );
-        Ok(result.filter(|_| !removes || spared(self) == before))
+        Ok(result.filter(|_| !removes || skipped_deletes(self) == before))
     }
 
     fn expires(&mut self, key: &[u8], expiry: Expiry) -> Option<SystemTime> {
@@ -273,7 +274,7 @@ impl Transaction<'_> {
                 if **other == *key && list.count()? == 1 {
                     return Ok(list.elements()?.iter().next().map(|only| only.value().to_vec()));
                 }
-                let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
+                let popped = self.edit_unless_protected(key, &Edit::Pop(End::Left))?;
                 self.list_mut(other)?.push(End::Right, popped.as_deref().into_iter())?;
                 return Ok(popped);
             }
@@ -303,12 +304,12 @@ impl Transaction<'_> {
         }
         let mut stream = self.stream_mut(key)?;
         let mut entries = Vec::new();
-        let mut see = |entry: StreamEntry<'_>| {
+        let mut visit = |entry: StreamEntry<'_>| {
             entries.push((entry.id, entry.fields().map(<[u8]>::to_vec).collect::<Vec<_>>()));
         };
         Ok(match edit {
-            Edit::AddEntry(words) => {
-                packed(&stream.add(NewId::Generated, words.iter().map(|word| &word[..]))?)
+            Edit::AddEntry(items) => {
+                packed(&stream.add(NewId::Generated, items.iter().map(|item| &item[..]))?)
             }
             Edit::RemoveEntry(id) => packed(&stream.remove(*id)?),
             Edit::TrimEntries(count) => packed(&stream.trim(Keep::Last(*count), None)?),
@@ -321,12 +322,12 @@ impl Transaction<'_> {
             }
             Edit::Deliver { group, consumer, count } => {
                 let mut group = stream.group_mut(group.as_bytes())?;
-                group.deliver(consumer.as_bytes(), *count, true, see)?;
+                group.deliver(consumer.as_bytes(), *count, true, visit)?;
                 packed(&entries)
             }
             Edit::Claim { group, consumer, count, idle } => {
                 let mut group = stream.group_mut(group.as_bytes())?;
-                claim(&mut group, consumer.as_bytes(), *count, *idle, &mut see)?;
+                claim(&mut group, consumer.as_bytes(), *count, *idle, &mut visit)?;
                 packed(&entries)
             }
             _ => unreachable!("`edit` makes the changes of the other types"),
@@ -344,14 +345,14 @@ fn claim(
     consumer: &[u8],
     mut count: usize,
     idle: Duration,
-    see: &mut impl FnMut(StreamEntry<'_>),
+    visit: &mut impl FnMut(StreamEntry<'_>),
 ) -> Result<(), TransactionError> {
     let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
     let mut from = Some(StreamId::MIN);
     while let Some(id) = from.filter(|_| count > 0) {
         let claimed = group.claim_idle(consumer, (id, idle), count, true, |entry| {
             count -= 1;
-            see(entry);
+            visit(entry);
         })?;
         from = Some(claimed.next).filter(|next| *next > StreamId::MIN);
     }

@@ -1,35 +1,36 @@
 //! The interface by which the rules read a table. The store implements it.
 
 use crate::encoding::{
-    Bytes, CollectionType, Extents, Lifetime, Objects, PartKey, Role, Tally, composite,
+    BagFormat, Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
+    composite,
 };
 use crate::error::TransactionError;
 use crate::time::ClockOffset;
-use crate::usage::Usage;
+use crate::usage::UsageLevel;
 use std::ops::{Bound, ControlFlow, Range};
 use std::{any::Any, borrow::Cow, sync::Arc, time::SystemTime};
 use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, VisibleOwners};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
-pub(crate) const ORDERED: usize = 512;
+pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
 /// Number of places over which [`Records::sample`] spreads the keys.
-pub const PLACES: u64 = 1 << 32;
+pub const SAMPLE_SLOTS: u64 = 1 << 32;
 
 /// A function that gets the string and the collection of a key. To keep the collection, it takes a
 /// [snapshot](Collection::snapshot).
-pub type SeeContent<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
+pub type KeyVisitor<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
 
 /// The deadline of a collection, and its key.
-pub type Due = (Millis, Box<[u8]>);
+pub type DueCollection = (Millis, Box<[u8]>);
 
 /// A key, as a search for victims sees it.
 #[derive(Clone, Copy, Debug)]
-pub struct Sampled<'a> {
+pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
     /// The level of use before this visit.
-    pub usage: Usage,
+    pub usage: UsageLevel,
     /// The time of the latest write.
     pub written: Millis,
     /// The expiry of the key.
@@ -50,7 +51,7 @@ pub struct NewRows<'r, 'm> {
     pub mark: Mark,
     /// The name and the stored value of each member, ascending by [`CollectionType::page_order`]
     /// and then by name. No name is repeated.
-    pub members: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
+    pub elements: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
 }
 
 /// The records of one table, as readers see them.
@@ -58,12 +59,12 @@ pub struct NewRows<'r, 'm> {
 /// A cursor is 0 at the start and at the end of a scan, and below 2^62. A key that exists
 /// throughout a scan is passed at least once.
 pub trait Records {
-    /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
-    fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` with the entry that the record `key` shows at `now`, if it shows one.
+    fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Calls `see` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
+    /// Calls `visit` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
     /// Needs only one lookup for both.
-    fn key(&self, key: &[u8], now: Millis, see: &mut SeeContent<'_>);
+    fn key(&self, key: &[u8], now: Millis, visit: &mut KeyVisitor<'_>);
 
     /// The siblings of `key`, newest last, if only a function of the program can tell what they
     /// show. [`Records::read`] would call that function; this method and the scans never do.
@@ -83,29 +84,29 @@ pub trait Records {
     /// function of the program.
     fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry>;
 
-    /// Calls `see` with each entry of a record, hidden and expired ones too.
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` with each entry of a record, hidden and expired ones too.
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// The owners whose records are shown. `None` if the table hides none.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
     /// The form of the records, if the table is a bag.
-    fn objects(&self) -> Option<Objects>;
+    fn objects(&self) -> Option<BagFormat>;
 
     /// Returns a snapshot of the index of a bag, or `None` in another table.
     ///
     /// If owners were just hidden or shown, their records may have to be indexed again first. That
-    /// is done in steps, and `may_go_on` gets the number of records of each. If it returns false,
+    /// is done in steps, and `may_continue` gets the number of records of each. If it returns false,
     /// the result is `None`, and a later call continues the work.
-    fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
+    fn bag(&self, may_continue: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
-    /// Passes the visible records between two bounds to `see`, in the order of their keys, until it
+    /// Passes the visible records between two bounds to `visit`, in the order of their keys, until it
     /// breaks. Does nothing in a table without that order.
     fn ascend(
         &self,
         bounds: [Bound<&[u8]>; 2],
         now: Millis,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     );
 
     /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
@@ -124,58 +125,58 @@ pub trait Records {
     /// table evicts by use.
     fn note_use(&self, found: &dyn Collection);
 
-    /// Passes about `count` keys to `see`, each with true if it has a visible string. The other
+    /// Passes about `count` keys to `visit`, each with true if it has a visible string. The other
     /// keys have records of a collection, which may have expired. Returns the next cursor.
     fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
         now: Millis,
-        see: &mut dyn FnMut(&[u8], bool),
+        visit: &mut dyn FnMut(&[u8], bool),
     ) -> u64;
 
     /// Hints that these keys are about to be read, so that the waits for memory can overlap.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
-    /// Passes about `count` collections to `see`, which may have expired. Returns the next cursor.
+    /// Passes about `count` collections to `visit`, which may have expired. Returns the next cursor.
     /// Among very many strings it passes fewer collections, or none.
     fn scan_collections(
         &self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&dyn Collection),
+        visit: &mut dyn FnMut(&dyn Collection),
     ) -> u64;
 
     /// The cursor at which a scan meets `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
-    /// At most `most` collections whose deadline is `now` or earlier, in ascending order. With
+    /// At most `limit` collections whose deadline is `now` or earlier, in ascending order. With
     /// `after`, only those that follow it.
-    fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due>;
+    fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
     /// The level of use of a key, if it exists.
-    fn usage(&self, key: &[u8]) -> Option<Usage>;
+    fn usage(&self, key: &[u8]) -> Option<UsageLevel>;
 
-    /// Passes the keys at these `places` to `see`, and changes their levels of use by `age`. The
-    /// keys are spread evenly over the places below [`PLACES`], whatever they hold. Returns the end
+    /// Passes the keys at these `slots` to `visit`, and changes their levels of use by `age`. The
+    /// keys are spread evenly over the places below [`SAMPLE_SLOTS`], whatever they hold. Returns the end
     /// of the places that were visited: an earlier one if they have very many deleted keys.
     fn sample(
         &self,
-        places: Range<u64>,
+        slots: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        see: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64;
 
-    /// A key that `dice` selects, if there is any. It may be a collection's that has expired.
+    /// A key that `random` selects, if there is any. It may be a collection's that has expired.
     ///
-    /// The search passes over hidden records in steps, and `may_go_on` gets the number of records
+    /// The search passes over hidden records in steps, and `may_continue` gets the number of records
     /// of each step. If it returns false, the result is `None`.
     fn any_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
-        may_go_on: &dyn Fn(usize) -> bool,
+        may_continue: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>>;
 
     /// A number that changes whenever a record does. `None` during a change, or if unknown.
@@ -202,7 +203,7 @@ pub trait Records {
 /// What the index of a bag knows about an object that has a copy whose owner is not hidden.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownObject<'a> {
-    /// The latest expiry among these copies, or [`Lifetime::NEVER`].
+    /// The latest expiry among these copies, or [`TtlRecord::NEVER`].
     pub deadline: Millis,
     /// The value of the newest copy. It is empty unless the bag has a second key.
     pub value: &'a [u8],
@@ -219,12 +220,12 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the objects of `key` that are visible at `now`, as a set. `None` if there are none.
     fn objects(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// Passes the records of these objects to `see`, until it returns false.
-    fn records(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(&[u8]) -> bool);
+    /// Passes the records of these objects to `visit`, until it returns false.
+    fn records(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Passes the records that begin with `prefix`, and in which `owner` has a stored copy, to
-    /// `see`, until it returns false. [`BagSnapshot::set`] does not change these.
-    fn records_of(&self, owner: Incarnation, prefix: &[u8], see: &mut dyn FnMut(&[u8]) -> bool);
+    /// `visit`, until it returns false. [`BagSnapshot::set`] does not change these.
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Returns the number of objects under all keys that are not hidden, expired ones included.
     fn count_all(&self) -> usize;
@@ -232,37 +233,37 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the number of keys that have a visible object at `now`.
     fn keys(&self, now: Millis) -> usize;
 
-    /// Returns the one of these keys that `dice` selects.
-    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
+    /// Returns the one of these keys that `random` selects.
+    fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>>;
 
-    /// Passes about `count` of these keys to `see`, in an order that all nodes share. Returns the
+    /// Passes about `count` of these keys to `visit`, in an order that all nodes share. Returns the
     /// next cursor. A page may be empty where many keys have expired.
-    fn scan(&self, cursor: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64;
+    fn scan(&self, cursor: u64, count: usize, now: Millis, visit: &mut dyn FnMut(&[u8])) -> u64;
 }
 
-/// Passes the records of the objects under the `key` of a bag to `see`, until it breaks.
+/// Passes the records of the objects under the `key` of a bag to `visit`, until it breaks.
 pub(crate) fn each_object(
     records: &dyn Records,
     key: &[u8],
     now: Millis,
-    see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
 ) {
     let mut prefix = Vec::new();
     composite::prefix(&mut prefix, key);
     let upper = composite::upper(&prefix);
-    records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, see);
+    records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, visit);
 }
 
 /// An immutable view of the records of one collection, with an index of its members.
 ///
-/// Members that the [`Lifetime`] hides, and sums that were reset, are *remains*. The other members
+/// Members that the [`TtlRecord`] hides, and sums that were reset, are *remains*. The other members
 /// may be of several types after a split. The methods on members concern the first type.
 pub trait Collection: Any + Send + Sync {
     /// The key of the collection.
     fn key(&self) -> &[u8];
 
     /// The lifetime, if the key has or had an expiry.
-    fn lifetime(&self) -> Option<Lifetime>;
+    fn ttl_record(&self) -> Option<TtlRecord>;
 
     /// The time of the oldest member, or an earlier one. `None` if there was no member.
     fn oldest(&self) -> Option<Millis>;
@@ -294,9 +295,9 @@ pub trait Collection: Any + Send + Sync {
     /// Number of the records of a stream whose names sort before `name`.
     fn count_below(&self, name: &[u8]) -> usize;
 
-    /// The records of a stream that are [filed](crate::encoding::stream_filing) under `number`,
+    /// The records of a stream that are [filed](crate::encoding::stream_index_key) under `number`,
     /// from the name `from` to just before `to`, with their count.
-    fn filed(
+    fn indexed_by(
         &self,
         number: u64,
         from: &[u8],
@@ -304,13 +305,13 @@ pub trait Collection: Any + Send + Sync {
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>);
 
     /// The runs that the entries of a stream belong to.
-    fn extents(&self) -> Cow<'_, Extents>;
+    fn extents(&self) -> Cow<'_, RunExtents>;
 
     /// The one member of [`Collection::range`] that has this rank.
     fn nth(&self, rank: usize) -> Option<Member<'_>>;
 
-    /// Passes the values of a list's elements with these ranks to `see`, until it returns false.
-    fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool);
+    /// Passes the values of a list's elements with these ranks to `visit`, until it returns false.
+    fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// The members with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
@@ -318,47 +319,51 @@ pub trait Collection: Any + Send + Sync {
     /// The members with these ranks, from the last to the first.
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
-    /// Passes about `count` members to `see`, in an order that all nodes share. Returns the next
+    /// Passes about `count` members to `visit`, in an order that all nodes share. Returns the next
     /// cursor.
-    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64;
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64;
 
     /// The value that a member was set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
 
     /// Returns true if a member has increments.
-    fn has_sums(&self) -> bool;
+    fn has_shards(&self) -> bool;
 
     /// Returns false if it is known without a search that no member has increments, and that no
     /// field has [remnants](Collection::remnants).
-    fn may_have_sums(&self) -> bool;
+    fn may_have_shards(&self) -> bool;
 
-    /// Passes each sum of a member to `see`, the oldest first, except those that were reset.
+    /// Passes each sum of a member to `visit`, the oldest first, except those that were reset.
     /// The sums of a counter belong to the empty name. Returns the [base](Collection::base) of a
     /// member that has increments.
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>>;
+    fn shards<'c>(
+        &'c self,
+        name: &[u8],
+        visit: &mut dyn FnMut(&CollectionRecord<'c>),
+    ) -> Option<Bytes<'c>>;
 
     /// The records with which a field that has expired at `now` would return: an increment, or the
     /// value below one, that was written concurrently with the expiry and outlives it.
-    fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
     /// The records that have expired at `now`, and still count for their field: a concurrent write
     /// keeps it alive. They would stop counting with its next write.
-    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
     /// The records of the members of all types.
-    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
+    fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
     /// The records that readers do not see any more.
-    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
-        self.remains_from(0)
+    fn garbage(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
+        self.garbage_from(0)
     }
 
     /// The remains from the member at `rank` on. The rank is taken modulo the number of members
     /// among the remains, and is found in logarithmic time.
-    fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
+    fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
     /// The writers of the stored records. `None` for a small collection, which keeps no tally.
-    fn tally(&self) -> Option<&Tally>;
+    fn tally(&self) -> Option<&OriginTally>;
 
     /// A hash of the members of all types, equal on nodes with the same writes. 0 without members.
     fn fingerprint(&self) -> u64;
@@ -368,7 +373,7 @@ pub trait Collection: Any + Send + Sync {
 
     /// The share of [`Records::bytes`] that a collection without members has for itself, its
     /// lifetime and its resets.
-    fn leftover_bytes(&self) -> usize;
+    fn garbage_bytes(&self) -> usize;
 
     /// Raises the collection's usage level: see [`Records::note_use`].
     fn note_use(&self);
@@ -389,19 +394,19 @@ pub trait KeyClone: Send + Sync {
 }
 
 /// The collection under a key, as a transaction has found it.
-pub(crate) enum Found<'a> {
+pub(crate) enum CollectionRef<'a> {
     /// A borrowed collection, such as the table's own or a clone, which may be edited next.
     Open(&'a dyn Collection),
     /// A snapshot.
     Shared(Arc<dyn Collection>),
 }
 
-impl Found<'_> {
+impl CollectionRef<'_> {
     #[inline]
     pub(crate) fn get(&self) -> &dyn Collection {
         match self {
-            Found::Open(open) => *open,
-            Found::Shared(shared) => &**shared,
+            CollectionRef::Open(open) => *open,
+            CollectionRef::Shared(shared) => &**shared,
         }
     }
 
@@ -410,44 +415,50 @@ impl Found<'_> {
     #[inline]
     pub(crate) fn into_snapshot(self) -> Arc<dyn Collection> {
         match self {
-            Found::Open(open) => open.snapshot(),
-            Found::Shared(shared) => shared,
+            CollectionRef::Open(open) => open.snapshot(),
+            CollectionRef::Shared(shared) => shared,
         }
     }
 }
 
 /// A record of a collection, with an event.
 #[derive(Clone, Debug)]
-pub struct Part<'a> {
-    role: Role,
+pub struct CollectionRecord<'a> {
+    role: RecordRole,
     key: &'a [u8],
     name: Bytes<'a>,
     version: EntryRef<'static>,
     value: Option<Bytes<'a>>,
 }
 
-impl<'a> Part<'a> {
+impl<'a> CollectionRecord<'a> {
     /// The record `name` of the collection `key`, with the event `version` and its `value`.
     #[inline]
     pub fn new(
-        role: Role,
+        role: RecordRole,
         key: &'a [u8],
         name: Bytes<'a>,
         version: EntryRef<'static>,
         value: Option<Bytes<'a>>,
-    ) -> Part<'a> {
-        Part { role, key, name, version, value }
+    ) -> CollectionRecord<'a> {
+        CollectionRecord { role, key, name, version, value }
     }
 
     /// Returns a copy that borrows nothing from the collection, whose key is `key`.
-    pub(crate) fn detached<'k>(&self, key: &'k [u8]) -> Part<'k> {
+    pub(crate) fn detached<'k>(&self, key: &'k [u8]) -> CollectionRecord<'k> {
         let value = self.value.as_deref().map(Bytes::copied);
-        Part { role: self.role, key, name: Bytes::copied(&self.name), version: self.version, value }
+        CollectionRecord {
+            role: self.role,
+            key,
+            name: Bytes::copied(&self.name),
+            version: self.version,
+            value,
+        }
     }
 
     /// The role of the record in its collection.
     #[inline]
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> RecordRole {
         self.role
     }
 
@@ -491,16 +502,16 @@ impl<'a> Member<'a> {
         expires: Option<Millis>,
     ) -> Member<'a> {
         if !of.has_positions() {
-            return Member::placed(name, 0, stored, expires);
+            return Member::with_position(name, 0, stored, expires);
         }
         let (position, value) = of.split(&stored);
         let skipped = stored.len() - value.len();
-        Member::placed(name, position, stored.skipped(skipped), expires)
+        Member::with_position(name, position, stored.skipped(skipped), expires)
     }
 
     /// The member with this name, position and value.
     #[inline]
-    pub fn placed(
+    pub fn with_position(
         name: Bytes<'a>,
         position: u64,
         value: Bytes<'a>,

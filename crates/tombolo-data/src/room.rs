@@ -2,31 +2,31 @@
 
 use crate::encoding::PartKey;
 use crate::records::Records;
-use crate::rules::Pressure;
+use crate::rules::MemoryPressure;
 use crate::subject::{StreamPart, Subject};
 use tombolo_core::{Change, Millis};
 
 /// The memory that a table has at one moment.
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct TableMemory {
     /// The shortage of the node's memory.
-    pub(crate) pressure: Pressure,
+    pub(crate) pressure: MemoryPressure,
     /// Bytes that the records of the table take.
-    pub(crate) held: usize,
+    pub(crate) used_bytes: usize,
     /// Bytes that they may take.
     pub(crate) max_bytes: usize,
 }
 
-impl Room {
+impl TableMemory {
     /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.
     pub(crate) fn excess(self, bytes: usize) -> usize {
-        self.held.saturating_add(bytes).saturating_sub(self.max_bytes)
+        self.used_bytes.saturating_add(bytes).saturating_sub(self.max_bytes)
     }
 
     /// Returns true if a write of `bytes` bytes may be made. At the node's limit, it must have
     /// evicted something.
     pub(crate) fn allows(self, bytes: usize, has_evicted: bool) -> bool {
-        let tolerated = if has_evicted { Pressure::Full } else { Pressure::Short };
+        let tolerated = if has_evicted { MemoryPressure::Full } else { MemoryPressure::High };
         bytes == 0 || self.excess(bytes) == 0 && self.pressure <= tolerated
     }
 
@@ -34,7 +34,7 @@ impl Room {
     /// values that are together at least as long, so a full node can resolve a conflict. Deletes
     /// and changes of an expiry always pass. `replaced` gives the total size of the values that a
     /// write of a record replaces.
-    pub(crate) fn needed<'c>(
+    pub(crate) fn needed_bytes<'c>(
         self,
         changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,
         replaced: impl Fn(&[u8]) -> Option<usize>,
@@ -47,7 +47,8 @@ impl Room {
         });
         let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
         // With enough room, skip the lookups that tell whether each value grows.
-        if self.pressure == Pressure::None && self.excess(values.clone().map(size).sum()) == 0 {
+        if self.pressure == MemoryPressure::None && self.excess(values.clone().map(size).sum()) == 0
+        {
             return 0;
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
@@ -57,17 +58,18 @@ impl Room {
         values.filter(grows).map(size).sum()
     }
 
-    /// Returns true if a value needs more memory than the one of `held` bytes that it replaces.
-    fn grows(self, record: &[u8], value: &[u8], held: Option<usize>) -> bool {
+    /// Returns true if a value needs more memory than the one of `replaced` bytes that it replaces.
+    fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
         let is_free = PartKey::parse(record).is_some_and(|part| {
-            part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
+            part.role.of().is_none() || part.is_reset(value) || part.is_frozen(value)
         });
         // Consumers must be able to empty a stream that has filled the memory. They use the
         // headroom.
-        let part = Subject::of(record).stream_part().filter(|_| self.pressure < Pressure::Over);
+        let part =
+            Subject::of(record).stream_part().filter(|_| self.pressure < MemoryPressure::Over);
         let is_read =
             matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
-        !is_free && !is_read && held.is_none_or(|held| held < value.len())
+        !is_free && !is_read && replaced.is_none_or(|replaced| replaced < value.len())
     }
 }
 

@@ -7,7 +7,7 @@ use tombolo_core::{Consistency, Evict, Kind, Millis, OwnerDown, Policy, TableCon
 
 /// The settings of a table that transactions obey. Most come from its declaration.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
+pub struct TableRules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
     /// The reason for the lack of collections.
@@ -40,25 +40,25 @@ pub struct Rules {
     pub max_bytes: usize,
 }
 
-impl Rules {
+impl TableRules {
     /// Returns the rules of a table with this declaration.
-    pub fn of(declaration: &TableConfig) -> Rules {
-        Rules {
-            has_collections: declaration.takes_collections(),
-            strings_only: StringsOnly::of(declaration),
-            is_bag: declaration.kind == Kind::Bag,
-            keeps_copies: declaration.kind == Kind::Bag
-                && declaration.owner_down == OwnerDown::Hide
-                && declaration.policy != Policy::LastWriterWins,
+    pub fn of(config: &TableConfig) -> TableRules {
+        TableRules {
+            has_collections: config.takes_collections(),
+            strings_only: StringsOnly::of(config),
+            is_bag: config.kind == Kind::Bag,
+            keeps_copies: config.kind == Kind::Bag
+                && config.owner_down == OwnerDown::Hide
+                && config.policy != Policy::LastWriterWins,
             has_function: false,
-            function_may_delete: matches!(declaration.policy, Policy::Resolve(_) | Policy::Lua(_)),
-            is_ordered: declaration.consistency != Consistency::Eventual,
-            is_zonal: declaration.is_zonal(),
-            is_strict: declaration.is_strict(),
+            function_may_delete: matches!(config.policy, Policy::Resolve(_) | Policy::Lua(_)),
+            is_ordered: config.consistency != Consistency::Eventual,
+            is_zonal: config.is_zonal(),
+            is_strict: config.is_strict(),
             clock_offset: ClockOffset::NONE,
-            ttl: declaration.ttl_millis(),
-            evict: declaration.evict,
-            max_bytes: declaration.max_memory.map_or(usize::MAX, |bytes| bytes as usize),
+            ttl: config.ttl_millis(),
+            evict: config.evict,
+            max_bytes: config.max_memory.map_or(usize::MAX, |bytes| bytes as usize),
         }
     }
 
@@ -86,12 +86,12 @@ pub enum Order {
 
 /// Shortage of a node's memory, from none to the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub enum Pressure {
+pub enum MemoryPressure {
     /// There is room.
     #[default]
     None,
     /// The limit is near. A write evicts if its table allows that, and passes in any case.
-    Short,
+    High,
     /// The limit is reached. A write that needs memory passes only if it has evicted something.
     Full,
     /// The limit is exceeded by far. No write that needs memory passes.

@@ -22,19 +22,19 @@ use tombolo_core::Millis;
 
 /// The salt of the runs of a restored stream, which another island must not be extending. It keeps
 /// their order, so that a second restore finds them the same.
-const RESTORED: RunId = [0, 0, 0, 0, 0, 0, 0, 1];
+const RESTORED_RUN_SALT: RunId = [0, 0, 0, 0, 0, 0, 0, 1];
 
 /// Largest number of members in a piece.
-const MEMBERS: usize = 1_024;
+const MAX_PIECE_ELEMENTS: usize = 1_024;
 
 /// Bytes of members at which a piece ends.
-const BYTES: usize = 64 << 10;
+const MAX_PIECE_BYTES: usize = 64 << 10;
 
 /// A key, or a part of a large collection.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Piece<'a> {
     /// The key, as users know it.
-    #[serde(serialize_with = "in_one")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     pub key: &'a [u8],
     expires: Option<u64>,
     #[serde(borrow)]
@@ -48,13 +48,13 @@ pub struct Piece<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 enum Content<'a> {
     Missing,
-    String(#[serde(serialize_with = "in_one")] &'a [u8]),
-    Members(Type, #[serde(borrow)] Vec<Item<'a>>),
+    String(#[serde(serialize_with = "serialize_as_bytes")] &'a [u8]),
+    Members(SavedType, #[serde(borrow)] Vec<SavedElement<'a>>),
 }
 
 /// The type of a collection, as a file names it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-enum Type {
+enum SavedType {
     Hash,
     Set,
     SortedSet,
@@ -65,7 +65,7 @@ enum Type {
 
 /// A field with its value and expiry, a member with its score, or an element, which has no name.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Item<'a> {
+struct SavedElement<'a> {
     #[serde(borrow, with = "crate::bytes")]
     name: Bytes<'a>,
     #[serde(borrow, with = "crate::bytes")]
@@ -74,7 +74,7 @@ struct Item<'a> {
 }
 
 /// Encodes bytes with one copy, where serde would take them one by one.
-fn in_one<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+fn serialize_as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(bytes)
 }
 
@@ -92,61 +92,69 @@ fn has_passed(expires: Option<u64>, now: Millis) -> bool {
 
 /// The members of a collection from some rank on.
 #[derive(Clone, Debug)]
-struct Remaining {
-    of: Type,
+struct RemainingElements {
+    of: SavedType,
     members: Members,
     rank: usize,
 }
 
-impl Remaining {
-    fn of(value: Value<'_>) -> Option<Remaining> {
+impl RemainingElements {
+    fn of(value: Value<'_>) -> Option<RemainingElements> {
         let members = value.members()?;
         let of = match members.of() {
-            CollectionType::Hash => Type::Hash,
-            CollectionType::Set => Type::Set,
-            CollectionType::SortedSet => Type::SortedSet,
-            CollectionType::List => Type::List,
-            CollectionType::Stream => Type::Stream,
+            CollectionType::Hash => SavedType::Hash,
+            CollectionType::Set => SavedType::Set,
+            CollectionType::SortedSet => SavedType::SortedSet,
+            CollectionType::List => SavedType::List,
+            CollectionType::Stream => SavedType::Stream,
             CollectionType::Counter => unreachable!("readers see a counter as a string"),
         };
-        Some(Remaining { of, members, rank: 0 })
+        Some(RemainingElements { of, members, rank: 0 })
     }
 
     /// The members that have not expired, each with the rank after it.
-    fn items(&self) -> impl Iterator<Item = (usize, Item<'_>)> {
+    fn items(&self) -> impl Iterator<Item = (usize, SavedElement<'_>)> {
         let ranked = (self.rank + 1..).zip(self.members.range(self.rank..self.members.ranks()));
         let shown = ranked.filter(|(_, member)| self.members.shows(member));
         shown.map(|(next, member)| (next, self.item(member)))
     }
 
-    fn item<'m>(&self, member: Member<'m>) -> Item<'m> {
+    fn item<'m>(&self, member: Member<'m>) -> SavedElement<'m> {
         let expires = millis(member.expires());
         let offset = member.offset;
         let (name, mut value) = member.into_name_and_value();
-        if self.of == Type::Stream
+        if self.of == SavedType::Stream
             && let Cow::Owned(converted) = with_times(&name, &value, |at| offset.to_cluster(at))
         {
             value = converted.into();
         }
-        Item { name: if self.of == Type::List { Bytes::default() } else { name }, value, expires }
+        SavedElement {
+            name: if self.of == SavedType::List { Bytes::default() } else { name },
+            value,
+            expires,
+        }
     }
 }
 
 /// A collection that is being saved.
 #[derive(Debug)]
-pub struct Saving {
+pub struct CollectionSaver {
     key: Box<[u8]>,
-    remaining: Remaining,
+    remaining: RemainingElements,
 }
 
-impl Saving {
+impl CollectionSaver {
     /// Appends the first piece of a key to `out`. Returns the rest, if there is more.
-    pub fn begin(key: &[u8], value: Value<'_>, out: &mut Vec<u8>) -> Option<Saving> {
+    pub fn begin(key: &[u8], value: Value<'_>, out: &mut Vec<u8>) -> Option<CollectionSaver> {
         let (content, expires) = match value {
             Value::Missing => (Content::Missing, None),
             Value::String(text) => (Content::String(text.bytes()), millis(text.expires())),
             members => {
-                return Saving { key: key.into(), remaining: Remaining::of(members)? }.go_on(out);
+                return CollectionSaver {
+                    key: key.into(),
+                    remaining: RemainingElements::of(members)?,
+                }
+                .save_next(out);
             }
         };
         Piece { key, expires, content, is_first: true, is_last: true }.encode(out);
@@ -154,13 +162,13 @@ impl Saving {
     }
 
     /// Appends the next piece to `out`. Returns the rest, if there is more.
-    pub fn go_on(mut self, out: &mut Vec<u8>) -> Option<Saving> {
-        let Remaining { of, ref members, rank } = self.remaining;
+    pub fn save_next(mut self, out: &mut Vec<u8>) -> Option<CollectionSaver> {
+        let RemainingElements { of, ref members, rank } = self.remaining;
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut next = None;
         for (after, item) in self.remaining.items() {
-            if items.len() == MEMBERS || bytes >= BYTES {
+            if items.len() == MAX_PIECE_ELEMENTS || bytes >= MAX_PIECE_BYTES {
                 next = Some(after - 1);
                 break;
             }
@@ -183,8 +191,10 @@ impl<'a> Piece<'a> {
         let (piece, rest): (Piece<'a>, _) = postcard::take_from_bytes(bytes).ok()?;
         let is_valid = match &piece.content {
             Content::Missing | Content::String(_) => piece.is_first && piece.is_last,
-            Content::Members(Type::SortedSet, items) => items.iter().all(|it| it.score().is_some()),
-            Content::Members(Type::Stream, items) => items.iter().all(|it| is_name(&it.name)),
+            Content::Members(SavedType::SortedSet, items) => {
+                items.iter().all(|it| it.score().is_some())
+            }
+            Content::Members(SavedType::Stream, items) => items.iter().all(|it| is_name(&it.name)),
             Content::Members(..) => true,
         };
         is_valid.then_some((piece, rest))
@@ -213,11 +223,11 @@ impl<'a> Piece<'a> {
         self.items().len().max(1)
     }
 
-    fn of(&self) -> Option<Type> {
+    fn of(&self) -> Option<SavedType> {
         if let Content::Members(of, _) = self.content { Some(of) } else { None }
     }
 
-    fn items(&self) -> &[Item<'a>] {
+    fn items(&self) -> &[SavedElement<'a>] {
         if let Content::Members(_, items) = &self.content { items } else { &[] }
     }
 
@@ -235,27 +245,27 @@ impl<'a> Piece<'a> {
         let now = transaction.cluster_millis();
         let mut items = self.items().iter().filter(|item| !has_passed(item.expires, now));
         match of {
-            Type::Hash => {
+            SavedType::Hash => {
                 let mut hash = transaction.hash_mut(key)?;
                 items.try_for_each(|it| hash.append(&it.name, &it.value, time(it.expires)))
             }
-            Type::Set => {
+            SavedType::Set => {
                 let mut set = transaction.set_mut(key)?;
                 items.try_for_each(|item| set.append(&item.name))
             }
-            Type::SortedSet => {
+            SavedType::SortedSet => {
                 let mut set = transaction.sorted_set_mut(key)?;
                 items.try_for_each(|it| set.set(&it.name, it.score().unwrap_or(0.0)))
             }
-            Type::List => {
+            SavedType::List => {
                 transaction.list_mut(key)?.push(End::Right, items.map(|it| &*it.value)).map(drop)
             }
-            Type::Stream => {
+            SavedType::Stream => {
                 let offset = transaction.offset();
                 let mut stream = Editor::open(transaction, key, CollectionType::Stream)?;
                 items.try_for_each(|item| {
                     let stored = with_times(&item.name, &item.value, |at| offset.to_table(at));
-                    let (name, value) = copied(&item.name, &stored, RESTORED);
+                    let (name, value) = copied(&item.name, &stored, RESTORED_RUN_SALT);
                     stream.put(&name, &value, None)
                 })
             }
@@ -266,7 +276,7 @@ impl<'a> Piece<'a> {
     }
 }
 
-impl Item<'_> {
+impl SavedElement<'_> {
     fn score(&self) -> Option<f64> {
         Some(f64::from_be_bytes(self.value[..].try_into().ok()?)).filter(|score| !score.is_nan())
     }
@@ -301,7 +311,7 @@ fn write_pieces(
 
 /// The state in which a restore finds a saved key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum KeyState {
     /// The table has the key with the same type, value and expiry.
     Same,
     /// The table lacks the key.
@@ -316,32 +326,32 @@ pub enum Found {
 #[derive(Debug)]
 pub struct Comparison {
     /// The key, and the type of its collection.
-    subject: (Box<[u8]>, Option<Type>),
+    subject: (Box<[u8]>, Option<SavedType>),
     now: Millis,
     /// The result for the pieces so far, unless they have expired.
-    found: Found,
+    state: KeyState,
     /// True if anything in the pieces so far has not expired.
     is_alive: bool,
     /// The members in the table that were not compared yet.
-    remaining: Option<Remaining>,
+    remaining: Option<RemainingElements>,
 }
 
 impl Comparison {
-    /// Begins to compare the key of `piece`, whose value in a table at `now` is `held`.
-    pub fn begin(piece: &Piece<'_>, held: Value<'_>, now: Millis) -> Comparison {
-        let remaining = Remaining::of(held.clone());
+    /// Begins to compare the key of `piece`, whose value in a table at `now` is `current`.
+    pub fn begin(piece: &Piece<'_>, current: Value<'_>, now: Millis) -> Comparison {
+        let remaining = RemainingElements::of(current.clone());
         let of = piece.of();
-        let is_alike = match (&piece.content, &held) {
+        let is_alike = match (&piece.content, &current) {
             (Content::String(saved), Value::String(text)) => *saved == text.bytes(),
             _ => remaining.as_ref().is_some_and(|remaining| Some(remaining.of) == of),
         };
-        let found = match held {
-            Value::Missing => Found::Missing,
-            _ if !is_alike => Found::Different,
-            held if piece.expires == millis(held.clone().expires()) => Found::Same,
-            _ => Found::Different,
+        let state = match current {
+            Value::Missing => KeyState::Missing,
+            _ if !is_alike => KeyState::Different,
+            current if piece.expires == millis(current.clone().expires()) => KeyState::Same,
+            _ => KeyState::Different,
         };
-        Comparison { subject: (piece.key.into(), of), now, found, is_alive: false, remaining }
+        Comparison { subject: (piece.key.into(), of), now, state, is_alive: false, remaining }
     }
 
     /// Compares the next piece, which at first is the one that began the comparison. Returns false,
@@ -354,30 +364,32 @@ impl Comparison {
         let mut saved = piece.items().iter().filter(|it| !has_passed(it.expires, now)).peekable();
         let has_content = matches!(piece.content, Content::String(_)) || saved.peek().is_some();
         self.is_alive |= has_content && !has_passed(piece.expires, now);
-        let Some(remaining) = self.remaining.as_mut().filter(|_| self.found == Found::Same) else {
+        let Some(remaining) = self.remaining.as_mut().filter(|_| self.state == KeyState::Same)
+        else {
             return true;
         };
         let mut rank = remaining.rank;
-        let mut held = remaining.items().inspect(|(next, _)| rank = *next);
-        let is_restored = |item: &Item<'_>, held: Item<'_>| {
-            let (name, value) = copied(&item.name, &item.value, RESTORED);
-            *held.name == *name && *held.value == *value
+        let mut current = remaining.items().inspect(|(next, _)| rank = *next);
+        let is_restored = |item: &SavedElement<'_>, current: SavedElement<'_>| {
+            let (name, value) = copied(&item.name, &item.value, RESTORED_RUN_SALT);
+            *current.name == *name && *current.value == *value
         };
-        let is_stream = piece.of() == Some(Type::Stream);
+        let is_stream = piece.of() == Some(SavedType::Stream);
         let is_equal = saved.all(|item| {
-            held.next()
-                .is_some_and(|(_, held)| held == *item || is_stream && is_restored(item, held))
+            current.next().is_some_and(|(_, current)| {
+                current == *item || is_stream && is_restored(item, current)
+            })
         });
-        if !is_equal || piece.is_last && held.next().is_some() {
-            self.found = Found::Different;
+        if !is_equal || piece.is_last && current.next().is_some() {
+            self.state = KeyState::Different;
         }
-        drop(held);
+        drop(current);
         remaining.rank = rank;
         true
     }
 
     /// Returns the result, after the last piece.
-    pub fn found(&self) -> Found {
-        if self.is_alive { self.found } else { Found::Expired }
+    pub fn state(&self) -> KeyState {
+        if self.is_alive { self.state } else { KeyState::Expired }
     }
 }

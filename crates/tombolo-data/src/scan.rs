@@ -1,30 +1,28 @@
 //! Operations on all keys of a table: scans, the count, and a random key.
 
-use crate::encoding::RESERVED;
-use crate::error::TransactionError;
+use crate::encoding::RESERVED_PREFIX;
+use crate::error::TxResult;
 use crate::meter::{LOOKUP, VISIT};
-use crate::rules::Rules;
+use crate::rules::TableRules;
 use crate::subject::Subject;
-use crate::transaction::{Start, Transaction};
+use crate::transaction::{Transaction, TransactionContext};
 use std::collections::BTreeSet;
 use tombolo_core::{Evict, LeaseId};
 
-type Done<T = ()> = Result<T, TransactionError>;
-
 /// Number of keys that one step of a walk over all keys asks for.
-const STEP: usize = 1_024;
+const SCAN_STEP_KEYS: usize = 1_024;
 
 /// Number of keys up to which they are counted one by one.
-const COUNTED: usize = 4 * STEP;
+const MAX_EXACT_COUNT: usize = 4 * SCAN_STEP_KEYS;
 
 /// Number of steps after which that count is given up, because of the remains of deleted keys.
-const COUNTING_STEPS: usize = 8;
+const MAX_COUNTING_STEPS: usize = 8;
 
 /// Units of work for a step of a scan that passes over the most hidden records that a step may.
-const HIDDEN_STEP: u64 = 4_096 * VISIT;
+const HIDDEN_STEP_UNITS: u64 = 4_096 * VISIT;
 
 /// Number of random keys that are tried before one is searched for.
-const DRAWS: usize = 16;
+const MAX_RANDOM_DRAWS: usize = 16;
 
 /// The keys that a scan passes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,26 +36,26 @@ enum ScanView {
 
 impl<'a> Transaction<'a> {
     /// Continues a scan of the keys at `cursor`, or starts one at 0. Passes about `count` keys to
-    /// `see`, and returns the next cursor, which is 0 at the end and valid on every node.
+    /// `visit`, and returns the next cursor, which is 0 at the end and valid on every node.
     ///
     /// A key that exists throughout a scan is passed at least once. No commit validates a scan: a
     /// key that another writer adds meanwhile may be missing.
-    pub fn scan(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
+    pub fn scan(&mut self, cursor: u64, count: usize, visit: impl FnMut(&[u8])) -> u64 {
         let needs_function = self.function_may_have_deleted();
         if !needs_function && self.revoked_leases().is_empty() {
-            return self.scan_stored(cursor, count, see);
+            return self.scan_stored(cursor, count, visit);
         }
         // As after a read of a conflict, a transaction that may not call the function has to run
         // again where it may.
-        self.is_unresolved |= needs_function && !self.asks() && self.staged.is_some();
-        self.scan_view(ScanView::Shown, cursor, count, see)
+        self.is_unresolved |= needs_function && !self.may_call_function() && self.staged.is_some();
+        self.scan_view(ScanView::Shown, cursor, count, visit)
     }
 
     /// Does [`Transaction::scan`], but also passes the keys that a conflict function has deleted
     /// and whose siblings are still stored. Use it to find keys to delete. Siblings that outlived a
     /// flush would return if the table got another function.
-    pub fn scan_stored(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
-        self.scan_view(ScanView::Stored, cursor, count, see)
+    pub fn scan_stored(&mut self, cursor: u64, count: usize, visit: impl FnMut(&[u8])) -> u64 {
+        self.scan_view(ScanView::Stored, cursor, count, visit)
     }
 
     fn scan_view(
@@ -65,13 +63,13 @@ impl<'a> Transaction<'a> {
         view: ScanView,
         cursor: u64,
         count: usize,
-        mut see: impl FnMut(&[u8]),
+        mut visit: impl FnMut(&[u8]),
     ) -> u64 {
         if !self.stage() {
             return 0;
         }
         if self.has_sets() {
-            return self.scan_bag(cursor, count, &mut see);
+            return self.scan_bag(cursor, count, &mut visit);
         }
         self.earn_for_table();
         if self.charge(LOOKUP * count as u64, 0).is_err() {
@@ -79,39 +77,39 @@ impl<'a> Transaction<'a> {
         }
         self.index_written_keys();
         let meter = self.meter.clone();
-        let mut see = |key: &[u8]| {
+        let mut visit = |key: &[u8]| {
             if meter.as_ref().is_none_or(|meter| meter.take(0, key.len())) {
-                see(key);
+                visit(key);
             }
         };
-        self.scan_from(view, cursor, count, &mut see)
+        self.scan_from(view, cursor, count, &mut visit)
     }
 
     /// Raises the allowance for a walk over all keys.
     fn earn_for_table(&mut self) {
         let records = self.records;
         // The reserved prefix stands for the whole table, because it is no key.
-        self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
+        self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), records.bytes()));
     }
 
-    /// Passes about `count` keys to `see`, stored and written ones alike. Returns the next cursor.
+    /// Passes about `count` keys to `visit`, stored and written ones alike. Returns the next cursor.
     fn scan_from(
         &self,
         view: ScanView,
         from: u64,
         count: usize,
-        see: &mut dyn FnMut(&[u8]),
+        visit: &mut dyn FnMut(&[u8]),
     ) -> u64 {
         let index = self.staged.as_ref().and_then(|staged| staged.written_keys.as_deref());
         let written = || index.into_iter().flat_map(|index| index.from(from));
         let end = written().skip(count).map(|(cursor, _)| cursor).find(|cursor| *cursor > from);
-        let mut see_stored = |key: &[u8]| {
+        let mut visit_stored = |key: &[u8]| {
             let is_written = self.changes().is_some_and(|changes| changes.has_key(key));
             if !is_written
                 && end.is_none_or(|end| self.records.cursor_of(key) < end)
                 && (view == ScanView::Stored || !self.is_missing_although_stored(key))
             {
-                see(key);
+                visit(key);
             }
         };
         let mut stored = self.as_stored();
@@ -119,24 +117,24 @@ impl<'a> Transaction<'a> {
         let next = self.records.scan_keys(from, count, self.start.now, &mut |key, has_string| {
             passed += 1;
             if has_string || self.takes_collections() && stored.exists(key) {
-                see_stored(key);
+                visit_stored(key);
             }
         });
         // Only many hidden records end a step early. If the meter halts, the next step stops.
         if next > 0 && passed < count {
-            _ = self.charge(HIDDEN_STEP, 0);
+            _ = self.charge(HIDDEN_STEP_UNITS, 0);
         }
         let end = end.into_iter().chain((next > 0).then_some(next)).min();
         let is_passed = |(cursor, _): &(u64, &[u8])| end.is_none_or(|end| *cursor < end);
-        written().take_while(is_passed).for_each(|(_, key)| see(key));
+        written().take_while(is_passed).for_each(|(_, key)| visit(key));
         end.unwrap_or(0)
     }
 
-    /// Passes every key to `see`. Takes time in proportion to the size of the table.
-    pub fn for_each_key(&mut self, mut see: impl FnMut(&[u8])) {
-        let mut cursor = self.scan(0, STEP, &mut see);
+    /// Passes every key to `visit`. Takes time in proportion to the size of the table.
+    pub fn for_each_key(&mut self, mut visit: impl FnMut(&[u8])) {
+        let mut cursor = self.scan(0, SCAN_STEP_KEYS, &mut visit);
         while cursor > 0 {
-            cursor = self.scan(cursor, STEP, &mut see);
+            cursor = self.scan(cursor, SCAN_STEP_KEYS, &mut visit);
         }
     }
 
@@ -149,11 +147,13 @@ impl<'a> Transaction<'a> {
             return self.random_bag_key();
         }
         self.earn_for_table();
-        for _ in 0..DRAWS {
-            let dice = self.random();
-            let may_go_on = |records: usize| self.charge(VISIT * records as u64, 0).is_ok();
+        for _ in 0..MAX_RANDOM_DRAWS {
+            let random = self.random();
+            let may_continue = |records: usize| self.charge(VISIT * records as u64, 0).is_ok();
             // A draw that finds nothing has walked all records, for example those of ended leases.
-            let Some(key) = self.records.any_key(dice, self.start.now, &may_go_on) else { break };
+            let Some(key) = self.records.any_key(random, self.start.now, &may_continue) else {
+                break;
+            };
             if self.exists(&key) {
                 return Some(key);
             }
@@ -171,14 +171,14 @@ impl<'a> Transaction<'a> {
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
-    pub fn clear(&mut self) -> Done {
+    pub fn clear(&mut self) -> TxResult {
         if self.has_sets() {
             return self.clear_bag();
         }
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        let mut cursor = self.scan_stored(0, STEP, |key| keys.push(key.into()));
+        let mut cursor = self.scan_stored(0, SCAN_STEP_KEYS, |key| keys.push(key.into()));
         while cursor > 0 {
-            cursor = self.scan_stored(cursor, STEP, |key| keys.push(key.into()));
+            cursor = self.scan_stored(cursor, SCAN_STEP_KEYS, |key| keys.push(key.into()));
         }
         keys.into_iter().try_for_each(|key| self.delete_stored(&key).map(drop))
     }
@@ -224,13 +224,13 @@ impl<'a> Transaction<'a> {
         let stored =
             if self.takes_collections() { self.records.keys() } else { self.records.string_keys() };
         let with_expired = stored.saturating_sub(self.records.hidden_keys().unwrap_or(0));
-        if with_expired == 0 || stored > COUNTED {
+        if with_expired == 0 || stored > MAX_EXACT_COUNT {
             return with_expired;
         }
         let mut keys = 0;
         let mut cursor = 0;
-        for _ in 0..COUNTING_STEPS {
-            cursor = self.scan(cursor, STEP, |_| keys += 1);
+        for _ in 0..MAX_COUNTING_STEPS {
+            cursor = self.scan(cursor, SCAN_STEP_KEYS, |_| keys += 1);
             if cursor == 0 {
                 return keys;
             }
@@ -259,8 +259,9 @@ impl<'a> Transaction<'a> {
     /// A transaction that sees the table at the same time, without the writes of this one.
     fn as_stored(&self) -> Transaction<'a> {
         // A walk over the keys is no use of them.
-        let rules = Rules { evict: Evict::NoEviction, ..self.start.rules };
-        let start = Start::reading(rules, self.start.now, 0).asking(self.asks());
+        let rules = TableRules { evict: Evict::NoEviction, ..self.start.rules };
+        let start = TransactionContext::read_only(rules, self.start.now, 0)
+            .with_function_calls(self.may_call_function());
         let mut stored = Transaction::new(self.records, start);
         stored.meter.clone_from(&self.meter);
         stored

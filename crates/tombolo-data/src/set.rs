@@ -2,10 +2,8 @@
 
 use crate::editor::Editor;
 use crate::encoding::CollectionType;
-use crate::error::TransactionError;
+use crate::error::TxResult;
 use crate::transaction::Transaction;
-
-type Done<T> = Result<T, TransactionError>;
 
 /// A set that a transaction changes; from [`Transaction::set_mut`].
 ///
@@ -24,14 +22,14 @@ impl<'a> Transaction<'a> {
     /// # Errors
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
-    pub fn set_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<SetMut<'t, 'a>> {
+    pub fn set_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<SetMut<'t, 'a>> {
         if self.has_sets() {
             return Ok(SetMut(Open::Objects(self, key)));
         }
         Editor::open(self, key, CollectionType::Set).map(Open::Collection).map(SetMut)
     }
 
-    /// Tells `see` for each of some members if the set under `key` has it.
+    /// Tells `visit` for each of some members if the set under `key` has it.
     ///
     /// # Errors
     ///
@@ -41,20 +39,20 @@ impl<'a> Transaction<'a> {
         &mut self,
         key: &[u8],
         mut members: impl Iterator<Item = &'m [u8]>,
-        mut see: impl FnMut(bool),
-    ) -> Done<()> {
+        mut visit: impl FnMut(bool),
+    ) -> TxResult<()> {
         if self.has_sets() {
-            return members.try_for_each(|member| self.has_object(key, member).map(&mut see));
+            return members.try_for_each(|member| self.has_object(key, member).map(&mut visit));
         }
         self.read_members(key, CollectionType::Set, |set| {
-            members.for_each(|member| see(set.get(member).is_some()));
+            members.for_each(|member| visit(set.get(member).is_some()));
         })
     }
 }
 
 impl SetMut<'_, '_> {
     /// Adds a member. Returns true if it is new.
-    pub fn insert(&mut self, member: &[u8]) -> Done<bool> {
+    pub fn insert(&mut self, member: &[u8]) -> TxResult<bool> {
         match &mut self.0 {
             Open::Collection(editor) => editor.insert(member, &[], None),
             Open::Objects(transaction, key) => transaction.add_object(key, member),
@@ -63,7 +61,7 @@ impl SetMut<'_, '_> {
 
     /// Adds a member without looking it up, which is faster when a set is loaded. A member that
     /// exists already may move to the end of the order in which a small set lists its members.
-    pub fn append(&mut self, member: &[u8]) -> Done<()> {
+    pub fn append(&mut self, member: &[u8]) -> TxResult<()> {
         match &mut self.0 {
             Open::Collection(editor) => editor.append(member, &[], None),
             Open::Objects(transaction, key) => transaction.add_object(key, member).map(drop),
@@ -74,7 +72,7 @@ impl SetMut<'_, '_> {
     ///
     /// In a bag and inside [`Transaction::with_lease`], removes only the copy that the lease has
     /// added, and returns true if there was one. The member stays while another owner has a copy.
-    pub fn remove(&mut self, member: &[u8]) -> Done<bool> {
+    pub fn remove(&mut self, member: &[u8]) -> TxResult<bool> {
         match &mut self.0 {
             Open::Collection(editor) => editor.remove(member),
             Open::Objects(transaction, key) => transaction.remove_object(key, member),

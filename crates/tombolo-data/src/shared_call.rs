@@ -127,10 +127,10 @@ impl SharedCall {
         for _ in 0..index {
             reply = split_by_length(reply.get(1..)?)?.1;
         }
-        let (&outcome, rest) = reply.split_first()?;
+        let (&status, rest) = reply.split_first()?;
         let (encoded, _) = split_by_length(rest)?;
-        let result = PartResult { encoded, has_written: outcome == WRITTEN };
-        Some((outcome != REFUSED).then_some(result))
+        let result = PartResult { encoded, has_written: status == WRITTEN };
+        Some((status != REFUSED).then_some(result))
     }
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn cancel_part(argument: &mut [u8], index: usize) {
 }
 
 /// The procedure of a shared call, which runs on the leader.
-pub(crate) fn execute(
+pub(crate) fn execute_shared(
     transaction: &mut Transaction<'_>,
     argument: &[u8],
 ) -> Result<Vec<u8>, Refused> {
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
     use crate::Call;
 
-    fn shared_call() -> SharedCall {
+    fn two_part_call() -> SharedCall {
         let mut call = SharedCall::default();
         call.add(&[AtomicOp::new("a", Edit::Delete)]);
         call.add(&[AtomicOp::new("b", Edit::Delete)]);
@@ -248,17 +248,17 @@ mod tests {
 
     #[test]
     fn cancelling_a_part_has_the_same_effect_before_and_after_the_call_is_encoded() {
-        let mut cancelled = shared_call();
+        let mut cancelled = two_part_call();
         cancelled.cancel_part(1);
         let expected = Call::of_shared(&mut cancelled, &mut Vec::new()).encode();
-        let encoded = Call::of_shared(&mut shared_call(), &mut Vec::new()).encode();
+        let encoded = Call::of_shared(&mut two_part_call(), &mut Vec::new()).encode();
         assert_ne!(encoded, expected);
         assert_eq!(Call::without_part(&encoded, 1), expected);
     }
 
     #[test]
-    fn a_withdrawal_of_a_part_that_cannot_exist_changes_nothing() {
-        let shared = Call::of_shared(&mut shared_call(), &mut Vec::new()).encode();
+    fn cancelling_a_part_that_cannot_exist_changes_nothing() {
+        let shared = Call::of_shared(&mut two_part_call(), &mut Vec::new()).encode();
         for index in [SharedCall::MAX_PARTS, usize::MAX] {
             assert_eq!(Call::without_part(&shared, index), shared);
         }

@@ -1,13 +1,11 @@
 //! Sorted sets: members with a score each. The later score counts, and increments are added to it.
 
 use crate::editor::Editor;
-use crate::encoding::{Bytes, CollectionType, Decimal, Total};
-use crate::error::TransactionError;
+use crate::encoding::{Bytes, CollectionType, CounterTotal, Decimal};
+use crate::error::{TransactionError, TxResult};
 use crate::list::End;
 use crate::records::Member;
 use crate::transaction::Transaction;
-
-type Done<T> = Result<T, TransactionError>;
 
 /// A sorted set that a transaction changes; from [`Transaction::sorted_set_mut`].
 ///
@@ -20,7 +18,7 @@ impl<'a> Transaction<'a> {
     /// # Errors
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
-    pub fn sorted_set_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<SortedSetMut<'t, 'a>> {
+    pub fn sorted_set_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<SortedSetMut<'t, 'a>> {
         Editor::open(self, key, CollectionType::SortedSet).map(SortedSetMut)
     }
 
@@ -35,7 +33,7 @@ impl<'a> Transaction<'a> {
         key: &[u8],
         end: End,
         count: usize,
-    ) -> Done<Vec<(Bytes<'static>, f64)>> {
+    ) -> TxResult<Vec<(Bytes<'static>, f64)>> {
         if self.has_sets() {
             self.members(key, CollectionType::SortedSet)?;
         }
@@ -57,19 +55,19 @@ impl<'a> Transaction<'a> {
 
 impl SortedSetMut<'_, '_> {
     /// Returns the score of a member.
-    pub fn score(&mut self, member: &[u8]) -> Done<Option<f64>> {
+    pub fn score(&mut self, member: &[u8]) -> TxResult<Option<f64>> {
         Ok(self.0.get(member)?.as_ref().map(Member::score))
     }
 
     /// Sets the score of a member, and returns the one that it had. NaN is
     /// [`TransactionError::NotAFloat`].
-    pub fn insert(&mut self, member: &[u8], score: f64) -> Done<Option<f64>> {
+    pub fn insert(&mut self, member: &[u8], score: f64) -> TxResult<Option<f64>> {
         let before = self.score(member)?;
         self.set(member, score).map(|()| before)
     }
 
     /// Does [`SortedSetMut::insert`] without looking up the score that the member had.
-    pub fn set(&mut self, member: &[u8], score: f64) -> Done<()> {
+    pub fn set(&mut self, member: &[u8], score: f64) -> TxResult<()> {
         if score.is_nan() {
             return Err(TransactionError::NotAFloat);
         }
@@ -78,30 +76,31 @@ impl SortedSetMut<'_, '_> {
 
     /// Adds to the score of a member, which is 0 if the member is new. Returns the new score. A sum
     /// that is NaN is [`TransactionError::OutOfRange`].
-    pub fn add(&mut self, member: &[u8], by: f64) -> Done<f64> {
+    pub fn add(&mut self, member: &[u8], by: f64) -> TxResult<f64> {
         let before = self.score(member)?.unwrap_or(0.0);
-        let sum = before + by;
-        if sum.is_nan() {
+        let result = before + by;
+        if result.is_nan() {
             return Err(TransactionError::OutOfRange);
         }
         // An infinite sum would absorb the increments of all islands, so it is set instead.
-        if sum.is_infinite() {
-            return self.set(member, sum).map(|()| sum);
+        if result.is_infinite() {
+            return self.set(member, result).map(|()| result);
         }
-        let exact = Total::exact_step([before, sum].map(Decimal::of_float));
-        let show = |total: Total, set: Option<&[u8]>| {
-            total.added_to_member(CollectionType::SortedSet, set)
+        let exact = CounterTotal::exact_step([before, result].map(Decimal::of_float));
+        let show = |total: CounterTotal, set: Option<&[u8]>| {
+            total.added_to_element(CollectionType::SortedSet, set)
         };
-        let ((), score) = self.0.add(member, exact.unwrap_or(Total::from(by)), |_| Ok(()), show)?;
-        let score = (*score).try_into().map_or(sum, f64::from_be_bytes);
-        if score == sum || self.0.transaction.may_be_inexact() {
+        let ((), score) =
+            self.0.add(member, exact.unwrap_or(CounterTotal::from(by)), |_| Ok(()), show)?;
+        let score = (*score).try_into().map_or(result, f64::from_be_bytes);
+        if score == result || self.0.transaction.may_be_inexact() {
             return Ok(score);
         }
-        self.set(member, sum).map(|()| sum)
+        self.set(member, result).map(|()| result)
     }
 
     /// Removes a member. Returns true if it was there.
-    pub fn remove(&mut self, member: &[u8]) -> Done<bool> {
+    pub fn remove(&mut self, member: &[u8]) -> TxResult<bool> {
         self.0.remove(member)
     }
 }

@@ -42,9 +42,9 @@ pub(crate) struct Staged {
     /// The leases whose grants the transaction deletes, in the order of their revocations.
     pub(crate) revoked: Vec<LeaseId>,
     /// See [`Transaction::spare`](crate::Transaction::spare).
-    pub(crate) is_spared: Option<Box<ProtectedRecords>>,
-    /// Number of deletes that `is_spared` has stopped.
-    pub(crate) spared: usize,
+    pub(crate) is_protected: Option<Box<ProtectedRecords>>,
+    /// Number of deletes that `is_protected` has stopped.
+    pub(crate) skipped_deletes: usize,
     /// Number of gaps in streams that a group has passed, and will not go back to.
     pub(crate) lost_gaps: u64,
     /// The encoded [announcements](crate::Announcement). `None` if none are kept.
@@ -188,8 +188,8 @@ impl Staged {
         self.savepoint = [0; 2];
         self.written_keys = None;
         self.revoked = Vec::new();
-        self.is_spared = None;
-        self.spared = 0;
+        self.is_protected = None;
+        self.skipped_deletes = 0;
         self.lost_gaps = 0;
         self.announced = None;
         self.record_buffer.clear();

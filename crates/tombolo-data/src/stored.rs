@@ -1,9 +1,9 @@
 //! Records as they are stored, for the tools that copy them: scans, dumps, captures and the ledger.
 
-use crate::changes::Kind;
-use crate::encoding::{CollectionType, PartKey, Role};
+use crate::changes::ChangeKind;
+use crate::encoding::{CollectionType, PartKey, RecordRole};
 use crate::error::TransactionError;
-use crate::records::Found;
+use crate::records::CollectionRef;
 use crate::records::{Collection, Records};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
@@ -11,18 +11,18 @@ use crate::value::{Value, show};
 use std::sync::Arc;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
 
-/// Passes a scanned record to `see` with a counter's increments folded in: its records together are
+/// Passes a scanned record to `visit` with a counter's increments folded in: its records together are
 /// passed once, as a string. All other records are passed as they are.
-pub fn fold(
+pub fn visit_merging_counters(
     records: &dyn Records,
     record: &[u8],
     entry: EntryRef<'_>,
     now: Millis,
-    see: impl FnOnce(&[u8], EntryRef<'_>),
+    visit: impl FnOnce(&[u8], EntryRef<'_>),
 ) {
     let part = PartKey::parse(record);
-    if part.is_some_and(|part| part.role != Role::Member(CollectionType::Counter)) {
-        return see(record, entry);
+    if part.is_some_and(|part| part.role != RecordRole::Element(CollectionType::Counter)) {
+        return visit(record, entry);
     }
     let key = part.map_or(record, |part| part.key);
     let found = records.collection(key, now);
@@ -38,23 +38,24 @@ pub fn fold(
     // An entry has the table's time, so the offset does not matter.
     show(
         part.is_none().then_some(&entry),
-        found.map(Found::Shared),
+        found.map(CollectionRef::Shared),
         now,
         ClockOffset::NONE,
         |value| {
             if let Value::String(text) = value {
-                see(key, text.into());
+                visit(key, text.into());
             }
         },
     );
 }
 
 /// Returns the records of the members under `key`, each with its entry.
-pub fn members(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, Entry)> {
+pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, Entry)> {
     let found = records.collection(key, now);
     let entries = found.iter().flat_map(|found| found.entries());
-    let members = entries.filter(|part| part.role() != Role::Member(CollectionType::Counter));
-    members.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
+    let elements =
+        entries.filter(|part| part.role() != RecordRole::Element(CollectionType::Counter));
+    elements.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
 /// Makes the commit depend on what a record holds, without asking the table's function.
@@ -76,22 +77,22 @@ pub fn rewrite(
     owner: Option<Incarnation>,
 ) -> Result<(), TransactionError> {
     depend_on(transaction, record);
-    let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
+    let kind = if value.is_some() { ChangeKind::Put(owner) } else { ChangeKind::Delete };
     let expires = expires();
     transaction.write(record, kind, value.unwrap_or_default(), expires)?;
     if !transaction.is_reserved(record) {
-        transaction.make_way_for_string(record, value.is_some() && expires.is_none())?;
+        transaction.remove_replaced_collection(record, value.is_some() && expires.is_none())?;
     }
     Ok(())
 }
 
-/// Calls `look` with the value that a key's string and its collection make at `now`.
+/// Calls `inspect` with the value that a key's string and its collection make at `now`.
 pub fn value<R>(
     string: Option<EntryRef<'_>>,
     collection: Option<Arc<dyn Collection>>,
     now: Millis,
     offset: ClockOffset,
-    look: impl FnOnce(Value<'_>) -> R,
+    inspect: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    show(string.as_ref(), collection.map(Found::Shared), now, offset, look)
+    show(string.as_ref(), collection.map(CollectionRef::Shared), now, offset, inspect)
 }

@@ -1,17 +1,17 @@
 //! Strings: bytes that are replaced as a whole.
 
-use crate::changes::Kind;
+use crate::changes::ChangeKind;
 use crate::error::TransactionError;
 use crate::meter::WRITE;
 use crate::records::Collection;
 use crate::transaction::Transaction;
-use crate::value::{Text, Value};
+use crate::value::{StringValue, Value};
 use std::ops::Range;
 use std::time::SystemTime;
 use tombolo_core::MAX_RECORD;
 
 impl Transaction<'_> {
-    /// Calls `look` with the string under `key`, or with `None` if the key is missing.
+    /// Calls `inspect` with the string under `key`, or with `None` if the key is missing.
     ///
     /// # Errors
     ///
@@ -20,12 +20,12 @@ impl Transaction<'_> {
     pub fn string<R>(
         &mut self,
         key: &[u8],
-        look: impl FnOnce(Option<Text<'_>>) -> R,
+        inspect: impl FnOnce(Option<StringValue<'_>>) -> R,
     ) -> Result<R, TransactionError> {
-        self.string_part(key, |length| length, look)
+        self.string_part(key, |length| length, inspect)
     }
 
-    /// Does the same as [`Transaction::string`], for a `look` that reads only `used(length)` bytes.
+    /// Does the same as [`Transaction::string`], for a `inspect` that reads only `used(length)` bytes.
     ///
     /// # Errors
     ///
@@ -35,11 +35,11 @@ impl Transaction<'_> {
         &mut self,
         key: &[u8],
         used: impl FnOnce(usize) -> usize,
-        look: impl FnOnce(Option<Text<'_>>) -> R,
+        inspect: impl FnOnce(Option<StringValue<'_>>) -> R,
     ) -> Result<R, TransactionError> {
         self.value_charged(key, used, |value| match value {
-            Value::Missing => Ok(look(None)),
-            Value::String(text) => Ok(look(Some(text))),
+            Value::Missing => Ok(inspect(None)),
+            Value::String(text) => Ok(inspect(Some(text))),
             _ => Err(TransactionError::WrongType),
         })
     }
@@ -71,9 +71,9 @@ impl Transaction<'_> {
         if self.has_sets() {
             return Err(TransactionError::OnlySets);
         }
-        self.check_members(key)?;
-        self.write(key, Kind::Put(self.owner()), value, self.stored_expiry(expires))?;
-        self.make_way_for_string(key, expires.is_none())
+        self.check_unprotected(key)?;
+        self.write(key, ChangeKind::Put(self.owner()), value, self.stored_expiry(expires))?;
+        self.remove_replaced_collection(key, expires.is_none())
     }
 
     /// Appends to the string under `key`, as [`Transaction::update`] does. Returns the new length.
@@ -118,16 +118,18 @@ impl Transaction<'_> {
             });
         }
         self.charge(WRITE, part.end - part.start.min(length.unwrap_or(0)))?;
-        let has_members = |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
-        let is_whole = length.is_some() && !self.read_collection(key, has_members);
-        let room = self.start.room.unwrap_or(0);
+        let has_elements =
+            |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
+        let is_plain_string = length.is_some() && !self.read_collection(key, has_elements);
+        let memory_limit = self.start.memory_limit.unwrap_or(0);
         // A patch keeps the owner of the earlier write, so it cannot give the string to a lease.
-        let may_patch = is_whole && self.owner().is_none();
-        let staged = self.staged.as_mut().filter(|it| may_patch && it.changes.bytes() <= room);
+        let may_patch = is_plain_string && self.owner().is_none();
+        let staged =
+            self.staged.as_mut().filter(|it| may_patch && it.changes.bytes() <= memory_limit);
         if let Some(value) = staged.and_then(|staged| staged.changes.patch(key, part.clone())) {
             return Ok(change(value));
         }
-        let copy = |text: Text<'_>| (text.bytes().to_vec(), text.expires());
+        let copy = |text: StringValue<'_>| (text.bytes().to_vec(), text.expires());
         let (mut value, expires) = self.string(key, |text| text.map(copy))?.unwrap_or_default();
         value.resize(value.len().max(part.end), 0);
         let result = change(&mut value);

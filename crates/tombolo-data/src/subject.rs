@@ -1,14 +1,17 @@
 //! The meaning of a stored record, for code that reports changes and must not know the encoding.
 
 use crate::encoding::stream::{Run, Section};
-use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId, Sum};
+use crate::encoding::{
+    CollectionType, CounterShard, ListPosition, MergedSiblings, PartKey, RecordRole, StreamId,
+    TtlRecord,
+};
 use crate::time::moment;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::KeyChange;
 
 /// Bytes of a member's name that [`Subject::strip_payload`] keeps.
-const KEPT_NAME: usize = 64;
+const KEPT_NAME_BYTES: usize = 64;
 
 /// The key that a stored record belongs to, and the part of its value that the record holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,12 +28,12 @@ pub enum Aspect<'a> {
     /// The string under the key.
     String,
     /// The expiry of a collection or a counter.
-    Lifetime,
+    Ttl,
     /// The delete of a large collection. Each member that it has removed is then reported as
     /// hidden, when the node frees it.
-    Cleared,
+    RangeTombstone,
     /// The member with this name.
-    Member(CollectionType, &'a [u8]),
+    Element(CollectionType, &'a [u8]),
     /// One writer's increments of the member with this name, or of a counter.
     Increments(CollectionType, &'a [u8]),
 }
@@ -58,20 +61,20 @@ impl<'a> Subject<'a> {
             return Subject { key: record, aspect: Aspect::String };
         };
         let aspect = match part.role {
-            Role::Lifetime => Aspect::Lifetime,
-            Role::Cleared => Aspect::Cleared,
-            Role::Member(CollectionType::Counter) => {
+            RecordRole::Ttl => Aspect::Ttl,
+            RecordRole::RangeTombstone => Aspect::RangeTombstone,
+            RecordRole::Element(CollectionType::Counter) => {
                 Aspect::Increments(CollectionType::Counter, &[])
             }
-            Role::Member(of) => Aspect::Member(of, part.name),
-            Role::Increments(of) => Aspect::Increments(of, part.member_name()),
+            RecordRole::Element(of) => Aspect::Element(of, part.name),
+            RecordRole::Increments(of) => Aspect::Increments(of, part.element_name()),
         };
         Subject { key: part.key, aspect }
     }
 
     /// Returns true if a table with collections refuses this key to its clients.
     pub fn is_reserved(key: &[u8]) -> bool {
-        key.starts_with(&crate::encoding::RESERVED)
+        key.starts_with(&crate::encoding::RESERVED_PREFIX)
     }
 
     /// Returns the key that gains something when `record` gets `value`: a string, a member, an
@@ -83,10 +86,12 @@ impl<'a> Subject<'a> {
         match PartKey::parse(record) {
             None => Some(record),
             // Most writes are these, and their values do not matter.
-            Some(PartKey { role: Role::Member(Hash | SortedSet | Set | List), key, .. }) => {
-                Some(key)
+            Some(PartKey {
+                role: RecordRole::Element(Hash | SortedSet | Set | List), key, ..
+            }) => Some(key),
+            Some(part) if part.role.is_shard() => {
+                CounterShard::has_increments(value).then_some(part.key)
             }
-            Some(part) if part.role.is_sum() => Sum::has_increments(value).then_some(part.key),
             Some(part) => Subject::of(record).gains(value).then_some(part.key),
         }
     }
@@ -111,7 +116,7 @@ impl<'a> Subject<'a> {
     /// Returns the part of a stream that the record holds, if it belongs to one.
     #[inline]
     pub fn stream_part(self) -> Option<StreamPart<'a>> {
-        let Aspect::Member(CollectionType::Stream, name) = self.aspect else { return None };
+        let Aspect::Element(CollectionType::Stream, name) = self.aspect else { return None };
         Some(match name {
             name if Section::Entries.has(name) => StreamPart::Entry(StreamId::ending(name)),
             name if Section::Runs.has(name) => StreamPart::Run,
@@ -124,8 +129,8 @@ impl<'a> Subject<'a> {
     /// Returns true if the record holds increments of an ended process, which the upkeep moves
     /// between records without changing the number.
     #[inline]
-    pub fn is_fold(self, value: &[u8]) -> bool {
-        matches!(self.aspect, Aspect::Increments(..)) && Sum::is_sealed(value)
+    pub fn is_compaction(self, value: &[u8]) -> bool {
+        matches!(self.aspect, Aspect::Increments(..)) && CounterShard::is_frozen(value)
     }
 
     /// Returns true if this value of the record has increments that no reset has seen.
@@ -138,29 +143,29 @@ impl<'a> Subject<'a> {
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
-            Aspect::String | Aspect::Member(..) | Aspect::Lifetime => false,
-            Aspect::Cleared => true,
-            Aspect::Increments(..) => Sum::is_reset(value),
+            Aspect::String | Aspect::Element(..) | Aspect::Ttl => false,
+            Aspect::RangeTombstone => true,
+            Aspect::Increments(..) => CounterShard::is_reset(value),
         }
     }
 
     /// Returns the part of the record's value that a client has written.
     pub fn value(self, stored: &[u8]) -> &[u8] {
-        let Aspect::Member(of, _) = self.aspect else { return stored };
+        let Aspect::Element(of, _) = self.aspect else { return stored };
         of.split(stored).1
     }
 
     /// Returns the expiry that this value of a lifetime's record sets, in the table's time.
     pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
-        let lifetime = Lifetime::parse(value).filter(|_| self.aspect == Aspect::Lifetime)?;
-        lifetime.expires().map(moment)
+        let ttl_record = TtlRecord::parse(value).filter(|_| self.aspect == Aspect::Ttl)?;
+        ttl_record.expires().map(moment)
     }
 
     /// For an element of a list: true if it was pushed on the right, false if on the left. `None`
     /// if it was inserted, and for all other records.
     pub fn was_pushed_right(self) -> Option<bool> {
-        let Aspect::Member(CollectionType::List, name) = self.aspect else { return None };
-        Place::was_pushed_right(name)
+        let Aspect::Element(CollectionType::List, name) = self.aspect else { return None };
+        ListPosition::was_pushed_right(name)
     }
 
     /// Removes from a change what a client has stored: the value, and the end of a long field or
@@ -172,16 +177,16 @@ impl<'a> Subject<'a> {
         let is_payload = match subject.aspect {
             // The record with the announcements of a transaction has a reserved key.
             Aspect::String => !Subject::is_reserved(subject.key),
-            Aspect::Member(..) => subject.stream_part() != Some(StreamPart::Run),
-            Aspect::Lifetime | Aspect::Cleared | Aspect::Increments(..) => false,
+            Aspect::Element(..) => subject.stream_part() != Some(StreamPart::Run),
+            Aspect::Ttl | Aspect::RangeTombstone | Aspect::Increments(..) => false,
         };
         if is_payload {
             change.value = Arc::default();
         }
-        if let Aspect::Member(of @ (Hash | Set | SortedSet), name) = subject.aspect
-            && name.len() > KEPT_NAME
+        if let Aspect::Element(of @ (Hash | Set | SortedSet), name) = subject.aspect
+            && name.len() > KEPT_NAME_BYTES
         {
-            let record = PartKey::member(of, subject.key, &name[..KEPT_NAME]).to_bytes();
+            let record = PartKey::element(of, subject.key, &name[..KEPT_NAME_BYTES]).to_bytes();
             change.key = record.into();
         }
     }
@@ -191,7 +196,7 @@ impl<'a> Subject<'a> {
     pub fn merge<'v>(
         record: &[u8],
         values: impl ExactSizeIterator<Item = &'v [u8]>,
-    ) -> Option<Merged> {
+    ) -> Option<MergedSiblings> {
         Some(PartKey::parse(record)?.role.merge(values))
     }
 }

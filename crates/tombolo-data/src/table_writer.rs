@@ -11,7 +11,9 @@
 //! - At the end, a key that has gained an element may get its TTL record once more
 //!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost one.
 
-use crate::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
+use crate::encoding::{
+    Bytes, CounterShard, OriginTally, PartKey, RecordRole, TombstoneRange, TtlRecord,
+};
 use crate::open_keys::OpenKeys;
 use crate::records::Collection;
 use tombolo_core::{Change, Dot, EntryRef, Millis, NeedsStaging, OpRef, Original, RecordKey};
@@ -24,7 +26,7 @@ const KEPT_KEYS: usize = 64;
 const KEPT_RECORD_BYTES: usize = 4_096;
 
 /// The result of a write. Only a direct transaction can get the error.
-type Done = Result<(), NeedsStaging>;
+type DirectResult = Result<(), NeedsStaging>;
 
 /// A function that gets a key and its collection.
 type NoteGarbage<'f> = dyn FnMut(&[u8], Option<&dyn Collection>) + 'f;
@@ -88,13 +90,13 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
 
     /// Writes the string under `key`.
     #[inline]
-    pub(crate) fn write_string(&mut self, key: &[u8], change: Change<'_>) -> Done {
+    pub(crate) fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult {
         write(self.table, &mut self.send, self.write_time, &PartKey::locate(key), change)
     }
 
     /// Writes a record of a collection.
     #[inline]
-    pub(crate) fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+    pub(crate) fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
         let value = change.value();
         if may_leave_garbage(part, value) {
             self.note(part.key, ClosingWork::NoteGarbage);
@@ -103,9 +105,9 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         }
         match (part.role, value) {
             // A range tombstone cannot be rolled back.
-            (Role::Cleared, _) if self.send.is_none() => Err(NeedsStaging),
-            (Role::Cleared, Some(_)) => self.write_tombstone(part, change),
-            (Role::Lifetime, Some(value)) => {
+            (RecordRole::RangeTombstone, _) if self.send.is_none() => Err(NeedsStaging),
+            (RecordRole::RangeTombstone, Some(_)) => self.write_tombstone(part, change),
+            (RecordRole::Ttl, Some(value)) => {
                 let change = self.with_creation_time(part.key, value);
                 self.write_as_it_is(part, change)
             }
@@ -129,7 +131,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     }
 
     #[inline]
-    fn write_as_it_is(&mut self, part: PartKey<'_>, change: Change<'_>) -> Done {
+    fn write_as_it_is(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
         let record = part.to_record(&mut self.buffers.record);
         write(self.table, &mut self.send, self.write_time, &record, change)
     }
@@ -149,10 +151,10 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         let now = self.now;
         let oldest = self.collection(key).and_then(Collection::oldest);
         let created = Stamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
-        PartKey::lifetime(key).encode(&mut self.buffers.record);
+        PartKey::ttl(key).encode(&mut self.buffers.record);
         // A TTL record that has lost may belong to an earlier collection under this key.
-        let counting = Lifetime::counting(self.table.store(), &self.buffers.record);
-        let stamp = counting.map_or(created, |(.., inherited)| created.min(inherited.stamp));
+        let effective = TtlRecord::effective(self.table.store(), &self.buffers.record);
+        let stamp = effective.map_or(created, |(.., inherited)| created.min(inherited.stamp));
         let me = self.table.me();
         let original = Some(Original { stamp, origin: me });
         Change::Renew { value, expires: None, owner: me, original }
@@ -164,13 +166,13 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// node has A.9 but not A.8, a tombstone up to A.9 would delete A.8 unseen. So the tombstone
     /// ends at the version vector, and the later elements are deleted one by one.
     #[cold]
-    fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> Done {
+    fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> DirectResult {
         // An equal tombstone of another node has deleted these elements already.
         let is_known = self.table.store().clear_markers().contains(&tombstone.to_bytes()[..]);
         if is_known || !reaches_unseen_writes(self.table, tombstone) {
             return self.write_as_it_is(tombstone, change);
         }
-        let mut covered = Tally::default();
+        let mut covered = OriginTally::default();
         let mut beyond = Vec::new();
         let snapshot = self.collection(tombstone.key).map(Collection::snapshot);
         for element in snapshot.iter().flat_map(|found| found.entries()) {
@@ -186,9 +188,11 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
             );
             if is_beyond {
                 // Without a tombstone, only a reset surely cancels a concurrent compaction.
-                let frozen = element.entry().value.filter(|value| part.is_sealed(value));
-                beyond
-                    .push((record, frozen.and_then(Sum::parse).map(|sum| sum.reset().to_bytes())));
+                let frozen = element.entry().value.filter(|value| part.is_frozen(value));
+                beyond.push((
+                    record,
+                    frozen.and_then(CounterShard::parse).map(|shard| shard.reset().to_bytes()),
+                ));
             }
         }
         drop(snapshot);
@@ -197,7 +201,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
             let part = PartKey::parse(record).expect("it was encoded above");
             self.write_as_it_is(part, reset.as_deref().map_or(Change::Delete, put))?;
         }
-        let name = covered.reach().to_bytes();
+        let name = covered.range().to_bytes();
         if name.is_empty() {
             return Ok(());
         }
@@ -210,25 +214,27 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// - A node that is down may have the record. Its side of the network partition may empty the
     ///   collection, and delete the record.
     /// - The record is on its way from another site, or in a sync. The element may overtake it.
-    fn repeat_ttl(&mut self, key: &[u8]) -> Done {
-        let counting = self.collection(key).and_then(Collection::lifetime);
-        let Some(counting) = counting.filter(|ttl| ttl.expires().is_some()) else { return Ok(()) };
-        let part = PartKey::lifetime(key);
+    fn repeat_ttl(&mut self, key: &[u8]) -> DirectResult {
+        let effective = self.collection(key).and_then(Collection::ttl_record);
+        let Some(effective) = effective.filter(|ttl| ttl.expires().is_some()) else {
+            return Ok(());
+        };
+        let part = PartKey::ttl(key);
         let mut newest = None;
         self.table.store().entries(&part.to_bytes(), &mut |entry: EntryRef<'_>| {
-            let version = |value| (entry.recency(), entry.dot, Lifetime::parse(value));
+            let version = |value| (entry.recency(), entry.dot, TtlRecord::parse(value));
             newest = newest.take().max(entry.value.map(version));
         });
         let Some((_, dot, ttl)) = newest else { return Ok(()) };
         let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
         // Of concurrent TTL records the greatest counts. The newest may only repeat an old one.
-        let is_due = ttl != Some(counting)
+        let is_due = ttl != Some(effective)
             || self.table.absent_may_have(dot)
             || self.table.may_overtake(dot);
         if is_written || !is_due {
             return Ok(());
         }
-        let value = counting.to_bytes();
+        let value = effective.to_bytes();
         let change = self.with_creation_time(key, &value);
         self.write_as_it_is(part, change)
     }
@@ -236,7 +242,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// Does the work at the end of the transaction. `note_garbage` gets each key that may have
     /// garbage, with its collection. The caller commits the table afterwards.
     #[inline]
-    pub(crate) fn finish(&mut self, note_garbage: &mut NoteGarbage<'_>) -> Done {
+    pub(crate) fn finish(&mut self, note_garbage: &mut NoteGarbage<'_>) -> DirectResult {
         if self.buffers.record.capacity() > KEPT_RECORD_BYTES {
             self.buffers.record = Vec::new();
         }
@@ -244,7 +250,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     }
 
     #[inline(never)]
-    fn close_keys(&mut self, note_garbage: &mut NoteGarbage<'_>) -> Done {
+    fn close_keys(&mut self, note_garbage: &mut NoteGarbage<'_>) -> DirectResult {
         let mut keys = std::mem::take(&mut self.buffers.keys);
         let needing = |wanted| keys.iter().filter(move |(_, work)| *work == wanted);
         needing(ClosingWork::RepeatTtl).try_for_each(|(key, _)| self.repeat_ttl(key))?;
@@ -267,7 +273,7 @@ fn write<S: Store>(
     time: Millis,
     record: &RecordKey<'_>,
     change: Change<'_>,
-) -> Done {
+) -> DirectResult {
     if let Some((written, send)) = table.write_record(time, record, change)?.zip(send.as_mut()) {
         send(&written.op(record.encoded, change.value(), None));
     }
@@ -280,7 +286,7 @@ fn is_seen<S: Store>(table: &Table<S>, dot: Dot) -> bool {
 
 /// Returns true if a range tombstone names a dot beyond the version vector of `table`.
 pub(crate) fn reaches_unseen_writes<S: Store>(table: &Table<S>, tombstone: PartKey<'_>) -> bool {
-    !Reach::parse(tombstone.name).dots().all(|dot| is_seen(table, dot))
+    !TombstoneRange::parse(tombstone.name).dots().all(|dot| is_seen(table, dot))
 }
 
 /// Returns true if `change` adds an element or an increment to a collection.
@@ -295,8 +301,8 @@ fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
 fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
     let Some(value) = value else { return true };
     match part.role {
-        Role::Cleared => true,
-        Role::Lifetime => Lifetime::parse(value).is_some_and(|it| it.floor > Millis(0)),
-        Role::Member(_) | Role::Increments(_) => part.is_reset(value),
+        RecordRole::RangeTombstone => true,
+        RecordRole::Ttl => TtlRecord::parse(value).is_some_and(|it| it.floor > Millis(0)),
+        RecordRole::Element(_) | RecordRole::Increments(_) => part.is_reset(value),
     }
 }

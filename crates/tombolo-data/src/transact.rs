@@ -11,28 +11,28 @@
 //! sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot
 //! run while a direct transaction has open keys.
 
-use crate::commit::{Answered, OpSender, Refusal, Writer};
+use crate::commit::{ExecutedRequest, OpSender, Refusal, Writer};
 use crate::direct::{Direct, OpenTable};
 use crate::keyspace::Keyspace;
 use crate::open_keys::OpenKeys;
-use crate::rules::{Order, Pressure};
+use crate::rules::{MemoryPressure, Order};
 use crate::table_writer::TableWriter;
-use crate::transaction::{Draft, Transaction};
+use crate::transaction::{ReadWriteSet, Transaction};
 use std::sync::Arc;
 use tombolo_core::{Incarnation, Request};
 
 /// The way in which an attempt at a direct transaction has ended.
-enum Ending<R> {
+enum DirectAttempt<R> {
     /// The transaction has stayed direct, and its keys are open until the commit.
     Direct(R),
     /// The transaction has become a staged one, and waits for its commit.
-    Staged(R, Box<Draft>),
+    Staged(R, Box<ReadWriteSet>),
     /// The transaction has to run again, as a staged one.
     Restart,
 }
 
 /// The request that a transaction executes, and the way to find the reply in its result.
-pub(crate) type Executing<'a, R> = (&'a Request, fn(&R) -> &Arc<[u8]>);
+pub(crate) type RequestInProgress<'a, R> = (&'a Request, fn(&R) -> &Arc<[u8]>);
 
 /// The result of a transaction, and the sequence number of its last write if there was any.
 pub(crate) type Transacted<R> = Result<(R, Option<u64>), Refusal>;
@@ -66,19 +66,21 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     #[inline]
     pub(crate) fn transact_for<R, E>(
         &mut self,
-        request: Option<Executing<'_, R>>,
+        request: Option<RequestInProgress<'_, R>>,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<Transacted<R>, E> {
         let requester = self.requester(request.map(|(request, _)| request));
-        let (result, draft) = match self.run_direct(requester, &mut run)? {
-            Ending::Direct(result) => (result, None),
-            Ending::Staged(result, draft) => (result, Some(draft)),
-            Ending::Restart => self.run_staged(&mut run).map(|(it, draft)| (it, Some(draft)))?,
+        let (result, read_write_set) = match self.run_direct(requester, &mut run)? {
+            DirectAttempt::Direct(result) => (result, None),
+            DirectAttempt::Staged(result, read_write_set) => (result, Some(read_write_set)),
+            DirectAttempt::Restart => {
+                self.run_staged(&mut run).map(|(it, read_write_set)| (it, Some(read_write_set)))?
+            }
         };
-        let answered = request.map(|(request, reply_in)| (request, reply_in(&result)));
-        let last = match draft {
-            None => Ok(self.commit_direct(answered)),
-            Some(draft) => self.commit_staged(draft, answered),
+        let executed = request.map(|(request, reply_in)| (request, reply_in(&result)));
+        let last = match read_write_set {
+            None => Ok(self.commit_direct(executed)),
+            Some(read_write_set) => self.commit_staged(read_write_set, executed),
         };
         Ok(last.map(|last| (result, last)))
     }
@@ -88,7 +90,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     fn run_staged<R, E>(
         &mut self,
         run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<(R, Box<Draft>), E> {
+    ) -> Result<(R, Box<ReadWriteSet>), E> {
         let mut transaction = self.begin();
         let result = run(&mut transaction)?;
         Ok((result, Box::new(transaction.finish())))
@@ -98,22 +100,22 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     #[allow(clippy::boxed_local, reason = "moving the draft out is the work to keep out of line")]
     fn commit_staged(
         &mut self,
-        draft: Box<Draft>,
-        request: Option<Answered<'_>>,
+        read_write_set: Box<ReadWriteSet>,
+        request: Option<ExecutedRequest<'_>>,
     ) -> Result<Option<u64>, Refusal> {
-        self.commit_for(*draft, request)
+        self.commit_for(*read_write_set, request)
     }
 
     /// Returns the bytes that a direct transaction may write. Its commit can neither evict nor be
     /// refused, so it gets none under memory pressure.
     #[inline]
     fn free_bytes(&self) -> usize {
-        if self.pressure > Pressure::None {
+        if self.pressure > MemoryPressure::None {
             return 0;
         }
         match self.keyspace.rules.max_bytes {
-            usize::MAX => self.room,
-            limit => self.room.min(limit.saturating_sub(self.room().held)),
+            usize::MAX => self.memory_limit,
+            limit => self.memory_limit.min(limit.saturating_sub(self.memory().used_bytes)),
         }
     }
 
@@ -122,28 +124,30 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         &mut self,
         requester: Incarnation,
         run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<Ending<R>, E> {
+    ) -> Result<DirectAttempt<R>, E> {
         let rules = &self.keyspace.rules;
         let free_bytes = self.free_bytes();
         let is_possible = free_bytes > 0 && rules.has_collections && !rules.has_function;
         if !is_possible || !self.table.begin_direct() {
-            return Ok(Ending::Restart);
+            return Ok(DirectAttempt::Restart);
         }
         let start = self.start();
         let now = start.now;
-        let Keyspace { buffers, spare, cleaner, unique, .. } = self.keyspace;
+        let Keyspace { buffers, reusable, collector, unique, .. } = self.keyspace;
         let writer = TableWriter::new(self.table, buffers, [now; 2], None);
         let mut table = OpenTable { writer, is_open: true };
         // The transaction is large, so it is dropped where it lies, and never moved.
         let result = {
-            let direct = Direct::new(&mut table, spare, requester, free_bytes);
+            let direct = Direct::new(&mut table, reusable, requester, free_bytes);
             let mut transaction = Transaction::direct(self.records, start, direct);
             let result = run(&mut transaction);
             match transaction.direct.as_ref().map(Direct::must_restart) {
-                None => return Ok(Ending::Staged(result?, transaction.take_draft())),
+                None => {
+                    return Ok(DirectAttempt::Staged(result?, transaction.take_read_write_set()));
+                }
                 Some(true) => {
                     transaction.rewind_meter();
-                    return Ok(Ending::Restart);
+                    return Ok(DirectAttempt::Restart);
                 }
                 Some(false) => {
                     *unique = transaction.start.unique;
@@ -151,16 +155,16 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 }
             }
         };
-        if table.writer.finish(&mut |key, found| cleaner.note(key, found, now)).is_err() {
-            return Ok(Ending::Restart);
+        if table.writer.finish(&mut |key, found| collector.note(key, found, now)).is_err() {
+            return Ok(DirectAttempt::Restart);
         }
         table.is_open = false;
-        Ok(Ending::Direct(result))
+        Ok(DirectAttempt::Direct(result))
     }
 
     /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
     #[inline(never)]
-    fn commit_direct(&mut self, request: Option<Answered<'_>>) -> Option<u64> {
+    fn commit_direct(&mut self, request: Option<ExecutedRequest<'_>>) -> Option<u64> {
         let before = self.table.last_written();
         let Writer { table, keyspace, outbox, .. } = self;
         let Keyspace { rules, recent, evictor, .. } = keyspace;

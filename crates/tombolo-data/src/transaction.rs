@@ -4,14 +4,14 @@
 //! They need not know whether the transaction is direct or staged (see `direct.rs`).
 
 use crate::bag::TransactionBag;
-use crate::changes::{ChangeList, Kind};
+use crate::changes::{ChangeKind, ChangeList};
 use crate::direct::Direct;
-use crate::encoding::{PartKey, RESERVED};
+use crate::encoding::{PartKey, RESERVED_PREFIX};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, Meter, WRITE};
-use crate::reads::Reads;
-use crate::records::{Collection, Found, Records};
-use crate::rules::Rules;
+use crate::reads::ReadSet;
+use crate::records::{Collection, CollectionRef, Records};
+use crate::rules::TableRules;
 use crate::staged::{ClonedKey, Staged};
 use crate::subject::Subject;
 use crate::time::ClockOffset;
@@ -23,14 +23,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
 #[derive(Clone, Copy, Debug)]
-pub struct Start {
-    pub(crate) rules: Rules,
+pub struct TransactionContext {
+    pub(crate) rules: TableRules,
     /// The time of the transaction. No write of the table has a later stamp.
     pub(crate) now: Millis,
     /// The stamp that the table's next write would get.
     pub(crate) stamp: Stamp,
     /// The configuration version that the table's next write would get.
-    pub(crate) epoch: u8,
+    pub(crate) config_version: u8,
     /// The id under which increments are summed and elements are placed.
     pub(crate) writer: Incarnation,
     /// The leader, for all this node knows. In a strict table it equals `writer`.
@@ -38,9 +38,9 @@ pub struct Start {
     /// True if `leader` is to make the writes.
     pub(crate) is_proposal: bool,
     /// True if reads may call the table's function.
-    pub(crate) asks: bool,
+    pub(crate) may_call_function: bool,
     /// Number of members of the cluster, which sums record.
-    pub(crate) members: u16,
+    pub(crate) cluster_size: u16,
     /// True if no other node can be writing as the leader, for all this node knows.
     pub(crate) leads_all: bool,
     /// True if a former member may be writing as a leader, because it was forgotten.
@@ -52,36 +52,36 @@ pub struct Start {
     /// The last number that `writer` has used for a sum or a place in this table.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
-    pub(crate) room: Option<usize>,
+    pub(crate) memory_limit: Option<usize>,
     /// Number of members up to which a collection is deleted member by member.
-    pub(crate) few: usize,
+    pub(crate) max_single_deletes: usize,
     /// The state from which the next random number follows.
     pub(crate) seed: u64,
 }
 
-impl Start {
+impl TransactionContext {
     /// The conditions of a transaction that only reads, at the time `now`. Its random numbers
     /// follow from `seed`.
     #[inline]
-    pub fn reading(rules: Rules, now: Millis, seed: u64) -> Start {
+    pub fn read_only(rules: TableRules, now: Millis, seed: u64) -> TransactionContext {
         let writer = Incarnation(0);
-        Start {
+        TransactionContext {
             rules,
             now,
             stamp: Stamp(0),
-            epoch: 0,
+            config_version: 0,
             writer,
             leader: writer,
             is_proposal: false,
-            asks: true,
-            members: 0,
+            may_call_function: true,
+            cluster_size: 0,
             leads_all: false,
             has_forgotten: false,
             has_sets: false,
             lease: None,
             unique: 0,
-            room: None,
-            few: 0,
+            memory_limit: None,
+            max_single_deletes: 0,
             seed,
         }
     }
@@ -89,15 +89,20 @@ impl Start {
     /// The same conditions for a transaction whose writes the leader will make. It gets sums of its
     /// own: this process extends its usual ones meanwhile, which would lose an increment.
     #[must_use]
-    pub fn proposing(self) -> Start {
-        Start { writer: Incarnation(!self.writer.0), is_proposal: true, asks: true, ..self }
+    pub fn proposing(self) -> TransactionContext {
+        TransactionContext {
+            writer: Incarnation(!self.writer.0),
+            is_proposal: true,
+            may_call_function: true,
+            ..self
+        }
     }
 
     /// The same conditions, with or without calls of the table's function. Such a call may take any
     /// time, so a transaction that others wait for must make none.
     #[must_use]
-    pub fn asking(self, asks: bool) -> Start {
-        Start { asks, ..self }
+    pub fn with_function_calls(self, may_call_function: bool) -> TransactionContext {
+        TransactionContext { may_call_function, ..self }
     }
 
     /// Returns the writer that commits the transaction.
@@ -113,9 +118,9 @@ impl Start {
 /// one. A transaction has no limit but memory.
 pub struct Transaction<'a> {
     pub(crate) records: &'a dyn Records,
-    pub(crate) start: Start,
+    pub(crate) start: TransactionContext,
     /// The reads so far. `None` if they need no validation.
-    pub(crate) reads: Option<Reads>,
+    pub(crate) reads: Option<ReadSet>,
     /// The version of the table at every read that was noted. `None` if it has changed between two.
     pub(crate) version: Option<u64>,
     /// See [`Transaction::check_decided`].
@@ -129,7 +134,7 @@ pub struct Transaction<'a> {
     /// The snapshot of a bag's index, once a read has needed it.
     pub(crate) bag: Option<Box<TransactionBag>>,
     /// The stored collection that was found last. Most commands ask for theirs more than once.
-    latest: Option<Arc<dyn Collection>>,
+    last_collection: Option<Arc<dyn Collection>>,
     /// Hashes of the keys for which the meter has earned.
     earned_for: HashTable<u64>,
     /// Number of keys that were looked up, or more.
@@ -141,9 +146,9 @@ pub struct Transaction<'a> {
 }
 
 /// A transaction that has ended, and waits for its commit.
-pub struct Draft {
-    pub(crate) start: Start,
-    pub(crate) reads: Option<Reads>,
+pub struct ReadWriteSet {
+    pub(crate) start: TransactionContext,
+    pub(crate) reads: Option<ReadSet>,
     pub(crate) staged: Box<Staged>,
     /// The meter, whose overseer holds the memory of the writes until they are made.
     pub(crate) meter: Option<Meter>,
@@ -155,7 +160,7 @@ impl fmt::Debug for Transaction<'_> {
     }
 }
 
-impl Draft {
+impl ReadWriteSet {
     /// Returns the memory of the written values, in bytes.
     pub fn bytes(&self) -> usize {
         self.staged.changes.bytes()
@@ -163,16 +168,16 @@ impl Draft {
 
     /// Returns true if every key still holds what the transaction read. Keys are read at the
     /// transaction's time, so one that has expired since has not changed.
-    pub fn holds(&self, records: &dyn Records) -> bool {
-        self.reads.as_ref().is_none_or(|reads| reads.hold(records, self.start.now))
+    pub fn is_valid(&self, records: &dyn Records) -> bool {
+        self.reads.as_ref().is_none_or(|reads| reads.is_valid(records, self.start.now))
     }
 }
 
 impl<'a> Transaction<'a> {
     /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
-    pub fn optimistic(records: &'a dyn Records, start: Start) -> Transaction<'a> {
+    pub fn optimistic(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
         let mut transaction = Transaction::new(records, start);
-        transaction.reads = Some(Reads::default());
+        transaction.reads = Some(ReadSet::default());
         transaction.version = records.version();
         // The changes of a proposal and of a strict table are sent to other nodes as they are.
         let commits_here = !start.is_proposal && !start.rules.is_strict;
@@ -185,7 +190,7 @@ impl<'a> Transaction<'a> {
     /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
     /// changes meanwhile.
     #[inline]
-    pub fn new(records: &'a dyn Records, start: Start) -> Transaction<'a> {
+    pub fn new(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
         Transaction::reusing(records, start, None)
     }
 
@@ -193,12 +198,12 @@ impl<'a> Transaction<'a> {
     #[inline]
     pub(crate) fn reusing(
         records: &'a dyn Records,
-        start: Start,
-        spare: Option<Box<Staged>>,
+        start: TransactionContext,
+        reusable: Option<Box<Staged>>,
     ) -> Self {
         let mut transaction = Transaction::without_writes(records, start);
-        if start.room.is_some() {
-            transaction.begin_staging(spare.unwrap_or_default());
+        if start.memory_limit.is_some() {
+            transaction.begin_staging(reusable.unwrap_or_default());
         }
         transaction
     }
@@ -210,12 +215,16 @@ impl<'a> Transaction<'a> {
     }
 
     #[inline(always)]
-    pub(crate) fn direct(records: &'a dyn Records, start: Start, direct: Direct<'a>) -> Self {
+    pub(crate) fn direct(
+        records: &'a dyn Records,
+        start: TransactionContext,
+        direct: Direct<'a>,
+    ) -> Self {
         Transaction { direct: Some(direct), ..Transaction::without_writes(records, start) }
     }
 
     #[inline(always)]
-    fn without_writes(records: &'a dyn Records, start: Start) -> Self {
+    fn without_writes(records: &'a dyn Records, start: TransactionContext) -> Self {
         Transaction {
             records,
             start,
@@ -226,7 +235,7 @@ impl<'a> Transaction<'a> {
             direct: None,
             meter: None,
             bag: None,
-            latest: None,
+            last_collection: None,
             earned_for: HashTable::new(),
             lookups: 0,
             hits: 0,
@@ -236,12 +245,13 @@ impl<'a> Transaction<'a> {
 
     /// Makes the transaction fit for the next request of a Raft entry, under the conditions that it
     /// began with. Its changes stay, and so do the numbers that it has used.
-    pub(crate) fn restart(&mut self, start: Start) {
-        self.start = Start { unique: self.start.unique, seed: self.start.seed, ..start };
+    pub(crate) fn restart(&mut self, start: TransactionContext) {
+        self.start =
+            TransactionContext { unique: self.start.unique, seed: self.start.seed, ..start };
         self.meter = None;
         self.earned_for.clear();
         if let Some(staged) = &mut self.staged {
-            staged.is_spared = None;
+            staged.is_protected = None;
             staged.announced = None;
             staged.changes.mark_final();
         }
@@ -255,25 +265,26 @@ impl<'a> Transaction<'a> {
     /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
     /// of members in the pages.
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
-        let Start { writer, epoch, .. } = self.start;
+        let TransactionContext { writer, config_version, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
-        let mark = Mark { epoch, owner, ..Mark::default() };
-        let staged = self.staged.as_mut().filter(|staged| staged.is_spared.is_none());
+        let mark = Mark { epoch: config_version, owner, ..Mark::default() };
+        let staged = self.staged.as_mut().filter(|staged| staged.is_protected.is_none());
         staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
     }
 
     /// Ends the transaction.
     #[inline]
-    pub fn finish(self) -> Draft {
+    pub fn finish(self) -> ReadWriteSet {
         let mut staged = self.staged.unwrap_or_default();
         staged.finish();
-        Draft { start: self.start, reads: self.reads, staged, meter: self.meter }
+        ReadWriteSet { start: self.start, reads: self.reads, staged, meter: self.meter }
     }
 
     /// Does [`Transaction::finish`] without moving the transaction.
     #[cold]
-    pub(crate) fn take_draft(&mut self) -> Box<Draft> {
-        let spent = Transaction::new(self.records, Start { room: None, ..self.start });
+    pub(crate) fn take_read_write_set(&mut self) -> Box<ReadWriteSet> {
+        let spent =
+            Transaction::new(self.records, TransactionContext { memory_limit: None, ..self.start });
         Box::new(mem::replace(self, spent).finish())
     }
 
@@ -366,8 +377,8 @@ impl<'a> Transaction<'a> {
     pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
         let Some(meter) = self.meter.as_ref().filter(|it| it.is_proportional()) else { return };
         let hash = xxh3_64_with_seed(key, self.start.writer.0);
-        if let Vacant(place) = self.earned_for.entry(hash, |known| *known == hash, |known| *known) {
-            place.insert(hash);
+        if let Vacant(slot) = self.earned_for.entry(hash, |known| *known == hash, |known| *known) {
+            slot.insert(hash);
             let (items, bytes) = size();
             meter.earn(items, bytes);
         }
@@ -375,15 +386,15 @@ impl<'a> Transaction<'a> {
 
     /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
     /// index and for the peers. The meter halts if they are not granted.
-    pub fn announce_commit(&self) {
+    pub fn charge_commit(&self) {
         let Some((meter, changes)) = self.meter.as_ref().zip(self.changes()) else { return };
         let copies = |of_deletes: bool| -> usize {
             let some = changes.iter().filter(|(_, it)| it.kind.has_value() != of_deletes);
             some.map(|(record, change)| 2 * (record.len() + change.value.len())).sum()
         };
-        meter.overseer().inspect(|overseer| overseer.begin_removal());
+        meter.supervisor().inspect(|supervisor| supervisor.begin_removal());
         meter.check(copies(true));
-        meter.overseer().inspect(|overseer| overseer.end_removal(0));
+        meter.supervisor().inspect(|supervisor| supervisor.end_removal(0));
         meter.check(copies(false) + 2 * changes.run.bytes());
     }
 
@@ -510,7 +521,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns true if `condition` holds, also after the writes of earlier requests in this
     /// transaction. It must then also hold at the commit.
-    pub(crate) fn requires(&mut self, condition: &Reads) -> bool {
+    pub(crate) fn requires(&mut self, condition: &ReadSet) -> bool {
         let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
             return false;
@@ -519,34 +530,34 @@ impl<'a> Transaction<'a> {
         // The groups of a stream do not count for a key that is only watched.
         let is_written = |key| {
             let counts = |part: PartKey<'_>| {
-                condition.has_read_members(key) || !Subject::of(&part.to_bytes()).is_of_group()
+                condition.has_read_elements(key) || !Subject::of(&part.to_bytes()).is_of_group()
             };
             self.changes().is_some_and(|changes| {
                 changes.last(key).is_some()
                     || changes.of_collection(key, 0).any(|(part, _)| counts(part))
             })
         };
-        let holds =
-            !condition.keys().any(is_written) && condition.hold(self.records, self.start.now);
-        if let Some(reads) = self.reads.as_mut().filter(|_| holds) {
+        let is_valid =
+            !condition.keys().any(is_written) && condition.is_valid(self.records, self.start.now);
+        if let Some(reads) = self.reads.as_mut().filter(|_| is_valid) {
             reads.note_all(condition);
         }
-        holds
+        is_valid
     }
 
     /// Returns true if `key` cannot be a user's key, because it looks like a collection's record.
     #[inline]
     pub fn is_reserved(&self, key: &[u8]) -> bool {
-        key.starts_with(&RESERVED) && self.takes_collections()
+        key.starts_with(&RESERVED_PREFIX) && self.takes_collections()
     }
 
-    /// Calls `look` with the string and the collection under `key`, with the transaction's own
+    /// Calls `inspect` with the string and the collection under `key`, with the transaction's own
     /// writes, and with the meter. It earns the allowance for the key.
     #[inline]
     pub(crate) fn read_key<R>(
         &mut self,
         key: &[u8],
-        look: impl FnOnce(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> R,
+        inspect: impl FnOnce(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) -> R,
     ) -> R {
         let now = self.start.now;
         if let Some(direct) = &mut self.direct {
@@ -557,33 +568,36 @@ impl<'a> Transaction<'a> {
             let view = direct.open(key, now);
             if !view.has_siblings {
                 view.collection.filter(|_| notes_use).inspect(|it| self.records.note_use(*it));
-                let found = view.collection.map(Found::Open);
-                return look(view.string.as_ref(), found, self.meter.as_ref());
+                let found = view.collection.map(CollectionRef::Open);
+                return inspect(view.string.as_ref(), found, self.meter.as_ref());
             }
             if !self.stage() {
-                return look(None, None, self.meter.as_ref());
+                return inspect(None, None, self.meter.as_ref());
             }
         }
-        let mut look = Some(look);
+        let mut inspect = Some(inspect);
         let mut result = None;
         self.read_stored_key(key, &mut |string, found, meter| {
-            result = look.take().map(|look| look(string, found, meter));
+            result = inspect.take().map(|inspect| inspect(string, found, meter));
         });
         result.expect("the key is passed once")
     }
 
     /// Does [`Transaction::read_key`] for a transaction that is not direct.
     #[inline]
-    fn read_stored_key(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
+    fn read_stored_key(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
         let is_unchanged = |staged: &Staged| {
             staged.revoked.is_empty() && !staged.is_open(key) && !staged.changes.has_key(key)
         };
         let is_as_stored = self.staged.as_deref().is_none_or(is_unchanged)
-            && self.latest.as_ref().is_none_or(|latest| latest.key() != key)
+            && self
+                .last_collection
+                .as_ref()
+                .is_none_or(|last_collection| last_collection.key() != key)
             && !self.start.rules.has_function
             && !self.meter.as_ref().is_some_and(Meter::is_proportional);
         if !is_as_stored {
-            return self.read_key_in_parts(key, see);
+            return self.read_key_in_parts(key, visit);
         }
         self.lookups += 1;
         let records = self.records;
@@ -591,76 +605,78 @@ impl<'a> Transaction<'a> {
             if let Some(reads) = &mut self.reads {
                 reads.note_record(key, string.as_ref());
             }
-            let Transaction { start, reads, version, latest, .. } = self;
+            let Transaction { start, reads, version, last_collection, .. } = self;
             let found = found.map(Collection::snapshot);
-            let found = note_found((records, start), (reads, version), latest, key, found);
-            see(string.as_ref(), found.map(Found::Shared), self.meter.as_ref());
+            let found = note_found((records, start), (reads, version), last_collection, key, found);
+            visit(string.as_ref(), found.map(CollectionRef::Shared), self.meter.as_ref());
         });
     }
 
     /// Does [`Transaction::read_stored_key`] with separate reads of collection and string.
     #[inline(never)]
-    fn read_key_in_parts(&mut self, key: &[u8], see: &mut SeeKey<'_>) {
+    fn read_key_in_parts(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
         // The read of the string borrows the entire transaction, so the clone is taken out of it.
         let is_open = self.is_open(key) && self.open_clone(key).is_some();
         let mut taken = self.staged.as_mut().filter(|_| is_open).and_then(|it| it.take(key));
         let found = match &mut taken {
-            Some((_, cloned)) => cloned.collection(self.start.now).map(Found::Open),
-            None => self.stored_snapshot(key).map(Found::Shared),
+            Some((_, cloned)) => cloned.collection(self.start.now).map(CollectionRef::Open),
+            None => self.stored_snapshot(key).map(CollectionRef::Shared),
         };
-        self.earn_for(key, found.as_ref().map(Found::get));
+        self.earn_for(key, found.as_ref().map(CollectionRef::get));
         let meter = self.meter.take();
-        self.record(key, |string| see(string.as_ref(), found, meter.as_ref()));
+        self.record(key, |string| visit(string.as_ref(), found, meter.as_ref()));
         self.meter = meter;
         if let Some((staged, taken)) = self.staged.as_mut().zip(taken) {
             staged.put_back(taken);
         }
     }
 
-    /// Calls `look` with the entry that a record shows.
+    /// Calls `inspect` with the entry that a record shows.
     #[inline]
     pub(crate) fn record<R>(
         &mut self,
         record: &[u8],
-        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        inspect: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         let now = self.start.now;
         self.lookups += 1;
-        let mut look = Some(look);
+        let mut inspect = Some(inspect);
         let mut result = None;
         if let Some(direct) = &mut self.direct {
             let read = direct.read(record, now, &mut |entry| {
-                result = look.take().map(|look| look(Some(entry).filter(|it| it.is_visible(now))));
+                result = inspect
+                    .take()
+                    .map(|inspect| inspect(Some(entry).filter(|it| it.is_visible(now))));
             });
             if read.is_ok() || !self.stage() {
                 return result
-                    .or_else(|| look.map(|look| look(None)))
+                    .or_else(|| inspect.map(|inspect| inspect(None)))
                     .expect("one of them is left");
             }
         }
-        let look = look.expect("a read that needs staging passes nothing");
+        let inspect = inspect.expect("a read that needs staging passes nothing");
         if let Some(staged) = self.staged.as_mut().filter(|it| it.changes.run.may_have(record)) {
             staged.changes.index_run();
         }
         if !self.revoked_leases().is_empty()
             && let Some(shown) = self.read_after_revocation(record)
         {
-            return look(shown.as_ref().map(Entry::as_ref));
+            return inspect(shown.as_ref().map(Entry::as_ref));
         }
         if let Some(written) = self.changes().and_then(|changes| changes.last_version(record)) {
-            return look(written.filter(|entry| entry.is_visible(now)));
+            return inspect(written.filter(|entry| entry.is_visible(now)));
         }
         if let Some(siblings) = self.conflict(record) {
-            return look(self.read_conflict(record, siblings).as_ref().map(Entry::as_ref));
+            return inspect(self.read_conflict(record, siblings).as_ref().map(Entry::as_ref));
         }
-        let mut look = Some(look);
+        let mut inspect = Some(inspect);
         let mut show = |entry: Option<EntryRef<'_>>| {
-            let Some(look) = look.take() else { return };
+            let Some(inspect) = inspect.take() else { return };
             if let Some(reads) = &mut self.reads {
                 reads.note_record(record, entry.as_ref());
                 self.version.take_if(|first| Some(*first) != self.records.version());
             }
-            result = Some(look(entry));
+            result = Some(inspect(entry));
         };
         self.records.read(record, now, &mut |entry| show(Some(entry)));
         show(None);
@@ -693,8 +709,8 @@ impl<'a> Transaction<'a> {
         let now = self.start.now;
         if self.staged.is_none() {
             // The transaction may only read, so its first edit will fail.
-            self.latest = self.stored_snapshot(key);
-            return (self.latest.as_deref(), self.meter.as_ref());
+            self.last_collection = self.stored_snapshot(key);
+            return (self.last_collection.as_deref(), self.meter.as_ref());
         }
         let (cloned, meter) = self.open_clone(key).unzip();
         (cloned.and_then(|cloned| cloned.collection(now)), meter.flatten())
@@ -703,26 +719,27 @@ impl<'a> Transaction<'a> {
     /// Returns the clone of `key` and the meter, if the transaction is staged.
     #[inline]
     fn open_clone(&mut self, key: &[u8]) -> Option<(&mut ClonedKey, Option<&Meter>)> {
-        let Transaction { records, start, reads, version, staged, latest, meter, .. } = self;
+        let Transaction { records, start, reads, version, staged, last_collection, meter, .. } =
+            self;
         let cloned = staged.as_mut()?.open(key, || {
-            let stored = find_stored((*records, start), (reads, version), latest, key);
+            let stored = find_stored((*records, start), (reads, version), last_collection, key);
             records.clone_of(stored.as_deref())
         });
         Some((cloned, meter.as_ref()))
     }
 
-    /// Calls `look` with the collection under `key`, with the transaction's own edits. Unlike
+    /// Calls `inspect` with the collection under `key`, with the transaction's own edits. Unlike
     /// [`Transaction::collection`], this takes no snapshot of an open key.
     #[inline]
     pub(crate) fn read_collection<R>(
         &mut self,
         key: &[u8],
-        look: impl FnOnce(Option<&dyn Collection>) -> R,
+        inspect: impl FnOnce(Option<&dyn Collection>) -> R,
     ) -> R {
         if self.direct.is_some() || self.is_open(key) {
-            return look(self.open_collection(key).0);
+            return inspect(self.open_collection(key).0);
         }
-        look(self.stored_snapshot(key).as_deref())
+        inspect(self.stored_snapshot(key).as_deref())
     }
 
     /// Returns a snapshot of the collection under `key`, with the transaction's own edits. `None`
@@ -738,8 +755,8 @@ impl<'a> Transaction<'a> {
     /// Returns the collection that the table has under `key`, and notes the read.
     #[inline]
     fn stored_snapshot(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
-        let Transaction { records, start, reads, version, latest, .. } = self;
-        find_stored((*records, start), (reads, version), latest, key)
+        let Transaction { records, start, reads, version, last_collection, .. } = self;
+        find_stored((*records, start), (reads, version), last_collection, key)
     }
 
     /// Returns a number that is greater than `floor`, and than all that this writer has used.
@@ -756,7 +773,7 @@ impl<'a> Transaction<'a> {
     pub(crate) fn write(
         &mut self,
         record: &[u8],
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
@@ -780,7 +797,7 @@ impl<'a> Transaction<'a> {
     fn write_part(
         &mut self,
         part: PartKey<'_>,
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
@@ -801,7 +818,7 @@ impl<'a> Transaction<'a> {
     fn prepare_write(
         &self,
         size: usize,
-        kind: Kind,
+        kind: ChangeKind,
         expires: Option<Millis>,
     ) -> Result<Option<Millis>, TransactionError> {
         if size > MAX_RECORD {
@@ -822,19 +839,19 @@ impl<'a> Transaction<'a> {
         &mut self,
         record: &[u8],
         collection: Option<&[u8]>,
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
         if !self.stage() {
             return Err(TransactionError::Halted);
         }
-        if self.is_sparing() && !self.may_write(record, kind, value)? {
+        if self.is_protecting() && !self.may_write(record, kind, value)? {
             return Ok(());
         }
-        let (staged, room) =
-            self.staged.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
-        if kind.has_value() && staged.changes.bytes() > room {
+        let (staged, memory_limit) =
+            self.staged.as_mut().zip(self.start.memory_limit).ok_or(TransactionError::ReadOnly)?;
+        if kind.has_value() && staged.changes.bytes() > memory_limit {
             return Err(TransactionError::MemoryFull);
         }
         staged.changes.push(record, collection, kind, value, expires);
@@ -874,7 +891,7 @@ impl<'a> Transaction<'a> {
             Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
             Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }
-        self.write_part(part, Kind::Put(None), value, expires)
+        self.write_part(part, ChangeKind::Put(None), value, expires)
     }
 
     /// Counts gaps of a stream that did not fit into the mark of a group.
@@ -897,12 +914,13 @@ impl<'a> Transaction<'a> {
         part: PartKey<'_>,
         expired: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        self.write_part(part, Kind::Delete, &[], expired)
+        self.write_part(part, ChangeKind::Delete, &[], expired)
     }
 }
 
 /// A function that gets the string and the collection of a key, and the meter.
-type SeeKey<'s> = dyn FnMut(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) + 's;
+type OpenKeyVisitor<'s> =
+    dyn FnMut(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) + 's;
 
 /// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
 #[inline]
@@ -911,27 +929,33 @@ pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
     *last
 }
 
-/// Returns the stored collection under `key`: the `latest` one, or else that of a new lookup.
+/// Returns the stored collection under `key`: the `last_collection` one, or else that of a new lookup.
 #[inline]
 fn find_stored(
-    (records, start): (&dyn Records, &Start),
-    validation: (&mut Option<Reads>, &mut Option<u64>),
-    latest: &mut Option<Arc<dyn Collection>>,
+    (records, start): (&dyn Records, &TransactionContext),
+    validation: (&mut Option<ReadSet>, &mut Option<u64>),
+    last_collection: &mut Option<Arc<dyn Collection>>,
     key: &[u8],
 ) -> Option<Arc<dyn Collection>> {
-    if let Some(found) = latest.as_ref().filter(|found| found.key() == key) {
+    if let Some(found) = last_collection.as_ref().filter(|found| found.key() == key) {
         return Some(Arc::clone(found));
     }
-    note_found((records, start), validation, latest, key, records.collection(key, start.now))
+    note_found(
+        (records, start),
+        validation,
+        last_collection,
+        key,
+        records.collection(key, start.now),
+    )
 }
 
 /// Notes that a transaction has found this stored collection under `key`: for eviction, for the
-/// validation of its reads, and as the `latest` one. Returns the collection, if the table has any.
+/// validation of its reads, and as the `last_collection` one. Returns the collection, if the table has any.
 #[inline(always)]
 fn note_found(
-    (records, start): (&dyn Records, &Start),
-    (reads, version): (&mut Option<Reads>, &mut Option<u64>),
-    latest: &mut Option<Arc<dyn Collection>>,
+    (records, start): (&dyn Records, &TransactionContext),
+    (reads, version): (&mut Option<ReadSet>, &mut Option<u64>),
+    last_collection: &mut Option<Arc<dyn Collection>>,
     key: &[u8],
     found: Option<Arc<dyn Collection>>,
 ) -> Option<Arc<dyn Collection>> {
@@ -944,8 +968,8 @@ fn note_found(
     }
     let found = found.filter(|_| start.rules.has_collections);
     // A transaction that only reads has no second use for it.
-    if start.room.is_some() {
-        latest.clone_from(&found);
+    if start.memory_limit.is_some() {
+        last_collection.clone_from(&found);
     }
     found
 }

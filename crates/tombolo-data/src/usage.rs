@@ -2,24 +2,24 @@
 
 /// The level of use of a key, in four bits. Uses raise it, and searches for victims lower it.
 ///
-/// Above [`Usage::ONCE`], each level stands for twice as many uses as the one below. Below
-/// [`Usage::NEW`], each stands for one more search that has found the key unused.
+/// Above [`UsageLevel::ONCE`], each level stands for twice as many uses as the one below. Below
+/// [`UsageLevel::NEW`], each stands for one more search that has found the key unused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Usage(u8);
+pub struct UsageLevel(u8);
 
-impl Usage {
+impl UsageLevel {
     /// Number of bits of a level.
     pub const BITS: u32 = 4;
     /// The level of a key that was just created.
-    pub const NEW: Usage = Usage(5);
+    pub const NEW: UsageLevel = UsageLevel(5);
     /// The level of a key that was just used for the first time.
-    pub const ONCE: Usage = Usage(6);
-    const MOST: u8 = (1 << Usage::BITS) - 1;
+    pub const ONCE: UsageLevel = UsageLevel(6);
+    const MAX: u8 = (1 << UsageLevel::BITS) - 1;
 
     /// The level in the lowest bits of `bits`.
     #[inline]
-    pub fn from_bits(bits: u8) -> Usage {
-        Usage(bits & Usage::MOST)
+    pub fn from_bits(bits: u8) -> UsageLevel {
+        UsageLevel(bits & UsageLevel::MAX)
     }
 
     /// The level as a number.
@@ -29,24 +29,24 @@ impl Usage {
     }
 
     /// Returns the level that stands for the uses of both. The result is rounded up or down by
-    /// `dice`, a random number. So the level of a key that is read all the time seldom changes.
+    /// `random`, a random number. So the level of a key that is read all the time seldom changes.
     #[inline]
     #[must_use]
-    pub fn plus(self, other: Usage, dice: u32) -> Usage {
+    pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {
         let high = self.max(other).0;
         let low = self.min(other);
-        let rises = low >= Usage::ONCE && dice.trailing_zeros() >= u32::from(high - low.0);
-        Usage((high + u8::from(rises)).min(Usage::MOST))
+        let rises = low >= UsageLevel::ONCE && random.trailing_zeros() >= u32::from(high - low.0);
+        UsageLevel((high + u8::from(rises)).min(UsageLevel::MAX))
     }
 
     /// Returns the next lower level, which stands for half the uses.
-    pub(crate) fn halved(self) -> Usage {
-        Usage(self.0.saturating_sub(1))
+    pub(crate) fn halved(self) -> UsageLevel {
+        UsageLevel(self.0.saturating_sub(1))
     }
 
     /// Returns a lower level that tells only how long ago the key was used, not how often.
-    pub(crate) fn aged(self) -> Usage {
-        self.halved().min(Usage::ONCE)
+    pub(crate) fn aged(self) -> UsageLevel {
+        self.halved().min(UsageLevel::ONCE)
     }
 }
 
@@ -57,9 +57,11 @@ mod tests {
     #[test]
     fn each_doubling_of_the_uses_adds_a_level() {
         // Counting upwards has as many trailing zeros as random numbers have.
-        let after = |uses: u32| (1..=uses).fold(Usage(0), |it, dice| it.plus(Usage::ONCE, dice));
-        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(Usage));
-        assert_eq!(Usage(9).plus(Usage(9), 1), Usage(10));
-        assert_eq!(Usage::NEW.plus(Usage(12), 0), Usage(12));
+        let after = |uses: u32| {
+            (1..=uses).fold(UsageLevel(0), |it, random| it.plus(UsageLevel::ONCE, random))
+        };
+        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(UsageLevel));
+        assert_eq!(UsageLevel(9).plus(UsageLevel(9), 1), UsageLevel(10));
+        assert_eq!(UsageLevel::NEW.plus(UsageLevel(12), 0), UsageLevel(12));
     }
 }

@@ -4,11 +4,11 @@
 //! islands may have written different things. Readers see one of them
 //! (`docs/reference/data-types.md`).
 
-use crate::encoding::{CollectionType, Sum, Total};
+use crate::encoding::{CollectionType, CounterShard, CounterTotal};
 use crate::error::TransactionError;
 use crate::members::{Members, MembersRef};
 use crate::meter::Meter;
-use crate::records::{Collection, Found};
+use crate::records::{Collection, CollectionRef};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
@@ -20,7 +20,7 @@ pub enum Value<'a> {
     /// The key holds nothing.
     Missing,
     /// Bytes. A counter is a string too: its decimal digits, with all increments added.
-    String(Text<'a>),
+    String(StringValue<'a>),
     /// Fields with a value each.
     Hash(Members),
     /// Members without values.
@@ -35,12 +35,12 @@ pub enum Value<'a> {
 
 /// A string with its expiry.
 #[derive(Clone, Copy, Debug)]
-pub struct Text<'a> {
+pub struct StringValue<'a> {
     entry: &'a EntryRef<'a>,
     offset: ClockOffset,
 }
 
-impl<'a> Text<'a> {
+impl<'a> StringValue<'a> {
     /// The bytes of the string.
     #[inline]
     pub fn bytes(self) -> &'a [u8] {
@@ -54,10 +54,10 @@ impl<'a> Text<'a> {
     }
 }
 
-impl<'a> From<Text<'a>> for EntryRef<'a> {
+impl<'a> From<StringValue<'a>> for EntryRef<'a> {
     /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
     #[inline]
-    fn from(text: Text<'a>) -> EntryRef<'a> {
+    fn from(text: StringValue<'a>) -> EntryRef<'a> {
         *text.entry
     }
 }
@@ -116,101 +116,101 @@ pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<Col
     if has_string { Some(CollectionType::Counter) } else { found.of() }
 }
 
-/// Calls `look` with the value that these records make at `now`.
+/// Calls `inspect` with the value that these records make at `now`.
 #[inline(always)]
 pub(crate) fn show<R>(
     string: Option<&EntryRef<'_>>,
-    found: Option<Found<'_>>,
+    found: Option<CollectionRef<'_>>,
     now: Millis,
     offset: ClockOffset,
-    look: impl FnOnce(Value<'_>) -> R,
+    inspect: impl FnOnce(Value<'_>) -> R,
 ) -> R {
     match found {
-        Some(found) => show_collection(string, found, now, offset, look),
-        None => look(string_value(string, offset)),
+        Some(found) => show_collection(string, found, now, offset, inspect),
+        None => inspect(string_value(string, offset)),
     }
 }
 
 #[inline(always)]
 fn string_value<'a>(string: Option<&'a EntryRef<'a>>, offset: ClockOffset) -> Value<'a> {
-    string.map_or(Value::Missing, |entry| Value::String(Text { entry, offset }))
+    string.map_or(Value::Missing, |entry| Value::String(StringValue { entry, offset }))
 }
 
 /// Does [`show`] for a key that has records of a collection.
 #[inline(never)]
 fn show_collection<R>(
     string: Option<&EntryRef<'_>>,
-    found: Found<'_>,
+    found: CollectionRef<'_>,
     now: Millis,
     offset: ClockOffset,
-    look: impl FnOnce(Value<'_>) -> R,
+    inspect: impl FnOnce(Value<'_>) -> R,
 ) -> R {
     let shown = shown_type(found.get(), string.is_some());
     let Some(of) = found.get().of().filter(|of| Some(*of) == shown) else {
-        return look(string_value(string, offset));
+        return inspect(string_value(string, offset));
     };
     let value = match of {
-        CollectionType::Counter => return show_counter(string, found.get(), now, offset, look),
+        CollectionType::Counter => return show_counter(string, found.get(), now, offset, inspect),
         CollectionType::Hash => Value::Hash,
         CollectionType::Set => Value::Set,
         CollectionType::SortedSet => Value::SortedSet,
         CollectionType::List => Value::List,
         CollectionType::Stream => Value::Stream,
     };
-    look(value(Members::new(of, Some(found.into_snapshot()), now, offset)))
+    inspect(value(Members::new(of, Some(found.into_snapshot()), now, offset)))
 }
 
-/// Calls `look` with the value that was set last, plus all increments since.
+/// Calls `inspect` with the value that was set last, plus all increments since.
 fn show_counter<R>(
     base: Option<&EntryRef<'_>>,
     found: &dyn Collection,
     now: Millis,
     offset: ClockOffset,
-    look: impl FnOnce(Value<'_>) -> R,
+    inspect: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    let mut total = Total::default();
+    let mut total = CounterTotal::default();
     let mut newest = base.copied();
-    found.sums(&[], &mut |sum| {
-        total = total + Sum::total_in(sum.entry().value);
-        let entry = sum.version();
+    found.shards(&[], &mut |shard| {
+        total = total + CounterShard::total_in(shard.entry().value);
+        let entry = shard.version();
         newest = newest.filter(|newest| newest.recency() > entry.recency()).or(Some(entry));
     });
     let newest = newest.expect("a counter has a sum");
     let digits = total.added_to(base.and_then(|base| base.value));
-    let deadline = || found.lifetime()?.expires().filter(|at| now < *at);
+    let deadline = || found.ttl_record()?.expires().filter(|at| now < *at);
     let expires = base.map_or_else(deadline, |base| base.expires);
     let entry = &EntryRef { value: Some(&digits), expires, ..newest };
-    look(Value::String(Text { entry, offset }))
+    inspect(Value::String(StringValue { entry, offset }))
 }
 
 impl Transaction<'_> {
-    /// Calls `look` with the value of `key`. The meter is not charged for the bytes of a string, so
-    /// `look` must not read them all.
+    /// Calls `inspect` with the value of `key`. The meter is not charged for the bytes of a string, so
+    /// `inspect` must not read them all.
     #[inline]
-    pub fn value<R>(&mut self, key: &[u8], look: impl FnOnce(Value<'_>) -> R) -> R {
-        self.value_charged(key, |_| 0, look)
+    pub fn value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
+        self.value_charged(key, |_| 0, inspect)
     }
 
-    /// Calls `look` with the value of `key`, which may read or copy a whole string.
+    /// Calls `inspect` with the value of `key`, which may read or copy a whole string.
     #[inline]
-    pub fn whole_value<R>(&mut self, key: &[u8], look: impl FnOnce(Value<'_>) -> R) -> R {
-        self.value_charged(key, |length| length, look)
+    pub fn entire_value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
+        self.value_charged(key, |length| length, inspect)
     }
 
-    /// Calls `look` with the value of `key`. Of a string, it reads `used(length)` bytes.
+    /// Calls `inspect` with the value of `key`. Of a string, it reads `used(length)` bytes.
     #[inline]
     pub(crate) fn value_charged<R>(
         &mut self,
         key: &[u8],
         used: impl FnOnce(usize) -> usize,
-        look: impl FnOnce(Value<'_>) -> R,
+        inspect: impl FnOnce(Value<'_>) -> R,
     ) -> R {
         if self.is_reserved(key) || self.charge_lookup(key).is_err() {
-            return look(Value::Missing);
+            return inspect(Value::Missing);
         }
         if self.has_sets() {
             let members = Some(self.bag_members(key)).filter(|members| !members.is_empty());
-            return look(members.map_or(Value::Missing, Value::Set));
+            return inspect(members.map_or(Value::Missing, Value::Set));
         }
         let now = self.start.now;
         let offset = self.offset();
@@ -219,21 +219,25 @@ impl Transaction<'_> {
             #[inline(always)]
             |string, found, meter| {
                 show(string, found, now, offset, |value| {
-                    (value.is_missing(), look(value.charged_to(meter, used)))
+                    (value.is_missing(), inspect(value.charged_to(meter, used)))
                 })
             },
         )
     }
 
-    /// Calls `look` as [`Transaction::read_key`] does, and counts a hit or a miss. `look` returns
+    /// Calls `inspect` as [`Transaction::read_key`] does, and counts a hit or a miss. `inspect` returns
     /// true beside its result if the key is missing.
     #[inline(always)]
     fn read_content<R>(
         &mut self,
         key: &[u8],
-        look: impl FnOnce(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) -> (bool, R),
+        inspect: impl FnOnce(
+            Option<&EntryRef<'_>>,
+            Option<CollectionRef<'_>>,
+            Option<&Meter>,
+        ) -> (bool, R),
     ) -> R {
-        let mut look = Some(look);
+        let mut inspect = Some(inspect);
         let mut seen = None;
         if self.only_reads_store() {
             self.note_unvalidated_read();
@@ -242,13 +246,13 @@ impl Transaction<'_> {
                 if let Some(found) = found.filter(|_| start.rules.evict.goes_by_use()) {
                     records.note_use(found);
                 }
-                let found = found.filter(|_| start.rules.has_collections).map(Found::Open);
-                let Some(look) = look.take() else { return };
-                seen = Some(look(string.as_ref(), found, meter.as_ref()));
+                let found = found.filter(|_| start.rules.has_collections).map(CollectionRef::Open);
+                let Some(inspect) = inspect.take() else { return };
+                seen = Some(inspect(string.as_ref(), found, meter.as_ref()));
             });
         } else {
             self.read_key_out_of_line(key, &mut |string, found, meter| {
-                seen = look.take().map(|look| look(string, found, meter));
+                seen = inspect.take().map(|inspect| inspect(string, found, meter));
             });
         }
         let (is_missing, result) = seen.expect("the key is passed once");
@@ -262,7 +266,7 @@ impl Transaction<'_> {
     /// of a Redis command that only reads is of that kind.
     #[inline]
     fn only_reads_store(&self) -> bool {
-        self.start.room.is_none()
+        self.start.memory_limit.is_none()
             && self.reads.is_none()
             && !self.start.rules.has_function
             && !self.meter.as_ref().is_some_and(Meter::is_proportional)
@@ -270,8 +274,8 @@ impl Transaction<'_> {
 
     /// Does [`Transaction::read_key`], without a copy of its code for each caller.
     #[inline(never)]
-    fn read_key_out_of_line(&mut self, key: &[u8], see: &mut SeeFound<'_>) {
-        self.read_key(key, see);
+    fn read_key_out_of_line(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
+        self.read_key(key, visit);
     }
 
     /// Returns the type of the collection under `key`, with `None` inside for a string. Returns
@@ -282,13 +286,13 @@ impl Transaction<'_> {
             return self.value(key, of).map(Some);
         }
         self.read_content(key, |string, found, _| {
-            let held = type_in(string, found.as_ref().map(Found::get));
-            (held.is_none(), held)
+            let stored_type = type_in(string, found.as_ref().map(CollectionRef::get));
+            (stored_type.is_none(), stored_type)
         })
     }
 
-    /// Calls `look` with the members under `key`. That is faster than [`Transaction::members`],
-    /// because it takes no snapshot. `look` must not wait: the table frees no memory meanwhile.
+    /// Calls `inspect` with the members under `key`. That is faster than [`Transaction::members`],
+    /// because it takes no snapshot. `inspect` must not wait: the table frees no memory meanwhile.
     ///
     /// # Errors
     ///
@@ -298,22 +302,22 @@ impl Transaction<'_> {
         &mut self,
         key: &[u8],
         of: CollectionType,
-        look: impl FnOnce(MembersRef<'_>) -> R,
+        inspect: impl FnOnce(MembersRef<'_>) -> R,
     ) -> Result<R, TransactionError> {
         if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
-            return self.members(key, of).map(|members| look(members.borrowed()));
+            return self.members(key, of).map(|members| inspect(members.borrowed()));
         }
         let now = self.start.now;
         let offset = self.offset();
         let result = self.read_content(key, |string, found, meter| {
-            let found = found.as_ref().map(Found::get);
-            let held = type_in(string, found);
-            let members = match held {
+            let found = found.as_ref().map(CollectionRef::get);
+            let stored_type = type_in(string, found);
+            let members = match stored_type {
                 None => MembersRef::borrowing(of, None, now, offset, None),
-                Some(held) if held != Some(of) => return (false, None),
+                Some(stored_type) if stored_type != Some(of) => return (false, None),
                 Some(_) => MembersRef::borrowing(of, found, now, offset, meter),
             };
-            (held.is_none(), Some(look(members)))
+            (stored_type.is_none(), Some(inspect(members)))
         });
         result.ok_or(TransactionError::WrongType)
     }
@@ -351,7 +355,8 @@ impl Transaction<'_> {
 }
 
 /// A function that gets the string and the collection of a key, and the meter.
-type SeeFound<'s> = dyn FnMut(Option<&EntryRef<'_>>, Option<Found<'_>>, Option<&Meter>) + 's;
+type OpenKeyVisitor<'s> =
+    dyn FnMut(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) + 's;
 
 /// Does [`Transaction::type_of`] for a key with these records.
 #[inline]

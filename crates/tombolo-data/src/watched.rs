@@ -6,14 +6,14 @@
 //! the leader checks its own later writes.
 
 use crate::arrivals::Arrivals;
-use crate::reads::Reads;
+use crate::reads::ReadSet;
 use crate::records::Records;
 use tombolo_core::{Millis, Store, Table, VersionVector};
 
-/// Keys that a client of this node watches. Call [`Watched::end`] when the client is done.
+/// Keys that a client of this node watches. Call [`WatchedKeys::end`] when the client is done.
 #[derive(Debug)]
-pub struct Watched {
-    reads: Reads,
+pub struct WatchedKeys {
+    reads: ReadSet,
     /// For each key of `reads`, the count of its arrivals when the watch began.
     arrivals: Vec<u64>,
     /// The writes that the table had when the watch began.
@@ -21,18 +21,18 @@ pub struct Watched {
     claims: u64,
 }
 
-impl Watched {
+impl WatchedKeys {
     /// Begins to watch keys. The caller holds the table's lock.
     pub fn new<'k, S: Store + AsMut<Arrivals>>(
         table: &mut Table<S>,
         records: &dyn Records,
         keys: impl Iterator<Item = &'k [u8]>,
         now: Millis,
-    ) -> Watched {
-        let mut reads = Reads::default();
+    ) -> WatchedKeys {
+        let mut reads = ReadSet::default();
         keys.for_each(|key| reads.watch(records, key, now));
         let arrivals = reads.keys().map(|key| table.store_mut().as_mut().watch(key)).collect();
-        Watched { reads, arrivals, seen: table.seen(), claims: table.claims() }
+        WatchedKeys { reads, arrivals, seen: table.seen(), claims: table.claims() }
     }
 
     /// The keys, each once.
@@ -47,8 +47,8 @@ impl Watched {
     }
 
     /// Returns true if the keys hold what they held when the watch began.
-    pub fn holds(&self, records: &dyn Records, now: Millis) -> bool {
-        self.reads.hold(records, now)
+    pub fn is_unchanged(&self, records: &dyn Records, now: Millis) -> bool {
+        self.reads.is_valid(records, now)
     }
 
     /// Returns the condition for a request. `None` if this node knows already that a key has
@@ -58,8 +58,8 @@ impl Watched {
         table: &mut Table<S>,
         records: &dyn Records,
         now: Millis,
-    ) -> Option<Reads> {
-        if self.has_arrivals(table) || !self.holds(records, now) {
+    ) -> Option<ReadSet> {
+        if self.has_arrivals(table) || !self.is_unchanged(records, now) {
             return None;
         }
         // A sync does not bring a key that came and went. So the leader checks those writes too.

@@ -1,6 +1,6 @@
 //! Changes as bytes: the form in which a proposal and a Raft entry carry a change list.
 
-use super::{Kind, StagedChange};
+use super::{ChangeKind, StagedChange};
 use serde::{Deserialize, Serialize};
 use tombolo_core::Millis;
 
@@ -12,24 +12,24 @@ pub(crate) struct EncodedChange<'a> {
     #[serde(with = "crate::bytes")]
     pub(crate) value: &'a [u8],
     expires: Option<u64>,
-    pub(crate) effect: Effect,
+    pub(crate) effect: EncodedKind,
 }
 
-/// A [`Kind`] as it is sent. A TTL update does not name its original write, because the node that
+/// A [`ChangeKind`] as it is sent. A TTL update does not name its original write, because the node that
 /// replays the change finds that in its table. A number is the incarnation of an owner.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum Effect {
+pub(crate) enum EncodedKind {
     Put,
-    Renew,
+    UpdateTtl,
     Delete,
     PutFor(u64),
-    RenewCopy(u64),
+    UpdateCopyTtl(u64),
     Withdraw(u64),
 }
 
 impl<'a> EncodedChange<'a> {
     /// Returns a change without an expiry.
-    pub(crate) fn new(record: &'a [u8], value: &'a [u8], effect: Effect) -> EncodedChange<'a> {
+    pub(crate) fn new(record: &'a [u8], value: &'a [u8], effect: EncodedKind) -> EncodedChange<'a> {
         EncodedChange { record, value, expires: None, effect }
     }
 
@@ -39,12 +39,14 @@ impl<'a> EncodedChange<'a> {
         keeps_copies: bool,
     ) -> EncodedChange<'a> {
         let effect = match (change.kind, change.kind.owner()) {
-            (Kind::Put(_), None) => Effect::Put,
-            (Kind::Put(_), Some(owner)) => Effect::PutFor(owner.0),
-            (Kind::Renew(..), Some(owner)) if keeps_copies => Effect::RenewCopy(owner.0),
-            (Kind::Renew(..), _) => Effect::Renew,
-            (Kind::Delete, _) => Effect::Delete,
-            (Kind::Withdraw(owner), _) => Effect::Withdraw(owner.0),
+            (ChangeKind::Put(_), None) => EncodedKind::Put,
+            (ChangeKind::Put(_), Some(owner)) => EncodedKind::PutFor(owner.0),
+            (ChangeKind::UpdateTtl(..), Some(owner)) if keeps_copies => {
+                EncodedKind::UpdateCopyTtl(owner.0)
+            }
+            (ChangeKind::UpdateTtl(..), _) => EncodedKind::UpdateTtl,
+            (ChangeKind::Delete, _) => EncodedKind::Delete,
+            (ChangeKind::Withdraw(owner), _) => EncodedKind::Withdraw(owner.0),
         };
         let expires = change.expires.map(|at| at.0);
         EncodedChange { record, value: &change.value, expires, effect }

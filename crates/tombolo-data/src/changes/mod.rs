@@ -27,7 +27,7 @@ mod tests;
 
 pub(crate) use put_run::{PutRun, RunPages};
 
-use crate::encoding::{Bytes, CollectionType, PartKey, Role, Sum};
+use crate::encoding::{Bytes, CollectionType, CounterShard, PartKey, RecordRole};
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use std::cell::Cell;
@@ -55,7 +55,7 @@ pub(crate) type KeyMap<T> = IndexMap<Bytes<'static>, T, FixedState>;
 
 /// What a transaction does to a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum ChangeKind {
     /// Removes the value. With an expiry, it frees a record of a collection that expired then.
     Delete,
     /// Removes only the copy that this owner has of an object in a bag.
@@ -63,26 +63,28 @@ pub(crate) enum Kind {
     /// A new value, with its owner if that is not the process which asked for the write.
     Put(Option<Incarnation>),
     /// A new expiry for the value that has this owner, and was made by this original write.
-    Renew(Incarnation, Original),
+    UpdateTtl(Incarnation, Original),
 }
 
-impl Kind {
+impl ChangeKind {
     /// Returns true if the change leaves a value.
     #[inline]
     pub(crate) fn has_value(self) -> bool {
-        matches!(self, Kind::Put(_) | Kind::Renew(..))
+        matches!(self, ChangeKind::Put(_) | ChangeKind::UpdateTtl(..))
     }
 
     /// Returns true for a new expiry of a value that the same staged transaction has put.
-    pub(crate) fn renews_staged_put(self) -> bool {
-        matches!(self, Kind::Renew(_, original) if original.origin == STAGED)
+    pub(crate) fn updates_staged_put(self) -> bool {
+        matches!(self, ChangeKind::UpdateTtl(_, original) if original.origin == STAGED)
     }
 
     /// Returns the owner of the value, unless that is the process which asked for the write.
     pub(crate) fn owner(self) -> Option<Incarnation> {
         match self {
-            Kind::Delete | Kind::Withdraw(_) | Kind::Put(None) => None,
-            Kind::Put(Some(owner)) | Kind::Renew(owner, _) => (owner != STAGED).then_some(owner),
+            ChangeKind::Delete | ChangeKind::Withdraw(_) | ChangeKind::Put(None) => None,
+            ChangeKind::Put(Some(owner)) | ChangeKind::UpdateTtl(owner, _) => {
+                (owner != STAGED).then_some(owner)
+            }
         }
     }
 
@@ -91,19 +93,23 @@ impl Kind {
     #[inline]
     pub(crate) fn change<'c>(
         self,
-        role: Option<Role>,
+        role: Option<RecordRole>,
         value: &'c [u8],
         expires: Option<Millis>,
         requester: Incarnation,
     ) -> Change<'c> {
         match self {
-            Kind::Delete => expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline }),
-            Kind::Withdraw(owner) => Change::Withdraw { owner },
-            Kind::Put(_) => Change::Put { value, expires, owner: self.owner().or(Some(requester)) },
-            Kind::Renew(_, original) => {
+            ChangeKind::Delete => {
+                expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
+            }
+            ChangeKind::Withdraw(owner) => Change::Withdraw { owner },
+            ChangeKind::Put(_) => {
+                Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
+            }
+            ChangeKind::UpdateTtl(_, original) => {
                 // By default the core renews the newest sibling. For a counter shard that may be a
                 // reset from after the deadline of its key.
-                let is_given = role.is_some_and(Role::is_sum) && !self.renews_staged_put();
+                let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
                 Change::Renew { value, expires, owner, original: is_given.then_some(original) }
             }
@@ -113,7 +119,7 @@ impl Kind {
 
 /// One change of one record.
 pub(crate) struct StagedChange {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ChangeKind,
     pub(crate) value: Vec<u8>,
     pub(crate) expires: Option<Millis>,
     /// Number of changes that the transaction had made before, including those that were dropped.
@@ -310,9 +316,9 @@ impl ChangeList {
     /// removal.
     pub(crate) fn version<'c>(&self, change: &'c StagedChange) -> Option<EntryRef<'c>> {
         let original = match change.kind {
-            Kind::Delete | Kind::Withdraw(_) => return None,
-            Kind::Put(_) => None,
-            Kind::Renew(_, original) => Some(original),
+            ChangeKind::Delete | ChangeKind::Withdraw(_) => return None,
+            ChangeKind::Put(_) => None,
+            ChangeKind::UpdateTtl(_, original) => Some(original),
         };
         // A TTL record hides elements by their timestamps, which must therefore stay within the
         // millisecond of the transaction.
@@ -337,11 +343,11 @@ impl ChangeList {
         &mut self,
         record: &[u8],
         collection: Option<&[u8]>,
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) {
-        let may_wait = self.collects_runs && kind == Kind::Put(None) && expires.is_none();
+        let may_wait = self.collects_runs && kind == ChangeKind::Put(None) && expires.is_none();
         if !(may_wait && self.run.may_have(record)) {
             self.index_run();
         }
@@ -370,7 +376,7 @@ impl ChangeList {
         let mut run = std::mem::take(&mut self.run);
         let key = run.collection().map(|(key, _)| key);
         for (record, value) in run.iter() {
-            self.push_indexed(record, key, Kind::Put(None), value, None);
+            self.push_indexed(record, key, ChangeKind::Put(None), value, None);
         }
         run.clear();
         self.run = run;
@@ -380,7 +386,7 @@ impl ChangeList {
         &mut self,
         record: &[u8],
         collection: Option<&[u8]>,
-        kind: Kind,
+        kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) {
@@ -437,7 +443,7 @@ impl ChangeList {
     pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
         let index = (*self.records.get(record)?)? as usize;
         let StagedChange { kind, value, .. } = &mut self.changes[index];
-        if *kind != Kind::Put(None) || index < self.final_changes {
+        if *kind != ChangeKind::Put(None) || index < self.final_changes {
             return None;
         }
         let length = value.len();
@@ -487,7 +493,7 @@ impl ChangeList {
         // The collections that a later range tombstone deletes.
         let mut deleted = BTreeSet::new();
         for (offset, later) in self.changes[first..].iter().enumerate().rev() {
-            if self.role_of(later) == Some(Role::Cleared) {
+            if self.role_of(later) == Some(RecordRole::RangeTombstone) {
                 deleted.insert(later.collection);
             }
             if !is_needed[offset] {
@@ -495,7 +501,8 @@ impl ChangeList {
             }
             // A tombstone does not cover the dot of an element that its own transaction has put.
             // After such a put, every node would have to search the collection for survivors.
-            let supersedes_all = later.kind == Kind::Delete && deleted.contains(&later.collection);
+            let supersedes_all =
+                later.kind == ChangeKind::Delete && deleted.contains(&later.collection);
             let previous = |index: &usize| self.changes[*index].previous_from(first);
             for index in successors(later.previous_from(first), previous) {
                 if supersedes_all || self.supersedes(later, &self.changes[index]) {
@@ -506,13 +513,14 @@ impl ChangeList {
         is_needed
     }
 
-    fn role_of(&self, change: &StagedChange) -> Option<Role> {
+    fn role_of(&self, change: &StagedChange) -> Option<RecordRole> {
         change.collection?;
         PartKey::parse(self.with_record(change).0).map(|part| part.role)
     }
 
     fn is_reset(&self, change: &StagedChange) -> bool {
-        self.role_of(change).is_some_and(|role| role.is_sum() && Sum::is_reset(&change.value))
+        self.role_of(change)
+            .is_some_and(|role| role.is_shard() && CounterShard::is_reset(&change.value))
     }
 
     /// Returns true if the change `later` makes an `earlier` change of the same record needless.
@@ -521,18 +529,22 @@ impl ChangeList {
     /// key came and went. Nor does the reset of a counter shard supersede an increment.
     fn supersedes(&self, later: &StagedChange, earlier: &StagedChange) -> bool {
         match (later.kind, earlier.kind) {
-            (Kind::Put(_), Kind::Put(_)) if self.is_reset(later) && !self.is_reset(earlier) => {
+            (ChangeKind::Put(_), ChangeKind::Put(_))
+                if self.is_reset(later) && !self.is_reset(earlier) =>
+            {
                 false
             }
-            (Kind::Renew(owner, _), Kind::Renew(earlier_owner, _)) => owner == earlier_owner,
+            (ChangeKind::UpdateTtl(owner, _), ChangeKind::UpdateTtl(earlier_owner, _)) => {
+                owner == earlier_owner
+            }
             (kind, _) if kind == earlier.kind => true,
             // A put leaves the copies of other owners.
-            (Kind::Put(_), _) if self.keeps_copies => false,
+            (ChangeKind::Put(_), _) if self.keeps_copies => false,
             // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).
-            (Kind::Put(_), Kind::Delete) => {
-                self.role_of(later) != Some(Role::Member(CollectionType::Stream))
+            (ChangeKind::Put(_), ChangeKind::Delete) => {
+                self.role_of(later) != Some(RecordRole::Element(CollectionType::Stream))
             }
-            (kind, _) => matches!(kind, Kind::Put(_)),
+            (kind, _) => matches!(kind, ChangeKind::Put(_)),
         }
     }
 

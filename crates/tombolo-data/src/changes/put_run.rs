@@ -12,13 +12,13 @@
 //! Invariant: the run has all its changes, even after their pages were built. So the pages can be
 //! dropped at any time, and the commit can always replay the run.
 
-use crate::encoding::{CollectionType, PartKey, Role};
+use crate::encoding::{CollectionType, PartKey, RecordRole};
 use crate::records::{NewRows, Records};
 use std::ops::Range;
 use tombolo_core::{Incarnation, Mark, PrebuiltPages};
 
 /// Number of members from which on pages are built. So many never fit into a small collection.
-const MIN_PAGED_MEMBERS: usize = 2_048;
+const MIN_PAGED_ELEMENTS: usize = 2_048;
 
 /// Length of the longest value in a run, in bytes. Copying a longer value twice costs more than
 /// the run saves.
@@ -32,7 +32,7 @@ const KEPT_BYTES: usize = 4_096;
 pub(crate) struct PutRun {
     /// The key of each record, followed by its value.
     bytes: Vec<u8>,
-    puts: Vec<Put>,
+    puts: Vec<RunPut>,
     /// The length of a record's key before the member's name. All records share these bytes.
     prefix_length: usize,
     pages: Option<RunPages>,
@@ -40,7 +40,7 @@ pub(crate) struct PutRun {
 
 /// The place of one put in [`PutRun::bytes`].
 #[derive(Clone, Copy)]
-struct Put {
+struct RunPut {
     /// The member's [`CollectionType::page_order`], once the run is sorted.
     order: u64,
     start: usize,
@@ -93,9 +93,10 @@ impl PutRun {
             return false;
         }
         if self.is_empty() {
-            let is_member =
-                |part: &PartKey<'_>| matches!(part.role, Role::Member(_)) && !part.role.is_sum();
-            let Some(part) = PartKey::parse(record).filter(is_member) else { return false };
+            let is_element = |part: &PartKey<'_>| {
+                matches!(part.role, RecordRole::Element(_)) && !part.role.is_shard()
+            };
+            let Some(part) = PartKey::parse(record).filter(is_element) else { return false };
             self.prefix_length = record.len() - part.name.len();
         } else if !self.may_have(record) {
             return false;
@@ -104,7 +105,7 @@ impl PutRun {
         self.bytes.extend_from_slice(record);
         self.bytes.extend_from_slice(value);
         let value_start = start + record.len();
-        self.puts.push(Put { order: 0, start, value_start, end: self.bytes.len() });
+        self.puts.push(RunPut { order: 0, start, value_start, end: self.bytes.len() });
         true
     }
 
@@ -125,7 +126,7 @@ impl PutRun {
         self.puts(0..self.len())
     }
 
-    fn name_of(&self, put: &Put) -> &[u8] {
+    fn name_of(&self, put: &RunPut) -> &[u8] {
         &self.bytes[put.start + self.prefix_length..put.value_start]
     }
 
@@ -139,7 +140,7 @@ impl PutRun {
         origin: Incarnation,
         mark: Mark,
     ) -> usize {
-        let is_long = self.len() >= MIN_PAGED_MEMBERS;
+        let is_long = self.len() >= MIN_PAGED_ELEMENTS;
         let Some((key, of)) = self.collection().filter(|_| is_long) else { return 0 };
         let key = &key.to_vec();
         for at in 0..self.len() {
@@ -147,12 +148,12 @@ impl PutRun {
         }
         self.puts.sort_by_key(|put| put.order);
         let puts = self.longest_ascending();
-        if puts.len() < MIN_PAGED_MEMBERS {
+        if puts.len() < MIN_PAGED_ELEMENTS {
             return 0;
         }
-        let member = |put: &Put| (self.name_of(put), &self.bytes[put.value_start..put.end]);
-        let members = &mut self.puts[puts.clone()].iter().map(member);
-        let pages = records.build_pages(NewRows { key, of, origin, mark, members });
+        let element = |put: &RunPut| (self.name_of(put), &self.bytes[put.value_start..put.end]);
+        let elements = &mut self.puts[puts.clone()].iter().map(element);
+        let pages = records.build_pages(NewRows { key, of, origin, mark, elements });
         self.pages
             .insert(RunPages { puts, built: PrebuiltPages { origin, mark, pages } })
             .puts
@@ -162,7 +163,7 @@ impl PutRun {
     /// Returns the indexes of the most consecutive puts that are in the order of a page. For
     /// example, these are the entries of a stream, without the record that counts them.
     fn longest_ascending(&self) -> Range<usize> {
-        let sort_key = |put: &Put| (put.order, self.name_of(put));
+        let sort_key = |put: &RunPut| (put.order, self.name_of(put));
         let mut longest = 0..0;
         let mut start = 0;
         for ascending in self.puts.chunk_by(|one, next| sort_key(one) < sort_key(next)) {

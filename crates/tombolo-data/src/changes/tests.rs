@@ -1,11 +1,11 @@
 //! Tests of the change list, against a map that is copied for each savepoint.
 
-use super::{ChangeList, Kind, MIN_COMPACTED_BYTES};
+use super::{ChangeKind, ChangeList, MIN_COMPACTED_BYTES};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 fn put(list: &mut ChangeList, record: &[u8], value: &[u8]) {
-    list.push(record, None, Kind::Put(None), value, None);
+    list.push(record, None, ChangeKind::Put(None), value, None);
 }
 
 #[test]
@@ -16,7 +16,7 @@ fn a_script_that_rewrites_one_key_keeps_few_changes() {
     for number in 0..100_000_u32 {
         let script = list.begin_attempt();
         put(&mut list, b"k", &number.to_be_bytes());
-        list.push(b"k", None, Kind::Delete, &[], None);
+        list.push(b"k", None, ChangeKind::Delete, &[], None);
         list.end_attempt(script);
         assert!(list.bytes() < 2 * MIN_COMPACTED_BYTES);
     }
@@ -86,7 +86,7 @@ proptest! {
                     model.insert(key, Some(value));
                 }
                 Step::Delete(key) => {
-                    list.push(&[key], None, Kind::Delete, &[], None);
+                    list.push(&[key], None, ChangeKind::Delete, &[], None);
                     model.insert(key, None);
                 }
                 Step::Patch(key, at) => {

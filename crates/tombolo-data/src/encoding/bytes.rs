@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
 /// Number of bytes that need no allocation: enough for a place, a number or a plain sum.
-const INLINE: usize = 38;
+const INLINE_BYTES: usize = 38;
 
 /// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.
 #[derive(Clone)]
@@ -15,8 +15,8 @@ pub struct Bytes<'a>(Form<'a>);
 
 #[derive(Clone)]
 enum Form<'a> {
-    Lent(&'a [u8]),
-    Inline(u8, [u8; INLINE]),
+    Borrowed(&'a [u8]),
+    Inline(u8, [u8; INLINE_BYTES]),
     Allocated(Vec<u8>),
 }
 
@@ -24,7 +24,7 @@ impl<'a> Bytes<'a> {
     /// Returns no bytes.
     #[inline]
     pub const fn new() -> Bytes<'a> {
-        Bytes(Form::Inline(0, [0; INLINE]))
+        Bytes(Form::Inline(0, [0; INLINE_BYTES]))
     }
 
     /// Returns a copy of `bytes`.
@@ -38,7 +38,7 @@ impl<'a> Bytes<'a> {
     /// Returns a copy of `head`, followed by `tail`.
     #[inline]
     pub fn joined(head: &[u8], tail: &[u8]) -> Bytes<'a> {
-        if head.len() + tail.len() > INLINE {
+        if head.len() + tail.len() > INLINE_BYTES {
             let mut all = Vec::with_capacity(head.len() + tail.len());
             all.extend_from_slice(head);
             all.extend_from_slice(tail);
@@ -52,13 +52,13 @@ impl<'a> Bytes<'a> {
     /// Returns a copy of `head`, followed by the bytes of `numbers`, the highest first.
     #[inline(always)]
     pub fn with_numbers<const N: usize>(head: &[u8], numbers: [u64; N]) -> Bytes<'a> {
-        if head.len() + 8 * N > INLINE {
+        if head.len() + 8 * N > INLINE_BYTES {
             return Bytes::joined(head, numbers.map(u64::to_be_bytes).as_flattened());
         }
-        let mut bytes = [0; INLINE];
+        let mut bytes = [0; INLINE_BYTES];
         bytes[..head.len()].copy_from_slice(head);
-        for (place, number) in bytes[head.len()..].as_chunks_mut().0.iter_mut().zip(&numbers) {
-            *place = number.to_be_bytes();
+        for (chunk, number) in bytes[head.len()..].as_chunks_mut().0.iter_mut().zip(&numbers) {
+            *chunk = number.to_be_bytes();
         }
         Bytes(Form::Inline((head.len() + 8 * N) as u8, bytes))
     }
@@ -66,8 +66,8 @@ impl<'a> Bytes<'a> {
     /// Returns up to three numbers, each as [`Bytes::push_number`] writes it.
     #[inline(always)]
     pub fn of_numbers<const N: usize>(numbers: [u64; N]) -> Bytes<'a> {
-        const { assert!(10 * N <= INLINE, "a number takes up to ten bytes") };
-        let mut bytes = [0; INLINE];
+        const { assert!(10 * N <= INLINE_BYTES, "a number takes up to ten bytes") };
+        let mut bytes = [0; INLINE_BYTES];
         let mut end = 0;
         for mut number in numbers {
             while number >= 0x80 {
@@ -90,17 +90,17 @@ impl<'a> Bytes<'a> {
     /// Returns the bytes, if they are borrowed.
     #[inline]
     pub fn lent(&self) -> Option<&'a [u8]> {
-        if let Form::Lent(bytes) = self.0 { Some(bytes) } else { None }
+        if let Form::Borrowed(bytes) = self.0 { Some(bytes) } else { None }
     }
 
     /// Appends bytes.
     #[inline]
     pub fn extend(&mut self, more: &[u8]) {
         if let Form::Inline(length, bytes) = &mut self.0
-            && let Some(room) =
+            && let Some(free) =
                 bytes.get_mut(usize::from(*length)..usize::from(*length) + more.len())
         {
-            room.copy_from_slice(more);
+            free.copy_from_slice(more);
             *length += more.len() as u8;
             return;
         }
@@ -207,7 +207,7 @@ impl Deref for Bytes<'_> {
     #[inline(always)]
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Form::Lent(bytes) => bytes,
+            Form::Borrowed(bytes) => bytes,
             Form::Inline(length, bytes) => &bytes[..usize::from(*length)],
             Form::Allocated(bytes) => bytes,
         }
@@ -217,14 +217,14 @@ impl Deref for Bytes<'_> {
 impl Default for Bytes<'_> {
     #[inline]
     fn default() -> Self {
-        Bytes(Form::Lent(&[]))
+        Bytes(Form::Borrowed(&[]))
     }
 }
 
 impl<'a> From<&'a [u8]> for Bytes<'a> {
     #[inline]
     fn from(bytes: &'a [u8]) -> Bytes<'a> {
-        Bytes(Form::Lent(bytes))
+        Bytes(Form::Borrowed(bytes))
     }
 }
 

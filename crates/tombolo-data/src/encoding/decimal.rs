@@ -4,16 +4,16 @@ use std::fmt;
 use std::ops::{Add, Neg, Sub};
 
 /// Number of digits after the point.
-const PLACES: usize = 36;
+const DECIMAL_PLACES: usize = 36;
 
 /// The number 1, in units of the last digit.
-const ONE: u128 = 10_u128.pow(PLACES as u32);
+const SCALED_ONE: u128 = 10_u128.pow(DECIMAL_PLACES as u32);
 
 /// A number with 36 decimal places. Sums saturate at about 10³⁸.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Decimal {
     /// The greatest integer that is not above the number.
-    pub whole: i128,
+    pub integer: i128,
     /// The rest, in units of the last digit. It is below 10³⁶.
     pub fraction: u128,
 }
@@ -27,20 +27,20 @@ impl Decimal {
 
     fn parse_plain(text: &str) -> Option<Decimal> {
         let digits = text.strip_prefix('-').unwrap_or(text);
-        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-        whole.bytes().chain(fraction.bytes()).all(|it| it.is_ascii_digit()).then_some(())?;
-        let fraction = &fraction[..fraction.len().min(PLACES)];
-        let unit = 10_u128.pow((PLACES - fraction.len()) as u32);
+        let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
+        integer.bytes().chain(fraction.bytes()).all(|it| it.is_ascii_digit()).then_some(())?;
+        let fraction = &fraction[..fraction.len().min(DECIMAL_PLACES)];
+        let unit = 10_u128.pow((DECIMAL_PLACES - fraction.len()) as u32);
         let fraction = fraction.parse::<u128>().ok()? * unit;
-        let number = Decimal { whole: whole.parse().ok()?, fraction };
+        let number = Decimal { integer: integer.parse().ok()?, fraction };
         Some(if digits.len() < text.len() { -number } else { number })
     }
 
     /// Returns the number with the shortest digits that identify `float`.
     pub fn of_float(float: f64) -> Option<Decimal> {
-        let whole = float as i64;
-        if whole as f64 == float {
-            return Some(i128::from(whole).into());
+        let integer = float as i64;
+        if integer as f64 == float {
+            return Some(i128::from(integer).into());
         }
         Decimal::parse_plain(&float.to_string())
     }
@@ -48,21 +48,21 @@ impl Decimal {
     /// Returns the nearest floating-point number.
     pub fn to_float(self) -> f64 {
         match self.fraction {
-            0 => self.whole as f64,
+            0 => self.integer as f64,
             _ => self.to_string().parse().expect("digits are a number"),
         }
     }
 
     /// Returns the number with these parts, whatever the size of `fraction`.
-    pub(super) fn new(whole: i128, fraction: u128) -> Decimal {
-        Decimal { whole, fraction: fraction.min(ONE - 1) }
+    pub(super) fn new(integer: i128, fraction: u128) -> Decimal {
+        Decimal { integer, fraction: fraction.min(SCALED_ONE - 1) }
     }
 }
 
 impl From<i128> for Decimal {
     #[inline]
-    fn from(whole: i128) -> Decimal {
-        Decimal { whole, fraction: 0 }
+    fn from(integer: i128) -> Decimal {
+        Decimal { integer, fraction: 0 }
     }
 }
 
@@ -71,12 +71,12 @@ impl Add for Decimal {
 
     #[inline]
     fn add(self, other: Decimal) -> Decimal {
-        let whole = self.whole.saturating_add(other.whole);
+        let integer = self.integer.saturating_add(other.integer);
         match self.fraction + other.fraction {
-            fraction @ ONE.. => {
-                Decimal { whole: whole.saturating_add(1), fraction: fraction - ONE }
+            fraction @ SCALED_ONE.. => {
+                Decimal { integer: integer.saturating_add(1), fraction: fraction - SCALED_ONE }
             }
-            fraction => Decimal { whole, fraction },
+            fraction => Decimal { integer, fraction },
         }
     }
 }
@@ -87,8 +87,8 @@ impl Neg for Decimal {
     #[inline]
     fn neg(self) -> Decimal {
         match self.fraction {
-            0 => self.whole.saturating_neg().into(),
-            fraction => Decimal { whole: !self.whole, fraction: ONE - fraction },
+            0 => self.integer.saturating_neg().into(),
+            fraction => Decimal { integer: !self.integer, fraction: SCALED_ONE - fraction },
         }
     }
 }
@@ -104,10 +104,10 @@ impl Sub for Decimal {
 
 impl fmt::Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (sign, Decimal { whole, fraction }) =
-            if self.whole < 0 { ("-", -*self) } else { ("", *self) };
-        let fraction = format!(".{fraction:0PLACES$}");
-        write!(f, "{sign}{whole}{}", fraction.trim_end_matches(['0', '.']))
+        let (sign, Decimal { integer, fraction }) =
+            if self.integer < 0 { ("-", -*self) } else { ("", *self) };
+        let fraction = format!(".{fraction:0DECIMAL_PLACES$}");
+        write!(f, "{sign}{integer}{}", fraction.trim_end_matches(['0', '.']))
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 /// For each run that has entries, the ids between which they lie. A store keeps this while the
 /// records of a stream change. Removals do not narrow the ids.
 #[derive(Clone, Debug, Default)]
-pub struct Extents(Vec<Extent>);
+pub struct RunExtents(Vec<Extent>);
 
 #[derive(Clone, Copy, Debug)]
 struct Extent {
@@ -25,7 +25,7 @@ fn run_of(name: &[u8], value: &[u8]) -> Option<RunId> {
     value.first_chunk().copied().filter(|_| Section::Entries.has(name))
 }
 
-impl Extents {
+impl RunExtents {
     /// Counts a record that the stream has gained.
     pub fn add(&mut self, name: &[u8], value: &[u8]) {
         let Some(run) = run_of(name, value) else { return };
@@ -55,7 +55,7 @@ impl Extents {
         self.find(run).ok().map(|at| self.0[at].first..=self.0[at].last)
     }
 
-    /// Returns the runs that have entries, each with the result of [`Extents::of`].
+    /// Returns the runs that have entries, each with the result of [`RunExtents::of`].
     pub(crate) fn iter(&self) -> impl Iterator<Item = (RunId, RangeInclusive<StreamId>)> {
         self.0.iter().map(|extent| (extent.run, extent.first..=extent.last))
     }

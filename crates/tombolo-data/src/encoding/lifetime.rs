@@ -3,72 +3,72 @@
 //! A change of the expiry is one write, however many members there are, and it also covers members
 //! that arrive later. The latest of several concurrent changes wins.
 
-use super::{Bytes, PartKey, Role, at_distance, distance, take_number, try_take_number};
+use super::{Bytes, PartKey, RecordRole, at_distance, distance, take_number, try_take_number};
 use tombolo_core::{Dot, Millis, Original, Store};
 
 /// Milliseconds by which a version may be ahead of its command.
-const MAX_LEAD: u64 = 16;
+const MAX_VERSION_LEAD_MS: u64 = 16;
 
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Lifetime {
+pub struct TtlRecord {
     /// The time of the command that set the deadline, or up to 16 ms later. The lead keeps a
     /// lifetime from ranking below the one that it replaces. This field comes first, because the
     /// greatest of several concurrent lifetimes wins.
     pub version: Millis,
     /// Expiry time of the collection: from then on, members written before the deadline are hidden.
-    /// [`Lifetime::NEVER`] if the collection does not expire.
+    /// [`TtlRecord::NEVER`] if the collection does not expire.
     pub deadline: Millis,
     /// Members that were written before this time are hidden for good: an earlier collection under
     /// the same key expired then.
     pub floor: Millis,
 }
 
-impl Default for Lifetime {
+impl Default for TtlRecord {
     #[inline]
-    fn default() -> Lifetime {
-        Lifetime { version: Millis(0), deadline: Lifetime::NEVER, floor: Millis(0) }
+    fn default() -> TtlRecord {
+        TtlRecord { version: Millis(0), deadline: TtlRecord::NEVER, floor: Millis(0) }
     }
 }
 
-impl Lifetime {
+impl TtlRecord {
     /// The deadline of a collection that does not expire.
     pub const NEVER: Millis = Millis(u64::MAX);
 
     /// Parses the value of a record. Returns `None` if the value is not a lifetime.
     #[inline]
-    pub fn parse(value: &[u8]) -> Option<Lifetime> {
+    pub fn parse(value: &[u8]) -> Option<TtlRecord> {
         let ([version, deadline, floor], []) = value.as_chunks::<8>() else { return None };
         let time = |bytes: &[u8; 8]| Millis(u64::from_be_bytes(*bytes));
-        Some(Lifetime { version: time(version), deadline: time(deadline), floor: time(floor) })
+        Some(TtlRecord { version: time(version), deadline: time(deadline), floor: time(floor) })
     }
 
     /// Returns the lifetime that counts among the entries of `record`, with its dot and its birth.
-    pub fn counting(store: &dyn Store, record: &[u8]) -> Option<(Lifetime, Dot, Original)> {
-        let mut counts = None;
+    pub fn effective(store: &dyn Store, record: &[u8]) -> Option<(TtlRecord, Dot, Original)> {
+        let mut best = None;
         store.entries(record, &mut |entry| {
-            let lifetime = entry.value.and_then(Lifetime::parse);
-            counts = counts.max(lifetime.map(|it| (it, entry.dot, entry.original())));
+            let ttl_record = entry.value.and_then(TtlRecord::parse);
+            best = best.max(ttl_record.map(|it| (it, entry.dot, entry.original())));
         });
-        counts
+        best
     }
 
     /// Returns the dot of the lifetime that counts, if `record` holds several.
     pub fn winner(store: &dyn Store, record: &[u8]) -> Option<Dot> {
         let mut values = 0;
-        let is_lifetime = PartKey::parse(record).is_some_and(|part| part.role == Role::Lifetime);
-        if is_lifetime {
+        let is_ttl_record = PartKey::parse(record).is_some_and(|part| part.role == RecordRole::Ttl);
+        if is_ttl_record {
             store.entries(record, &mut |entry| values += usize::from(entry.value.is_some()));
         }
-        (values > 1).then(|| Lifetime::counting(store, record))?.map(|(_, dot, _)| dot)
+        (values > 1).then(|| TtlRecord::effective(store, record))?.map(|(_, dot, _)| dot)
     }
 
     /// Encodes the lifetime as the value of its record.
     #[inline]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
-        for (place, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.times()) {
-            *place = number.0.to_be_bytes();
+        for (chunk, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.times()) {
+            *chunk = number.0.to_be_bytes();
         }
         bytes
     }
@@ -79,10 +79,10 @@ impl Lifetime {
     /// The short form has the distance of the version from `near`, and then those of the deadline
     /// and the floor from the version. Most lifetimes have no floor, and leave that out.
     pub fn pack(value: &[u8], near: Millis) -> Option<Bytes<'static>> {
-        let Lifetime { version, deadline, floor } = Lifetime::parse(value)?;
+        let TtlRecord { version, deadline, floor } = TtlRecord::parse(value)?;
         let lead = distance(version.0, near.0);
         let deadline = match deadline {
-            Lifetime::NEVER => 0,
+            TtlRecord::NEVER => 0,
             _ => distance(deadline.0, version.0).checked_add(1)?,
         };
         Some(match floor.0 {
@@ -91,20 +91,20 @@ impl Lifetime {
         })
     }
 
-    /// Returns true if [`Lifetime::unpack`] can read these bytes.
+    /// Returns true if [`TtlRecord::unpack`] can read these bytes.
     pub fn is_packed(mut packed: &[u8]) -> bool {
         let numbers = std::iter::from_fn(|| try_take_number(&mut packed)).count();
         packed.is_empty() && matches!(numbers, 2 | 3)
     }
 
-    /// Reads the result of [`Lifetime::pack`].
+    /// Reads the result of [`TtlRecord::pack`].
     #[inline]
-    pub fn unpack(mut packed: &[u8], near: Millis) -> Lifetime {
+    pub fn unpack(mut packed: &[u8], near: Millis) -> TtlRecord {
         let version = Millis(at_distance(take_number(&mut packed), near.0));
         let time = |distance| Millis(at_distance(distance, version.0));
-        let deadline = take_number(&mut packed).checked_sub(1).map_or(Lifetime::NEVER, time);
+        let deadline = take_number(&mut packed).checked_sub(1).map_or(TtlRecord::NEVER, time);
         let floor = if packed.is_empty() { Millis(0) } else { time(take_number(&mut packed)) };
-        Lifetime { version, deadline, floor }
+        TtlRecord { version, deadline, floor }
     }
 
     #[inline]
@@ -115,7 +115,7 @@ impl Lifetime {
     /// Returns the deadline, or `None` if the collection does not expire.
     #[inline]
     pub fn expires(self) -> Option<Millis> {
-        Some(self.deadline).filter(|deadline| *deadline != Lifetime::NEVER)
+        Some(self.deadline).filter(|deadline| *deadline != TtlRecord::NEVER)
     }
 
     /// Returns the cutoff at `now`: members that were written before the cutoff are hidden.
@@ -129,14 +129,14 @@ impl Lifetime {
 
     /// The lifetime after a command at `now` that sets or clears the deadline. Hidden members stay
     /// hidden, even if the new deadline is later.
-    pub fn renewed(self, now: Millis, deadline: Option<Millis>) -> Lifetime {
-        let deadline = deadline.unwrap_or(Lifetime::NEVER);
+    pub fn updated(self, now: Millis, deadline: Option<Millis>) -> TtlRecord {
+        let deadline = deadline.unwrap_or(TtlRecord::NEVER);
         // Another node may repeat this lifetime meanwhile, so the new one must not rank below it.
         let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
         // A version stays before its deadline.
-        let is_near = least <= now.0.saturating_add(MAX_LEAD) && least < deadline.0;
+        let is_near = least <= now.0.saturating_add(MAX_VERSION_LEAD_MS) && least < deadline.0;
         let version = if is_near { now.max(Millis(least)) } else { now };
-        Lifetime { version, deadline, floor: self.cutoff(now) }
+        TtlRecord { version, deadline, floor: self.cutoff(now) }
     }
 }
 
@@ -146,39 +146,39 @@ mod tests {
 
     #[test]
     fn values_are_read_as_they_are_written() {
-        let lifetime = Lifetime { version: Millis(1), deadline: Millis(2), floor: Millis(3) };
-        assert_eq!(Lifetime::parse(&lifetime.to_bytes()), Some(lifetime));
-        let endless = Lifetime { version: Millis(1 << 50), ..Lifetime::default() };
-        for lifetime in [lifetime, endless] {
-            let packed = Lifetime::pack(&lifetime.to_bytes(), Millis(9)).unwrap();
-            assert_eq!(Lifetime::unpack(&packed, Millis(9)), lifetime);
+        let ttl_record = TtlRecord { version: Millis(1), deadline: Millis(2), floor: Millis(3) };
+        assert_eq!(TtlRecord::parse(&ttl_record.to_bytes()), Some(ttl_record));
+        let endless = TtlRecord { version: Millis(1 << 50), ..TtlRecord::default() };
+        for ttl_record in [ttl_record, endless] {
+            let packed = TtlRecord::pack(&ttl_record.to_bytes(), Millis(9)).unwrap();
+            assert_eq!(TtlRecord::unpack(&packed, Millis(9)), ttl_record);
         }
-        assert_eq!(Lifetime::parse(&[0; 23]), None);
-        assert_eq!(Lifetime::parse(&[0; 32]), None);
+        assert_eq!(TtlRecord::parse(&[0; 23]), None);
+        assert_eq!(TtlRecord::parse(&[0; 32]), None);
     }
 
     #[test]
-    fn a_renewal_in_time_wins_and_hides_nothing() {
-        let first = Lifetime::default().renewed(Millis(10), Some(Millis(60)));
-        let renewed = first.renewed(Millis(50), Some(Millis(3_000)));
-        assert!(renewed > first);
-        assert_eq!(renewed.cutoff(Millis(100)), Millis(0));
+    fn a_ttl_update_before_the_deadline_wins_and_hides_nothing() {
+        let first = TtlRecord::default().updated(Millis(10), Some(Millis(60)));
+        let updated = first.updated(Millis(50), Some(Millis(3_000)));
+        assert!(updated > first);
+        assert_eq!(updated.cutoff(Millis(100)), Millis(0));
     }
 
     #[test]
     fn changes_within_a_millisecond_keep_their_order() {
-        let first = Lifetime::default().renewed(Millis(10), Some(Millis(60)));
-        let shorter = first.renewed(Millis(10), Some(Millis(30)));
-        let longer = shorter.renewed(Millis(10), Some(Millis(40)));
+        let first = TtlRecord::default().updated(Millis(10), Some(Millis(60)));
+        let shorter = first.updated(Millis(10), Some(Millis(30)));
+        let longer = shorter.updated(Millis(10), Some(Millis(40)));
         assert!(first < shorter && shorter < longer);
-        assert_eq!([first, shorter, longer].map(|lifetime| lifetime.version.0), [10, 11, 11]);
+        assert_eq!([first, shorter, longer].map(|ttl_record| ttl_record.version.0), [10, 11, 11]);
     }
 
     #[test]
     fn a_version_is_at_most_16_ms_ahead_of_its_command() {
         let shortened = |version| {
-            let first = Lifetime::default().renewed(Millis(version), Some(Millis(900)));
-            first.renewed(Millis(100), Some(Millis(800))).version
+            let first = TtlRecord::default().updated(Millis(version), Some(Millis(900)));
+            first.updated(Millis(100), Some(Millis(800))).version
         };
         assert_eq!(shortened(115), Millis(116));
         assert_eq!(shortened(116), Millis(100));
@@ -186,10 +186,10 @@ mod tests {
 
     #[test]
     fn a_new_collection_hides_the_one_that_expired() {
-        let first = Lifetime::default().renewed(Millis(10), Some(Millis(60)));
+        let first = TtlRecord::default().updated(Millis(10), Some(Millis(60)));
         assert_eq!(first.cutoff(Millis(59)), Millis(0));
         assert_eq!(first.cutoff(Millis(60)), Millis(60));
-        let second = first.renewed(Millis(70), None);
-        assert_eq!((second.deadline, second.cutoff(Millis(80))), (Lifetime::NEVER, Millis(60)));
+        let second = first.updated(Millis(70), None);
+        assert_eq!((second.deadline, second.cutoff(Millis(80))), (TtlRecord::NEVER, Millis(60)));
     }
 }

@@ -24,23 +24,23 @@ mod varint;
 
 pub use bytes::{Bytes, as_integer, at_distance, distance, take_number, try_take_number};
 pub use decimal::Decimal;
-pub use extents::Extents;
+pub use extents::RunExtents;
 pub use id::StreamId;
-pub use lifetime::Lifetime;
-pub use objects::{Objects, SecondKey};
-pub use place::Place;
-pub use reach::{Reach, Tally, TallySavepoint};
-pub use stream::{STREAM_ENTRY, stream_filing};
-pub use sum::{SUM_NAME, Sum, Total};
+pub use lifetime::TtlRecord;
+pub use objects::{BagFormat, SecondKey};
+pub use place::ListPosition;
+pub use reach::{OriginTally, TallySavepoint, TombstoneRange};
+pub use stream::{STREAM_ENTRY, stream_index_key};
+pub use sum::{CounterShard, CounterTotal, SHARD_ID_BYTES};
 
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
 /// prefix.
-pub const RESERVED: [u8; 3] = [0xff, b'T', 0xff];
+pub const RESERVED_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
 
 /// Keys of this length or more store their length in four extra bytes.
-const LONG: u8 = u8::MAX;
+const LONG_KEY: u8 = u8::MAX;
 
 /// The type of a collection. If a key has members of several types, readers see the first type of
 /// this order.
@@ -72,20 +72,20 @@ impl CollectionType {
 
 /// Role of a record in its collection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Role {
-    /// The [`Lifetime`] of the whole collection.
-    Lifetime,
-    /// A clear marker. The record's name is its [`Reach`].
-    Cleared,
+pub enum RecordRole {
+    /// The [`TtlRecord`] of the whole collection.
+    Ttl,
+    /// A clear marker. The record's name is its [`TombstoneRange`].
+    RangeTombstone,
     /// A member of the collection.
-    Member(CollectionType),
-    /// Increments of a member. The record's name is the member's name plus [`SUM_NAME`] more bytes.
+    Element(CollectionType),
+    /// Increments of a member. The record's name is the member's name plus [`SHARD_ID_BYTES`] more bytes.
     Increments(CollectionType),
 }
 
 /// Result of concurrent writes of one record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Merged {
+pub enum MergedSiblings {
     /// The sibling with this index wins.
     Keep(usize),
     /// A merged value, which replaces all siblings.
@@ -96,60 +96,60 @@ pub enum Merged {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartKey<'a> {
     /// The role of the record in its collection.
-    pub role: Role,
+    pub role: RecordRole,
     /// The key of the collection, as users know it.
     pub key: &'a [u8],
-    /// The name of the member: its field, its bytes or its [`Place`]. Empty for a lifetime.
+    /// The name of the member: its field, its bytes or its [`ListPosition`]. Empty for a lifetime.
     pub name: &'a [u8],
 }
 
-impl Role {
+impl RecordRole {
     /// All roles.
-    pub const ALL: [Role; 10] = [
-        Role::Lifetime,
-        Role::Cleared,
-        Role::Member(CollectionType::Counter),
-        Role::Member(CollectionType::Hash),
-        Role::Member(CollectionType::SortedSet),
-        Role::Member(CollectionType::Set),
-        Role::Member(CollectionType::List),
-        Role::Member(CollectionType::Stream),
-        Role::Increments(CollectionType::Hash),
-        Role::Increments(CollectionType::SortedSet),
+    pub const ALL: [RecordRole; 10] = [
+        RecordRole::Ttl,
+        RecordRole::RangeTombstone,
+        RecordRole::Element(CollectionType::Counter),
+        RecordRole::Element(CollectionType::Hash),
+        RecordRole::Element(CollectionType::SortedSet),
+        RecordRole::Element(CollectionType::Set),
+        RecordRole::Element(CollectionType::List),
+        RecordRole::Element(CollectionType::Stream),
+        RecordRole::Increments(CollectionType::Hash),
+        RecordRole::Increments(CollectionType::SortedSet),
     ];
 
     /// The type of the collection that the record is a part of. None for a lifetime or a marker.
     #[inline]
     pub fn of(self) -> Option<CollectionType> {
         match self {
-            Role::Lifetime | Role::Cleared => None,
-            Role::Member(of) | Role::Increments(of) => Some(of),
+            RecordRole::Ttl | RecordRole::RangeTombstone => None,
+            RecordRole::Element(of) | RecordRole::Increments(of) => Some(of),
         }
     }
 
-    /// Returns true if the record holds a [`Sum`].
+    /// Returns true if the record holds a [`CounterShard`].
     #[inline]
-    pub fn is_sum(self) -> bool {
-        matches!(self, Role::Increments(_) | Role::Member(CollectionType::Counter))
+    pub fn is_shard(self) -> bool {
+        matches!(self, RecordRole::Increments(_) | RecordRole::Element(CollectionType::Counter))
     }
 
     /// Merges the concurrent values of a record, the newest last. There is at least one.
-    pub fn merge<'v>(self, values: impl ExactSizeIterator<Item = &'v [u8]>) -> Merged {
+    pub fn merge<'v>(self, values: impl ExactSizeIterator<Item = &'v [u8]>) -> MergedSiblings {
         let newest = values.len().saturating_sub(1);
-        if self.is_sum() {
-            let sums: Vec<Sum> = values.filter_map(Sum::parse).collect();
-            let joined = sums.iter().copied().reduce(Sum::join).unwrap_or_default();
+        if self.is_shard() {
+            let shards: Vec<CounterShard> = values.filter_map(CounterShard::parse).collect();
+            let merged = shards.iter().copied().reduce(CounterShard::merge).unwrap_or_default();
             // A value that is written anew would escape a concurrent delete, or a deadline.
-            if sums.get(newest) == Some(&joined) {
-                return Merged::Keep(newest);
+            if shards.get(newest) == Some(&merged) {
+                return MergedSiblings::Keep(newest);
             }
-            return Merged::Value(joined.to_bytes().to_vec());
+            return MergedSiblings::Value(merged.to_bytes().to_vec());
         }
-        if self == Role::Lifetime {
-            let latest = values.enumerate().max_by_key(|(_, value)| Lifetime::parse(value));
-            return Merged::Keep(latest.map_or(newest, |(at, _)| at));
+        if self == RecordRole::Ttl {
+            let latest = values.enumerate().max_by_key(|(_, value)| TtlRecord::parse(value));
+            return MergedSiblings::Keep(latest.map_or(newest, |(at, _)| at));
         }
-        Merged::Keep(newest)
+        MergedSiblings::Keep(newest)
     }
 
     /// The byte that stands for the role in the keys of records. It never changes.
@@ -165,20 +165,20 @@ impl Role {
             }
         }
         match self {
-            Role::Lifetime => 0,
-            Role::Cleared => 6,
-            Role::Member(of) => number(of),
-            Role::Increments(of) => 16 + number(of),
+            RecordRole::Ttl => 0,
+            RecordRole::RangeTombstone => 6,
+            RecordRole::Element(of) => number(of),
+            RecordRole::Increments(of) => 16 + number(of),
         }
     }
 }
 
 /// The role with each tag.
-const BY_TAG: [Option<Role>; 32] = {
+const ROLE_BY_TAG: [Option<RecordRole>; 32] = {
     let mut roles = [None; 32];
     let mut at = 0;
-    while at < Role::ALL.len() {
-        roles[Role::ALL[at].tag() as usize] = Some(Role::ALL[at]);
+    while at < RecordRole::ALL.len() {
+        roles[RecordRole::ALL[at].tag() as usize] = Some(RecordRole::ALL[at]);
         at += 1;
     }
     roles
@@ -187,25 +187,27 @@ const BY_TAG: [Option<Role>; 32] = {
 impl<'a> PartKey<'a> {
     /// Builds the key of a member's record.
     #[inline]
-    pub fn member(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: Role::Member(of), key, name }
+    pub fn element(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
+        PartKey { role: RecordRole::Element(of), key, name }
     }
 
     /// The key of a record with increments of a member.
     pub fn increments(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: Role::Increments(of), key, name }
+        PartKey { role: RecordRole::Increments(of), key, name }
     }
 
     /// The key of the record with a collection's lifetime.
     #[inline]
-    pub fn lifetime(key: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: Role::Lifetime, key, name: &[] }
+    pub fn ttl(key: &'a [u8]) -> PartKey<'a> {
+        PartKey { role: RecordRole::Ttl, key, name: &[] }
     }
 
     /// The name of the member that the record belongs to. One member may have several records.
-    pub fn member_name(self) -> &'a [u8] {
+    pub fn element_name(self) -> &'a [u8] {
         match self.role {
-            Role::Increments(_) => &self.name[..self.name.len().saturating_sub(SUM_NAME)],
+            RecordRole::Increments(_) => {
+                &self.name[..self.name.len().saturating_sub(SHARD_ID_BYTES)]
+            }
             _ => self.name,
         }
     }
@@ -213,31 +215,32 @@ impl<'a> PartKey<'a> {
     /// Returns true if this record with `value` is the reset of a sum, which stands for a delete.
     #[inline]
     pub fn is_reset(self, value: &[u8]) -> bool {
-        self.role.is_sum() && Sum::is_reset(value)
+        self.role.is_shard() && CounterShard::is_reset(value)
     }
 
     /// Returns true if this record with `value` is a sum that the upkeep has sealed or folded.
-    pub fn is_sealed(self, value: &[u8]) -> bool {
-        self.role.is_sum() && Sum::is_sealed(value)
+    pub fn is_frozen(self, value: &[u8]) -> bool {
+        self.role.is_shard() && CounterShard::is_frozen(value)
     }
 
     /// Parses the key of a record. Returns `None` if the record belongs to no collection.
     #[inline]
     pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {
-        let (tag, rest) = record.strip_prefix(&RESERVED)?.split_first()?;
-        let role = (*BY_TAG.get(usize::from(*tag))?)?;
+        let (tag, rest) = record.strip_prefix(&RESERVED_PREFIX)?.split_first()?;
+        let role = (*ROLE_BY_TAG.get(usize::from(*tag))?)?;
         let (short, rest) = rest.split_first()?;
         let (length, rest) = match *short {
-            LONG => {
+            LONG_KEY => {
                 let (long, rest) = rest.split_first_chunk()?;
                 // A key has one encoding, or two records would share a row of a page.
-                let length = Some(u32::from_be_bytes(*long)).filter(|it| *it >= u32::from(LONG))?;
+                let length =
+                    Some(u32::from_be_bytes(*long)).filter(|it| *it >= u32::from(LONG_KEY))?;
                 (length as usize, rest)
             }
             short => (usize::from(short), rest),
         };
         let (key, name) = rest.split_at_checked(length)?;
-        (role != Role::Lifetime || name.is_empty()).then_some(PartKey { role, key, name })
+        (role != RecordRole::Ttl || name.is_empty()).then_some(PartKey { role, key, name })
     }
 
     /// Encodes the key of the record.
@@ -250,8 +253,8 @@ impl<'a> PartKey<'a> {
     /// Returns the length of the record's key.
     #[inline]
     pub(crate) fn encoded_length(self) -> usize {
-        let of_length = if self.key.len() < usize::from(LONG) { 1 } else { 5 };
-        RESERVED.len() + 1 + of_length + self.key.len() + self.name.len()
+        let of_length = if self.key.len() < usize::from(LONG_KEY) { 1 } else { 5 };
+        RESERVED_PREFIX.len() + 1 + of_length + self.key.len() + self.name.len()
     }
 
     /// Replaces the content of `bytes` by the key of the record.
@@ -259,11 +262,11 @@ impl<'a> PartKey<'a> {
     pub fn encode(self, bytes: &mut Vec<u8>) {
         let PartKey { role, key, name } = self;
         bytes.clear();
-        let [first, second, third] = RESERVED;
-        let length = u8::try_from(key.len()).unwrap_or(LONG);
+        let [first, second, third] = RESERVED_PREFIX;
+        let length = u8::try_from(key.len()).unwrap_or(LONG_KEY);
         bytes.reserve(self.encoded_length());
         bytes.extend_from_slice(&[first, second, third, role.tag(), length]);
-        if length == LONG {
+        if length == LONG_KEY {
             bytes.extend_from_slice(&(key.len() as u32).to_be_bytes());
         }
         bytes.extend_from_slice(key);
@@ -279,8 +282,8 @@ mod tests {
     fn keys_are_read_as_they_are_written() {
         for length in [0, 1, 254, 255, 256, 70_000] {
             let key = vec![7; length];
-            for role in Role::ALL {
-                let name = if role == Role::Lifetime { &[] } else { &b"name"[..] };
+            for role in RecordRole::ALL {
+                let name = if role == RecordRole::Ttl { &[] } else { &b"name"[..] };
                 let part = PartKey { role, key: &key, name };
                 assert_eq!(PartKey::parse(&part.to_bytes()), Some(part));
             }
@@ -289,30 +292,36 @@ mod tests {
 
     #[test]
     fn a_record_has_only_one_key() {
-        let lifetime = PartKey::lifetime(b"k").to_bytes();
-        assert_eq!(PartKey::parse(&[&lifetime[..], b"name"].concat()), None);
-        assert_eq!(PartKey::parse(&[&lifetime[..4], &[LONG, 0, 0, 0, 1, b'k']].concat()), None);
+        let ttl_record = PartKey::ttl(b"k").to_bytes();
+        assert_eq!(PartKey::parse(&[&ttl_record[..], b"name"].concat()), None);
+        assert_eq!(
+            PartKey::parse(&[&ttl_record[..4], &[LONG_KEY, 0, 0, 0, 1, b'k']].concat()),
+            None
+        );
     }
 
     #[test]
-    fn concurrent_sums_count_together() {
-        let one = Total::from(1);
-        let seen = Sum::default().increased(one, 1, 3);
+    fn concurrent_versions_of_a_shard_are_merged() {
+        let one = CounterTotal::from(1);
+        let seen = CounterShard::default().increased(one, 1, 3);
         // One node counts on while another sets the number.
         let counted = seen.increased(one, 2, 3);
         for values in [[counted, seen.reset()], [seen.reset(), counted]] {
-            let values = values.map(Sum::to_bytes);
-            let merged = Role::Member(CollectionType::Counter).merge(values.iter().map(|v| &v[..]));
-            let Merged::Value(merged) = merged else { panic!("neither of them counts all") };
-            assert_eq!(Sum::parse(&merged).and_then(Sum::total), Some(one));
+            let values = values.map(CounterShard::to_bytes);
+            let merged =
+                RecordRole::Element(CollectionType::Counter).merge(values.iter().map(|v| &v[..]));
+            let MergedSiblings::Value(merged) = merged else {
+                panic!("neither of them counts all")
+            };
+            assert_eq!(CounterShard::parse(&merged).and_then(CounterShard::total), Some(one));
         }
     }
 
     #[test]
     fn other_keys_belong_to_no_collection() {
-        let member = PartKey::member(CollectionType::Hash, b"key", b"").to_bytes();
-        for end in 0..member.len() {
-            assert_eq!(PartKey::parse(&member[..end]), None);
+        let element = PartKey::element(CollectionType::Hash, b"key", b"").to_bytes();
+        for end in 0..element.len() {
+            assert_eq!(PartKey::parse(&element[..end]), None);
         }
         assert_eq!(PartKey::parse(b"key"), None);
         assert_eq!(PartKey::parse(b"\xffT\xff\x63\0"), None);

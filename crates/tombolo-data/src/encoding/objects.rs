@@ -10,11 +10,11 @@ pub type SecondKey = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 /// The form in which a bag stores its objects. Without a second key, an object is a part of its
 /// record's key, and the value is empty.
 #[derive(Clone)]
-pub struct Objects(pub Option<SecondKey>);
+pub struct BagFormat(pub Option<SecondKey>);
 
-impl Objects {
+impl BagFormat {
     /// Returns the key and the value of the record that holds an object.
-    pub fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
+    pub fn record_of<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
         let mut record = Vec::with_capacity(key.len() + object.len() + composite::END_LEN);
         let Some(second) = &self.0 else {
             composite::encode(&mut record, key, object);

@@ -8,17 +8,17 @@ use tombolo_core::Incarnation;
 
 /// Length of the place of a pushed element. The place of an inserted element is longer: it begins
 /// with that of a pushed one, and has one or more levels.
-const PUSHED: usize = 24;
+const PUSHED_BYTES: usize = 24;
 
 /// Length of a level: a digit, the process that chose it, and a number that it uses only once.
-const LEVEL: usize = 24;
+const LEVEL_BYTES: usize = 24;
 
 /// Distance between the digits of elements that are inserted in a row.
 const STRIDE: u64 = 1 << 32;
 
 /// The position of an element that was pushed onto a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct ListPosition {
     /// Distance from the first element that was ever pushed; negative on the left.
     pub anchor: i64,
     /// The process that pushed the element.
@@ -27,22 +27,24 @@ pub struct Place {
     pub number: i64,
 }
 
-impl Place {
+impl ListPosition {
     /// Parses the place of an element. For an inserted element, returns the place of the pushed
     /// element that it was inserted behind. `None` if the name is no place.
     #[inline]
-    pub fn parse(name: &[u8]) -> Option<Place> {
+    pub fn parse(name: &[u8]) -> Option<ListPosition> {
         let (anchor, rest) = name.split_first_chunk()?;
         let (writer, rest) = rest.split_first_chunk()?;
         let (number, _) = rest.split_first_chunk()?;
         let writer = Incarnation(u64::from_be_bytes(*writer));
-        Some(Place { anchor: signed(*anchor), writer, number: signed(*number) })
+        Some(ListPosition { anchor: signed(*anchor), writer, number: signed(*number) })
     }
 
     /// Returns true if the element with this name was pushed on the right, and false if on the
     /// left. `None` if the element was inserted.
     pub fn was_pushed_right(name: &[u8]) -> Option<bool> {
-        Place::parse(name).filter(|_| name.len() == PUSHED).map(|place| place.number > 0)
+        ListPosition::parse(name)
+            .filter(|_| name.len() == PUSHED_BYTES)
+            .map(|position| position.number > 0)
     }
 
     /// The name of an element that `writer` pushes beside `end`, the name of the last element on
@@ -54,12 +56,12 @@ impl Place {
         right: bool,
     ) -> Bytes<'static> {
         let step = if right { 1 } else { -1 };
-        let last = end.and_then(Place::parse);
-        let is_own_run = end.is_some_and(|end| end.len() == PUSHED)
+        let last = end.and_then(ListPosition::parse);
+        let is_own_run = end.is_some_and(|end| end.len() == PUSHED_BYTES)
             && last.is_some_and(|last| last.writer == writer && last.number.signum() == step);
         let anchor = last.map_or(0, |last| last.anchor);
         let anchor = if is_own_run { anchor } else { anchor + step };
-        Place { anchor, writer, number: step * unique as i64 }.to_bytes()
+        ListPosition { anchor, writer, number: step * unique as i64 }.to_bytes()
     }
 
     /// The name of an element that `writer` inserts between two neighbours. `unique` is a number
@@ -75,8 +77,8 @@ impl Place {
         unique: u64,
     ) -> Vec<u8> {
         let digit = |level: &[u8]| level.first_chunk().copied().map(u64::from_be_bytes);
-        let (pushed, levels) = before.split_at(PUSHED.min(before.len()));
-        let mut levels = levels.chunks(LEVEL);
+        let (pushed, levels) = before.split_at(PUSHED_BYTES.min(before.len()));
+        let mut levels = levels.chunks(LEVEL_BYTES);
         let mut name = pushed.to_vec();
         loop {
             let level = levels.next();
@@ -84,7 +86,7 @@ impl Place {
             let high = after.and_then(|after| after.strip_prefix(&name[..])).and_then(digit);
             let half = high.unwrap_or(u64::MAX).saturating_sub(low.unwrap_or(0)) / 2;
             if half == 0 {
-                name.extend_from_slice(level.unwrap_or(&[0; LEVEL]));
+                name.extend_from_slice(level.unwrap_or(&[0; LEVEL_BYTES]));
                 continue;
             }
             let free = match (low, high) {
@@ -131,7 +133,8 @@ mod tests {
             let mut names = self.0.keys();
             let end = if right { names.next_back() } else { names.next() };
             self.1 += 1;
-            let name = Place::pushed(end.map(|name| &name[..]), writer, self.1, right).to_vec();
+            let name =
+                ListPosition::pushed(end.map(|name| &name[..]), writer, self.1, right).to_vec();
             self.0.insert(name, element);
         }
 
@@ -171,13 +174,14 @@ mod tests {
     /// Inserts 2,000 elements, each at the rank that `rank` gives for the length of the list.
     /// Returns the length of the longest name.
     fn longest_name(rank: fn(usize) -> usize) -> usize {
-        let first = Place::pushed(None, ME, 1, true).to_vec();
-        let mut names = vec![first.clone(), Place::pushed(Some(&first), ME, 2, true).to_vec()];
+        let first = ListPosition::pushed(None, ME, 1, true).to_vec();
+        let mut names =
+            vec![first.clone(), ListPosition::pushed(Some(&first), ME, 2, true).to_vec()];
         for unique in 3..2_003 {
             let at = rank(names.len());
             let writer = if unique % 3 == 0 { ME } else { OTHER };
             let after = names.get(at).map(Vec::as_slice);
-            names.insert(at, Place::between(&names[at - 1], after, writer, unique));
+            names.insert(at, ListPosition::between(&names[at - 1], after, writer, unique));
         }
         assert!(names.is_sorted_by(|one, other| one < other));
         names.iter().map(Vec::len).max().unwrap()
@@ -185,25 +189,26 @@ mod tests {
 
     #[test]
     fn insertions_keep_the_order_and_their_names_stay_short() {
-        assert_eq!(longest_name(|_| 1), PUSHED + LEVEL);
-        assert_eq!(longest_name(|len| len), PUSHED + LEVEL);
-        assert_eq!(longest_name(|len| len - 1), PUSHED + LEVEL);
-        assert_eq!(longest_name(|len| (len - 2).max(1)), PUSHED + 2 * LEVEL);
+        assert_eq!(longest_name(|_| 1), PUSHED_BYTES + LEVEL_BYTES);
+        assert_eq!(longest_name(|len| len), PUSHED_BYTES + LEVEL_BYTES);
+        assert_eq!(longest_name(|len| len - 1), PUSHED_BYTES + LEVEL_BYTES);
+        assert_eq!(longest_name(|len| (len - 2).max(1)), PUSHED_BYTES + 2 * LEVEL_BYTES);
         assert!(
-            longest_name(|len| 1 + (len * len * 7_919 + 13) % 10_007 % len) <= PUSHED + 2 * LEVEL
+            longest_name(|len| 1 + (len * len * 7_919 + 13) % 10_007 % len)
+                <= PUSHED_BYTES + 2 * LEVEL_BYTES
         );
         // The worst case: always between the last two insertions.
-        assert!(longest_name(|len| len / 2) <= PUSHED + LEVEL * (2 + 2_000 / 32));
+        assert!(longest_name(|len| len / 2) <= PUSHED_BYTES + LEVEL_BYTES * (2 + 2_000 / 32));
     }
 
     #[test]
-    fn there_is_room_between_concurrent_insertions_and_before_the_lowest_digit() {
-        let first = Place::pushed(None, ME, 1, true).to_vec();
-        let [one, other] = [OTHER, ME].map(|writer| Place::between(&first, None, writer, 2));
-        let middle = Place::between(&one, Some(&other), ME, 3);
+    fn an_element_fits_between_concurrent_insertions_and_before_the_lowest_digit() {
+        let first = ListPosition::pushed(None, ME, 1, true).to_vec();
+        let [one, other] = [OTHER, ME].map(|writer| ListPosition::between(&first, None, writer, 2));
+        let middle = ListPosition::between(&one, Some(&other), ME, 3);
         assert!(one < middle && middle < other);
         let lowest = [&first[..], [1, 7, 7].map(u64::to_be_bytes).as_flattened()].concat();
-        let lower = Place::between(&first, Some(&lowest), ME, 4);
+        let lower = ListPosition::between(&first, Some(&lowest), ME, 4);
         assert!(first < lower && lower < lowest);
     }
 }

@@ -3,36 +3,36 @@
 //! Such a record is a *clear marker*. Its name is the reach of the members that the deleter had, so
 //! it removes what the deleter saw, and nothing that was written concurrently.
 
-use super::{PartKey, Sum};
+use super::{CounterShard, PartKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Stamp};
 
 /// For each origin, its latest write to the members of one collection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Reach(Vec<Latest>);
+pub struct TombstoneRange(Vec<LatestWrite>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Latest {
+struct LatestWrite {
     origin: Incarnation,
     seq: u64,
     /// The stamp of the latest value, by which renewals name it.
     stamp: Stamp,
 }
 
-impl Latest {
-    fn none(origin: Incarnation) -> Latest {
-        Latest { origin, seq: 0, stamp: Stamp(0) }
+impl LatestWrite {
+    fn none(origin: Incarnation) -> LatestWrite {
+        LatestWrite { origin, seq: 0, stamp: Stamp(0) }
     }
 }
 
-impl Reach {
+impl TombstoneRange {
     /// Parses the name of a clear marker. Bytes that are no reach cover nothing.
-    pub fn parse(name: &[u8]) -> Reach {
+    pub fn parse(name: &[u8]) -> TombstoneRange {
         let (numbers, _) = name.as_chunks::<8>();
         let latest = numbers.as_chunks::<3>().0.iter().map(|latest| {
             let [origin, seq, stamp] = latest.map(u64::from_be_bytes);
-            Latest { origin: Incarnation(origin), seq, stamp: Stamp(stamp) }
+            LatestWrite { origin: Incarnation(origin), seq, stamp: Stamp(stamp) }
         });
-        Reach(latest.collect())
+        TombstoneRange(latest.collect())
     }
 
     /// Encodes the reach as the name of a clear marker.
@@ -51,25 +51,25 @@ impl Reach {
         self.0.iter().map(|it| Dot { origin: it.origin, seq: it.seq })
     }
 
-    fn of(&self, origin: Incarnation) -> Latest {
-        self.0.iter().copied().find(|it| it.origin == origin).unwrap_or(Latest::none(origin))
+    fn of(&self, origin: Incarnation) -> LatestWrite {
+        self.0.iter().copied().find(|it| it.origin == origin).unwrap_or(LatestWrite::none(origin))
     }
 
-    /// Returns true if a clear marker with this reach removes `event` of the record `part`.
-    pub fn covers(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+    /// Returns true if a clear marker with this reach removes `version` of the record `part`.
+    pub fn covers(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
         // A renewal goes with its value (rule 9). A stamp far after the renewal's own came from a
         // wrong clock, and would cover values that were written since.
-        let renews_covered = event.mark.original.is_some_and(|original| {
+        let updates_covered_value = version.mark.original.is_some_and(|original| {
             let latest = self.of(original.origin).stamp;
-            original.stamp <= latest && !latest.millis().is_far_after(event.stamp.millis())
+            original.stamp <= latest && !latest.millis().is_far_after(version.stamp.millis())
         });
         // The writes of an open transaction have the number 0.
-        let is_covered = (1..=self.of(event.dot.origin).seq).contains(&event.dot.seq);
-        (is_covered || renews_covered) && is_member(part, event)
+        let is_covered = (1..=self.of(version.dot.origin).seq).contains(&version.dot.seq);
+        (is_covered || updates_covered_value) && is_removable(part, version)
     }
 
     /// Returns true if this reach covers the dots of all events that `other` covers.
-    pub fn includes(&self, other: &Reach) -> bool {
+    pub fn includes(&self, other: &TombstoneRange) -> bool {
         other.0.iter().all(|theirs| {
             let mine = self.of(theirs.origin);
             theirs.seq <= mine.seq && theirs.stamp <= mine.stamp
@@ -77,7 +77,7 @@ impl Reach {
     }
 
     /// Extends the reach so that it includes `other`.
-    pub fn join(&mut self, other: &Reach) {
+    pub fn merge(&mut self, other: &TombstoneRange) {
         for theirs in &other.0 {
             match self.0.iter_mut().find(|mine| mine.origin == theirs.origin) {
                 Some(mine) => {
@@ -93,97 +93,97 @@ impl Reach {
 /// Returns true for the events that a marker can remove. A reset must outlast the marker, to cancel
 /// the increments in a later version of its sum.
 #[inline]
-fn is_member(part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
-    part.role.of().is_some() && event.value.is_some_and(|value| !part.is_reset(value))
+fn is_removable(part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+    part.role.of().is_some() && version.value.is_some_and(|value| !part.is_reset(value))
 }
 
-/// Keeps the [`Reach`] of a collection while its records change. It has an entry only for the
+/// Keeps the [`TombstoneRange`] of a collection while its records change. It has an entry only for the
 /// processes whose writes the collection still holds.
 #[derive(Clone, Debug, Default)]
-pub struct Tally {
-    origins: Vec<Counted>,
+pub struct OriginTally {
+    origins: Vec<OriginCounts>,
     /// Number of sums that every process must reset to remove them.
-    shared_sums: u32,
+    shared_shards: u32,
 }
 
-/// The part of a [`Tally`] that removing an event does not restore; from [`Tally::savepoint`].
+/// The part of a [`OriginTally`] that removing an event does not restore; from [`OriginTally::savepoint`].
 #[derive(Clone, Copy, Debug)]
-pub struct TallySavepoint(Option<Latest>);
+pub struct TallySavepoint(Option<LatestWrite>);
 
 #[derive(Clone, Copy, Debug)]
-struct Counted {
-    latest: Latest,
+struct OriginCounts {
+    latest: LatestWrite,
     /// Number of events whose dot or original is of this origin.
-    events: u32,
+    versions: u32,
     /// Number of sums that all processes but this origin must reset to remove them.
-    sums: u32,
+    shards: u32,
 }
 
-impl Counted {
+impl OriginCounts {
     #[inline]
     fn is_used(&self) -> bool {
-        self.events > 0 || self.sums > 0
+        self.versions > 0 || self.shards > 0
     }
 }
 
 #[inline(always)]
-fn step(count: &mut u32, by: i32) {
+fn adjust(count: &mut u32, by: i32) {
     *count = count.checked_add_signed(by).expect("a lost event was counted");
 }
 
-impl Tally {
+impl OriginTally {
     /// Counts an event that the record `part` has gained.
     #[inline]
-    pub fn add(&mut self, part: PartKey<'_>, event: &EntryRef<'_>) {
-        self.count(&part, event, 1);
+    pub fn add(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
+        self.count(&part, version, 1);
     }
 
     /// Stops counting an event that the record `part` has lost.
     #[inline]
-    pub fn remove(&mut self, part: PartKey<'_>, event: &EntryRef<'_>) {
-        self.count(&part, event, -1);
-        if !self.origins.iter().all(Counted::is_used) {
+    pub fn remove(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
+        self.count(&part, version, -1);
+        if !self.origins.iter().all(OriginCounts::is_used) {
             self.drop_unused();
         }
     }
 
     #[cold]
     fn drop_unused(&mut self) {
-        self.origins.retain(Counted::is_used);
+        self.origins.retain(OriginCounts::is_used);
     }
 
-    fn count(&mut self, part: &PartKey<'_>, event: &EntryRef<'_>, by: i32) {
+    fn count(&mut self, part: &PartKey<'_>, version: &EntryRef<'_>, by: i32) {
         // The writes of an open transaction have the number 0, and no marker can name them.
-        if event.dot.seq == 0 {
+        if version.dot.seq == 0 {
             return;
         }
-        if part.role.is_sum() {
-            self.count_sum(part.name, event, by);
+        if part.role.is_shard() {
+            self.count_shard(part.name, version, by);
         }
-        if !is_member(*part, event) {
+        if !is_removable(*part, version) {
             return;
         }
-        let of_dot = self.of(event.dot.origin);
-        step(&mut of_dot.events, by);
-        of_dot.latest.seq = of_dot.latest.seq.max(event.dot.seq);
-        let original = event.original();
+        let of_dot = self.of(version.dot.origin);
+        adjust(&mut of_dot.versions, by);
+        of_dot.latest.seq = of_dot.latest.seq.max(version.dot.seq);
+        let original = version.original();
         let of_value =
-            if original.origin == event.dot.origin { of_dot } else { self.of(original.origin) };
-        step(&mut of_value.events, by);
+            if original.origin == version.dot.origin { of_dot } else { self.of(original.origin) };
+        adjust(&mut of_value.versions, by);
         of_value.latest.stamp = of_value.latest.stamp.max(original.stamp);
     }
 
     #[inline(never)]
-    fn count_sum(&mut self, name: &[u8], event: &EntryRef<'_>, by: i32) {
-        if Sum::needs_reset(event.dot.origin, name, *event) {
-            step(&mut self.shared_sums, by);
-        } else if !event.value.is_some_and(Sum::is_sealed) {
-            step(&mut self.of(event.dot.origin).sums, by);
+    fn count_shard(&mut self, name: &[u8], version: &EntryRef<'_>, by: i32) {
+        if CounterShard::needs_reset(version.dot.origin, name, *version) {
+            adjust(&mut self.shared_shards, by);
+        } else if !version.value.is_some_and(CounterShard::is_frozen) {
+            adjust(&mut self.of(version.dot.origin).shards, by);
         }
     }
 
     #[inline(always)]
-    fn of(&mut self, origin: Incarnation) -> &mut Counted {
+    fn of(&mut self, origin: Incarnation) -> &mut OriginCounts {
         match self.origins.iter().position(|it| it.latest.origin == origin) {
             Some(at) => &mut self.origins[at],
             None => self.add_origin(origin),
@@ -191,14 +191,18 @@ impl Tally {
     }
 
     #[cold]
-    fn add_origin(&mut self, origin: Incarnation) -> &mut Counted {
+    fn add_origin(&mut self, origin: Incarnation) -> &mut OriginCounts {
         // Nearly every collection has one writer, and a `Vec` would reserve room for four.
         self.origins.reserve_exact(1);
-        self.origins.push(Counted { latest: Latest::none(origin), events: 0, sums: 0 });
+        self.origins.push(OriginCounts {
+            latest: LatestWrite::none(origin),
+            versions: 0,
+            shards: 0,
+        });
         self.origins.last_mut().expect("it was just added")
     }
 
-    /// Returns what [`Tally::roll_back`] needs to undo an edit that adds the event `new`.
+    /// Returns what [`OriginTally::roll_back`] needs to undo an edit that adds the event `new`.
     #[inline]
     pub fn savepoint(&self, new: Option<&EntryRef<'_>>) -> TallySavepoint {
         let mut all = self.origins.iter().map(|it| it.latest);
@@ -214,13 +218,15 @@ impl Tally {
     }
 
     /// Returns a reach that covers all events.
-    pub fn reach(&self) -> Reach {
-        Reach(self.origins.iter().filter(|it| it.events > 0).map(|it| it.latest).collect())
+    pub fn range(&self) -> TombstoneRange {
+        TombstoneRange(
+            self.origins.iter().filter(|it| it.versions > 0).map(|it| it.latest).collect(),
+        )
     }
 
-    /// Returns false if [`Sum::needs_reset`] holds for none of the sums.
+    /// Returns false if [`CounterShard::needs_reset`] holds for none of the sums.
     pub(crate) fn may_need_resets(&self, remover: Incarnation) -> bool {
-        self.shared_sums > 0
-            || self.origins.iter().any(|it| it.sums > 0 && it.latest.origin != remover)
+        self.shared_shards > 0
+            || self.origins.iter().any(|it| it.shards > 0 && it.latest.origin != remover)
     }
 }

@@ -3,17 +3,17 @@
 //! | name | value |
 //! |---|---|
 //! | `0`, run | [`Run`] |
-//! | `1`, group | [`Definition`] |
-//! | `2`, group, generation, run | [`Mark`] |
+//! | `1`, group | [`GroupDefinition`] |
+//! | `2`, group, generation, run | [`GroupMark`] |
 //! | [`PRODUCERS`], … | the messages that producers have named, in `stream/producers.rs` |
-//! | `3`, group, consumer | [`Times`] |
+//! | `3`, group, consumer | [`ConsumerTimes`] |
 //! | `4`, group, id | [`Delivery`] |
-//! | `5`, id | [`Link`], then the fields, each behind its length |
+//! | `5`, id | [`EntryHeader`], then the fields, each behind its length |
 //!
 //! The values are in the format of postcard. Runs and entries have their own code for that format,
 //! because every `XADD` writes one of each.
 
-use super::batch::Batch;
+use super::batch::TrimBatch;
 use super::bytes::Bytes;
 use super::id::StreamId;
 use super::varint::{push_varint, take_varint};
@@ -85,19 +85,19 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
 
 /// Returns the number under which a store files a record of a stream in a second index. That of a
 /// pending entry stands for its consumer; other records have none.
-pub fn stream_filing(name: &[u8], value: &[u8]) -> Option<u64> {
+pub fn stream_index_key(name: &[u8], value: &[u8]) -> Option<u64> {
     let delivery = Section::Deliveries.has(name).then(|| decode::<Delivery<'_>>(value))?;
-    (!delivery.is_released()).then(|| filing_of(delivery.consumer))
+    (!delivery.is_released()).then(|| consumer_index_key(delivery.consumer))
 }
 
-pub(crate) fn filing_of(consumer: &[u8]) -> u64 {
+pub(crate) fn consumer_index_key(consumer: &[u8]) -> u64 {
     xxh3_64(consumer)
 }
 
 /// The identity of a [`Run`].
 pub(crate) type RunId = [u8; 8];
 
-/// The identity of a [`Definition`].
+/// The identity of a [`GroupDefinition`].
 pub(crate) type Generation = [u8; 8];
 
 /// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
@@ -133,7 +133,7 @@ pub(crate) fn with_times<'v>(
     convert: impl Fn(Millis) -> Millis,
 ) -> Cow<'v, [u8]> {
     if Section::Consumers.has(name) {
-        return encode(&decode::<Times>(value).converted(convert), Vec::new()).into();
+        return encode(&decode::<ConsumerTimes>(value).converted(convert), Vec::new()).into();
     }
     if Section::Deliveries.has(name) {
         return encode(&decode::<Delivery<'_>>(value).converted(convert), Vec::new()).into();
@@ -152,8 +152,8 @@ pub(crate) struct Run {
     pub(crate) last: StreamId,
     /// The share in the number of entries that were ever added. The shares add up with wrapping.
     pub(crate) added: u64,
-    pub(crate) head: Head,
-    pub(crate) batch: Batch,
+    pub(crate) head: StreamHead,
+    pub(crate) batch: TrimBatch,
     /// True if the last change has set the ids, for those who are told of changes.
     pub(crate) is_set: bool,
 }
@@ -165,7 +165,7 @@ impl Run {
         self.first.append_to(bytes);
         self.last.append_to(bytes);
         push_varint(bytes, self.added);
-        push_varint(bytes, self.head.epoch);
+        push_varint(bytes, self.head.lowerings);
         self.head.last.append_to(bytes);
         self.head.deleted.append_to(bytes);
         self.head.trimmed.append_to(bytes);
@@ -181,13 +181,13 @@ impl Run {
                 first: StreamId::take(bytes)?,
                 last: StreamId::take(bytes)?,
                 added: take_varint(bytes)?,
-                head: Head {
-                    epoch: take_varint(bytes)?,
+                head: StreamHead {
+                    lowerings: take_varint(bytes)?,
                     last: StreamId::take(bytes)?,
                     deleted: StreamId::take(bytes)?,
                     trimmed: StreamId::take(bytes)?,
                 },
-                batch: Batch::take(bytes)?,
+                batch: TrimBatch::take(bytes)?,
                 is_set: *bytes.first()? == 1,
             })
         };
@@ -198,22 +198,22 @@ impl Run {
 /// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct Head {
+pub(crate) struct StreamHead {
     /// Number of times that one of the ids was lowered.
-    pub(crate) epoch: u64,
+    pub(crate) lowerings: u64,
     pub(crate) last: StreamId,
     /// The highest id that was removed by itself, and the highest that a trim has removed.
     pub(crate) deleted: StreamId,
     pub(crate) trimmed: StreamId,
 }
 
-impl Head {
-    pub(crate) fn join(self, other: Head) -> Head {
-        if self.epoch != other.epoch {
-            return if self.epoch > other.epoch { self } else { other };
+impl StreamHead {
+    pub(crate) fn merge(self, other: StreamHead) -> StreamHead {
+        if self.lowerings != other.lowerings {
+            return if self.lowerings > other.lowerings { self } else { other };
         }
-        Head {
-            epoch: self.epoch,
+        StreamHead {
+            lowerings: self.lowerings,
             last: self.last.max(other.last),
             deleted: self.deleted.max(other.deleted),
             trimmed: self.trimmed.max(other.trimmed),
@@ -224,15 +224,15 @@ impl Head {
 /// The beginning of an entry's value. Its ids are [relative](StreamId::back_to) to the entry's.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct Link {
+pub(crate) struct EntryHeader {
     pub(crate) run: RunId,
     /// The last id of the stream before this entry.
     pub(crate) previous: StreamId,
-    /// The first id of the entry's [`Batch`].
+    /// The first id of the entry's [`TrimBatch`].
     pub(crate) batch: StreamId,
 }
 
-impl Link {
+impl EntryHeader {
     /// Appends the value of an entry to `bytes`: this link, and then `fields`.
     #[inline]
     pub(crate) fn append_to<'f>(
@@ -243,16 +243,16 @@ impl Link {
         bytes.extend_from_slice(&self.run);
         self.previous.append_to(bytes);
         self.batch.append_to(bytes);
-        for word in fields {
-            push_varint(bytes, word.len() as u64);
-            bytes.extend_from_slice(word);
+        for item in fields {
+            push_varint(bytes, item.len() as u64);
+            bytes.extend_from_slice(item);
         }
     }
 
     /// Takes the link from the front of an entry's value, which leaves the fields.
     #[inline]
-    pub(crate) fn take(value: &mut &[u8]) -> Option<Link> {
-        Some(Link {
+    pub(crate) fn take(value: &mut &[u8]) -> Option<EntryHeader> {
+        Some(EntryHeader {
             run: value.split_off(..8)?.try_into().ok()?,
             previous: StreamId::take(value)?,
             batch: StreamId::take(value)?,
@@ -262,35 +262,35 @@ impl Link {
 
 /// The state of a group that Redis reports. The greatest among a group's records counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub(crate) struct GroupProgress {
     pub(crate) delivered: StreamId,
     pub(crate) read: Option<u64>,
 }
 
 /// A group, as it was created or last moved.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Definition {
+pub(crate) struct GroupDefinition {
     /// No entry up to this id is delivered. Set only for a group that is ahead of its stream.
     pub(crate) floor: StreamId,
     /// The generation of the marks that count. Another island may go on with earlier ones.
     pub(crate) generation: Generation,
-    pub(crate) progress: Progress,
+    pub(crate) progress: GroupProgress,
 }
 
 /// The place of a group in one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct GroupMark {
     /// The group is done with the run's entries up to this id.
     pub(crate) passed: StreamId,
-    pub(crate) progress: Progress,
+    pub(crate) progress: GroupProgress,
     /// Ids that the mark has passed although entries were missing, in ascending order.
     pub(crate) gaps: Vec<Gap>,
 }
 
-impl Mark {
+impl GroupMark {
     /// A mark without gaps.
-    pub(crate) fn at(passed: StreamId, progress: Progress) -> Mark {
-        Mark { passed, progress, gaps: Vec::new() }
+    pub(crate) fn at(passed: StreamId, progress: GroupProgress) -> GroupMark {
+        GroupMark { passed, progress, gaps: Vec::new() }
     }
 }
 
@@ -306,16 +306,16 @@ pub(crate) struct Gap {
 
 /// The last attempt and the last success of a consumer, in milliseconds of the table's time.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Times {
+pub(crate) struct ConsumerTimes {
     pub(crate) seen: u64,
     pub(crate) active: Option<u64>,
 }
 
-impl Times {
+impl ConsumerTimes {
     /// Returns the times, each passed through `convert`.
-    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> Times {
+    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> ConsumerTimes {
         let active = self.active.map(|at| convert(Millis(at)).0);
-        Times { seen: convert(Millis(self.seen)).0, active }
+        ConsumerTimes { seen: convert(Millis(self.seen)).0, active }
     }
 }
 
@@ -402,8 +402,13 @@ mod tests {
                 first: id(1),
                 last: id(2),
                 added: number + 3,
-                head: Head { epoch: number + 4, last: id(5), deleted: id(6), trimmed: id(7) },
-                batch: Batch::default().with(id(8), fields.into_iter()),
+                head: StreamHead {
+                    lowerings: number + 4,
+                    last: id(5),
+                    deleted: id(6),
+                    trimmed: id(7),
+                },
+                batch: TrimBatch::default().with(id(8), fields.into_iter()),
                 is_set: number > 120,
             };
             let mut bytes = Vec::new();
@@ -412,12 +417,15 @@ mod tests {
             assert_eq!(bytes, encode(&Run::parse(&bytes), Vec::new()));
             assert!((0..bytes.len()).all(|end| Run::parse(&bytes[..end]).added == 0));
 
-            let link = Link { run: *b"some run", previous: id(9), batch: id(10) };
+            let link = EntryHeader { run: *b"some run", previous: id(9), batch: id(10) };
             bytes.clear();
             link.append_to(&mut bytes, fields.into_iter());
             assert_eq!(bytes, encode(&(link, fields), Vec::new()));
             let mut rest = &bytes[..];
-            assert_eq!(encode(&Link::take(&mut rest).unwrap(), vec![]), encode(&link, vec![]));
+            assert_eq!(
+                encode(&EntryHeader::take(&mut rest).unwrap(), vec![]),
+                encode(&link, vec![])
+            );
             assert_eq!(rest, encode(&fields, Vec::new()));
         }
     }

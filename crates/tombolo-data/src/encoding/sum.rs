@@ -18,73 +18,74 @@ use std::ops::{Add, Sub};
 use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 
 /// Length of the name of a sum.
-pub const SUM_NAME: usize = 24;
+pub const SHARD_ID_BYTES: usize = 24;
 
 /// Length of the value of a plain sum: the number of members, and the latest total.
-const PLAIN: usize = 2 + 32;
+const PLAIN_BYTES: usize = 2 + 32;
 
 /// The lowest bits of the first packed number of a plain sum: one total, and no folds.
 const PACKED_PLAIN: u64 = 1 << 1;
 
 /// The first half of a fraction's places counts in this unit.
-const HALF: u128 = 10_u128.pow(18);
+const FRACTION_HALF_UNIT: u128 = 10_u128.pow(18);
 
 /// A sum of increments: an exact part and a floating-point part.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Total {
+pub struct CounterTotal {
     /// Sum of the exact increments.
     pub exact: Decimal,
     /// Sum of the others: those beyond the range of a [`Decimal`].
-    pub part: f64,
+    pub float: f64,
 }
 
-impl Total {
+impl CounterTotal {
     /// Returns the increment that leads from the digits `before` to `after`. `None` if they are
     /// too far apart.
-    pub(crate) fn step_between(before: Option<&[u8]>, after: &str) -> Option<Total> {
+    pub(crate) fn step_between(before: Option<&[u8]>, after: &str) -> Option<CounterTotal> {
         let both = [before.unwrap_or(b"0"), after.as_bytes()];
         // Readers limit an integer to 64 bits.
-        let exact = both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.whole).is_ok()));
-        Total::exact_step(exact).or_else(|| {
+        let exact =
+            both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.integer).is_ok()));
+        CounterTotal::exact_step(exact).or_else(|| {
             let [before, after] = both.map(|it| str::from_utf8(it).ok()?.parse::<f64>().ok());
-            Some(after? - before?).filter(|by| by.is_finite()).map(Total::from)
+            Some(after? - before?).filter(|by| by.is_finite()).map(CounterTotal::from)
         })
     }
 
     /// Returns the exact increment from one number to another. `None` if one of them is missing.
-    pub(crate) fn exact_step([before, after]: [Option<Decimal>; 2]) -> Option<Total> {
-        Some(Total { exact: after? - before?, part: 0.0 })
+    pub(crate) fn exact_step([before, after]: [Option<Decimal>; 2]) -> Option<CounterTotal> {
+        Some(CounterTotal { exact: after? - before?, float: 0.0 })
     }
 }
 
-impl From<i64> for Total {
+impl From<i64> for CounterTotal {
     #[inline]
-    fn from(whole: i64) -> Total {
-        Total { exact: i128::from(whole).into(), part: 0.0 }
+    fn from(integer: i64) -> CounterTotal {
+        CounterTotal { exact: i128::from(integer).into(), float: 0.0 }
     }
 }
 
-impl From<f64> for Total {
-    fn from(part: f64) -> Total {
-        Total { exact: Decimal::default(), part }
+impl From<f64> for CounterTotal {
+    fn from(float: f64) -> CounterTotal {
+        CounterTotal { exact: Decimal::default(), float }
     }
 }
 
-impl Total {
+impl CounterTotal {
     /// Returns the total, if it is a 64-bit integer without a floating-point part.
     #[inline(always)]
     pub(crate) fn as_integer(self) -> Option<i64> {
-        let is_whole = self.part.to_bits() == 0 && self.exact.fraction == 0;
-        i64::try_from(self.exact.whole).ok().filter(|_| is_whole)
+        let is_integer = self.float.to_bits() == 0 && self.exact.fraction == 0;
+        i64::try_from(self.exact.integer).ok().filter(|_| is_integer)
     }
 
     /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
     /// text that is no number stays as it is.
     #[inline]
     pub fn added_to(self, base: Option<&[u8]>) -> Bytes<'static> {
-        let is_whole = base.is_none() && self.part == 0.0 && self.exact.fraction == 0;
-        match i64::try_from(self.exact.whole) {
-            Ok(whole) if is_whole => Bytes::digits(whole),
+        let is_integer = base.is_none() && self.float == 0.0 && self.exact.fraction == 0;
+        match i64::try_from(self.exact.integer) {
+            Ok(integer) if is_integer => Bytes::digits(integer),
             _ => self.added_to_any(base),
         }
     }
@@ -93,201 +94,215 @@ impl Total {
     fn added_to_any(self, base: Option<&[u8]>) -> Bytes<'static> {
         let text = base.unwrap_or(b"0");
         let number = || str::from_utf8(text).ok();
-        let whole = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
-        if let Some(whole) = whole.filter(|_| self.part == 0.0 && self.exact.fraction == 0) {
-            let sum = i128::from(whole).saturating_add(self.exact.whole);
-            return Bytes::digits(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
+        let integer = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
+        if let Some(integer) = integer.filter(|_| self.float == 0.0 && self.exact.fraction == 0) {
+            let result = i128::from(integer).saturating_add(self.exact.integer);
+            return Bytes::digits(result.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
         }
-        if let Some(number) = Decimal::parse(text).filter(|_| self.part == 0.0) {
+        if let Some(number) = Decimal::parse(text).filter(|_| self.float == 0.0) {
             return (number + self.exact).to_string().into_bytes().into();
         }
         match number().and_then(|text| text.parse::<f64>().ok()) {
             Some(number) => {
-                (number + self.exact.to_float() + self.part).to_string().into_bytes().into()
+                (number + self.exact.to_float() + self.float).to_string().into_bytes().into()
             }
             None => Bytes::copied(text),
         }
     }
 
     /// Returns the value of a member that was set to `base`, with this total added.
-    pub fn added_to_member(self, of: CollectionType, base: Option<&[u8]>) -> Bytes<'static> {
+    pub fn added_to_element(self, of: CollectionType, base: Option<&[u8]>) -> Bytes<'static> {
         if of != CollectionType::SortedSet {
             return self.added_to(base);
         }
         let score = base.and_then(|value| value.try_into().ok()).map_or(0.0, f64::from_be_bytes);
-        let is_exact = self.part == 0.0 && self.exact != Decimal::default();
-        let sum = match is_exact.then(|| Decimal::of_float(score)).flatten() {
+        let is_exact = self.float == 0.0 && self.exact != Decimal::default();
+        let result = match is_exact.then(|| Decimal::of_float(score)).flatten() {
             Some(score) => (score + self.exact).to_float(),
-            None => finite(score + (self.exact.to_float() + self.part)),
+            None => nan_to_zero(score + (self.exact.to_float() + self.float)),
         };
-        Bytes::copied(&sum.to_be_bytes())
+        Bytes::copied(&result.to_be_bytes())
     }
 }
 
-impl Add for Total {
-    type Output = Total;
+impl Add for CounterTotal {
+    type Output = CounterTotal;
 
     #[inline]
-    fn add(self, other: Total) -> Total {
-        Total { exact: self.exact + other.exact, part: finite(self.part + other.part) }
+    fn add(self, other: CounterTotal) -> CounterTotal {
+        CounterTotal {
+            exact: self.exact + other.exact,
+            float: nan_to_zero(self.float + other.float),
+        }
     }
 }
 
-impl Sub for Total {
-    type Output = Total;
+impl Sub for CounterTotal {
+    type Output = CounterTotal;
 
     #[inline]
-    fn sub(self, other: Total) -> Total {
-        Total { exact: self.exact - other.exact, part: finite(self.part - other.part) }
+    fn sub(self, other: CounterTotal) -> CounterTotal {
+        CounterTotal {
+            exact: self.exact - other.exact,
+            float: nan_to_zero(self.float - other.float),
+        }
     }
 }
 
 /// Maps NaN, the result of infinity minus infinity, to zero.
 #[inline]
-fn finite(part: f64) -> f64 {
-    if part.is_nan() { 0.0 } else { part }
+fn nan_to_zero(float: f64) -> f64 {
+    if float.is_nan() { 0.0 } else { float }
 }
 
 /// The increments of one writer, and the share of those increments that resets have cancelled.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Sum {
+pub struct CounterShard {
     /// The sum at its latest version.
-    latest: Versioned,
+    latest: VersionedTotal,
     /// The sum as the latest reset saw it.
-    reset: Versioned,
+    reset: VersionedTotal,
     /// The total of the sums that were folded into this one, with the version that was sealed.
-    folded: Versioned,
+    compacted: VersionedTotal,
     /// Number of folds into this sum. Of two seals of one version, that with more folds counts.
-    folds: u32,
+    compactions: u32,
     /// Number of members that the cluster had at the latest increment or seal.
-    members: u16,
+    cluster_size: u16,
 }
 
 /// A total with a version that grows with each change. Version 0 means no total yet.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-struct Versioned {
+struct VersionedTotal {
     version: u64,
-    total: Total,
+    total: CounterTotal,
 }
 
-impl Versioned {
+impl VersionedTotal {
     /// The numbers of its encoding.
     #[inline]
     fn numbers(self) -> [u64; 4] {
-        let Total { exact: Decimal { whole, .. }, part } = self.total;
-        [self.version, (whole >> 64) as u64, whole as u64, part.to_bits()]
+        let CounterTotal { exact: Decimal { integer, .. }, float } = self.total;
+        [self.version, (integer >> 64) as u64, integer as u64, float.to_bits()]
     }
 
     /// Returns the encoding of a sum up to its latest total, which this is.
     #[inline(always)]
-    fn after(self, members: u16) -> Bytes<'static> {
-        Bytes::with_numbers(&members.to_be_bytes(), self.numbers())
+    fn encode_as_latest(self, cluster_size: u16) -> Bytes<'static> {
+        Bytes::with_numbers(&cluster_size.to_be_bytes(), self.numbers())
     }
 
-    fn later(self, other: Versioned) -> Versioned {
+    fn later(self, other: VersionedTotal) -> VersionedTotal {
         if other.version > self.version { other } else { self }
     }
 }
 
-impl Sum {
+impl CounterShard {
     /// Parses the value of a record. Returns `None` if the value is not a sum.
     #[inline(always)]
-    pub fn parse(value: &[u8]) -> Option<Sum> {
-        Sum::with_parsed(value, |sum| sum)
+    pub fn parse(value: &[u8]) -> Option<CounterShard> {
+        CounterShard::with_parsed(value, |shard| shard)
     }
 
-    /// Calls `look` with the sum in `value`. The compiler makes a copy of `look` for plain sums,
+    /// Calls `inspect` with the sum in `value`. The compiler makes a copy of `inspect` for plain sums,
     /// from which it leaves out all that concerns resets and seals.
     #[inline(always)]
-    fn with_parsed<R>(value: &[u8], look: impl FnOnce(Sum) -> R) -> Option<R> {
-        match plain(value) {
-            Some((members, latest)) => Some(look(Sum { latest, members, ..Sum::default() })),
-            None => Sum::parse_any(value).map(look),
+    fn with_parsed<R>(value: &[u8], inspect: impl FnOnce(CounterShard) -> R) -> Option<R> {
+        match parse_plain_shard(value) {
+            Some((cluster_size, latest)) => {
+                Some(inspect(CounterShard { latest, cluster_size, ..CounterShard::default() }))
+            }
+            None => CounterShard::parse_any(value).map(inspect),
         }
     }
 
     /// Returns the version and the total of a plain sum of integers.
     #[inline(always)]
     pub(crate) fn integer_in(value: &[u8]) -> Option<(u64, i64)> {
-        let (_, Versioned { version, total }) = plain(value)?;
+        let (_, VersionedTotal { version, total }) = parse_plain_shard(value)?;
         Some((version, total.as_integer()?)).filter(|_| version > 0)
     }
 
-    /// Returns the value of a plain sum of integers, in a cluster of `members` members.
+    /// Returns the value of a plain sum of integers, in a cluster of `cluster_size` members.
     #[inline(always)]
-    pub(crate) fn of_integer(total: i64, version: u64, members: u16) -> Bytes<'static> {
-        Versioned { version, total: total.into() }.after(members)
+    pub(crate) fn of_integer(total: i64, version: u64, cluster_size: u16) -> Bytes<'static> {
+        VersionedTotal { version, total: total.into() }.encode_as_latest(cluster_size)
     }
 
     #[inline(never)]
-    fn parse_any(value: &[u8]) -> Option<Sum> {
+    fn parse_any(value: &[u8]) -> Option<CounterShard> {
         let (value, fractions) = split_fractions(value)?;
-        let (members, rest) = value.split_first_chunk()?;
-        let members = u16::from_be_bytes(*members);
-        let (parts, folds) = rest.as_chunks();
-        let (parts, folded, folds) = match folds {
-            [] => (parts, Versioned::default(), 0),
-            folds => {
-                let (folded, parts) = parts.split_last()?;
-                (parts, read(*folded), u32::from_be_bytes(folds.try_into().ok()?))
+        let (cluster_size, rest) = value.split_first_chunk()?;
+        let cluster_size = u16::from_be_bytes(*cluster_size);
+        let (parts, compactions) = rest.as_chunks();
+        let (parts, compacted, compactions) = match compactions {
+            [] => (parts, VersionedTotal::default(), 0),
+            compactions => {
+                let (compacted, parts) = parts.split_last()?;
+                (parts, read_total(*compacted), u32::from_be_bytes(compactions.try_into().ok()?))
             }
         };
         let (latest, reset) = match parts {
-            [latest] => (read(*latest), Versioned::default()),
-            [latest, reset] => (read(*latest), read(*reset)),
+            [latest] => (read_total(*latest), VersionedTotal::default()),
+            [latest, reset] => (read_total(*latest), read_total(*reset)),
             _ => return None,
         };
-        let mut sum = Sum { latest, reset, folded, folds, members };
+        let mut shard = CounterShard { latest, reset, compacted, compactions, cluster_size };
         for (it, bytes) in
-            [&mut sum.latest, &mut sum.reset, &mut sum.folded].iter_mut().zip(fractions)
+            [&mut shard.latest, &mut shard.reset, &mut shard.compacted].iter_mut().zip(fractions)
         {
-            it.total.exact = Decimal::new(it.total.exact.whole, u128::from_be_bytes(*bytes));
+            it.total.exact = Decimal::new(it.total.exact.integer, u128::from_be_bytes(*bytes));
         }
-        Some(sum)
+        Some(shard)
     }
 
     /// Returns the increments in the value of a sum's record that no reset has seen.
-    pub fn total_in(value: Option<&[u8]>) -> Total {
-        value.and_then(|value| Sum::with_parsed(value, Sum::total)?).unwrap_or_default()
+    pub fn total_in(value: Option<&[u8]>) -> CounterTotal {
+        value
+            .and_then(|value| CounterShard::with_parsed(value, CounterShard::total)?)
+            .unwrap_or_default()
     }
 
     /// Returns true if the value of a record is a sum with increments that no reset has seen.
     #[inline]
     pub fn has_total(value: &[u8]) -> bool {
-        Sum::with_parsed(value, |sum| sum.is_open()) == Some(true)
+        CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(true)
     }
 
     /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
     pub fn is_reset(value: &[u8]) -> bool {
-        Sum::with_parsed(value, |sum| sum.is_open()) == Some(false)
+        CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(false)
     }
 
     /// Returns the dot of the reset that has seen most, if `record` is a sum's and holds any.
     pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
-        PartKey::parse(record).filter(|part| part.role.is_sum())?;
+        PartKey::parse(record).filter(|part| part.role.is_shard())?;
         let mut latest = None;
         store.entries(record, &mut |entry| {
-            let reset = entry.value.and_then(Sum::parse).filter(|sum| sum.total().is_none());
-            latest = latest.max(reset.map(|sum| (sum.reset.version, entry.dot)));
+            let reset =
+                entry.value.and_then(CounterShard::parse).filter(|shard| shard.total().is_none());
+            latest = latest.max(reset.map(|shard| (shard.reset.version, entry.dot)));
         });
         latest.map(|(_, dot)| dot)
     }
 
     /// Returns true if the value of a sum's record was sealed, and not increased since.
-    pub fn is_sealed(value: &[u8]) -> bool {
-        Sum::with_parsed(value, |sum| sum.folded.version == sum.latest.version) == Some(true)
+    pub fn is_frozen(value: &[u8]) -> bool {
+        CounterShard::with_parsed(value, |shard| shard.compacted.version == shard.latest.version)
+            == Some(true)
     }
 
     /// Returns true if `value` comes from an increment: it is neither a reset nor sealed.
     #[inline]
     pub(crate) fn has_increments(value: &[u8]) -> bool {
-        let is_increment = |sum: Sum| sum.is_open() && sum.folded.version != sum.latest.version;
-        Sum::with_parsed(value, is_increment) != Some(false)
+        let is_increment = |shard: CounterShard| {
+            shard.is_open() && shard.compacted.version != shard.latest.version
+        };
+        CounterShard::with_parsed(value, is_increment) != Some(false)
     }
 
     /// Number of members that the cluster had at the latest increment or seal.
-    pub fn members(self) -> u16 {
-        self.members
+    pub fn cluster_size(self) -> u16 {
+        self.cluster_size
     }
 
     /// The version of the latest increment.
@@ -295,16 +310,16 @@ impl Sum {
         self.latest.version
     }
 
-    /// The name of a sum that `writer` begins for `member`, with a number that it uses only once.
+    /// The name of a sum that `writer` begins for `element`, with a number that it uses only once.
     /// The name holds the member's position too, because a field may consist of sums alone.
     #[inline]
-    pub fn name(member: &[u8], position: u64, writer: Incarnation, unique: u64) -> Bytes<'static> {
-        Bytes::with_numbers(member, [position, writer.0, unique])
+    pub fn name(element: &[u8], position: u64, writer: Incarnation, unique: u64) -> Bytes<'static> {
+        Bytes::with_numbers(element, [position, writer.0, unique])
     }
 
     /// The position of the member that the sum with this name belongs to.
     pub fn position(name: &[u8]) -> u64 {
-        let own = &name[name.len().saturating_sub(SUM_NAME)..];
+        let own = &name[name.len().saturating_sub(SHARD_ID_BYTES)..];
         own.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
     }
 
@@ -312,22 +327,22 @@ impl Sum {
     #[inline(always)]
     pub fn to_bytes(self) -> Bytes<'static> {
         if self.has_only_latest() && self.latest.total.exact.fraction == 0 {
-            return self.latest.after(self.members);
+            return self.latest.encode_as_latest(self.cluster_size);
         }
         self.any_to_bytes()
     }
 
     #[inline(never)]
     fn any_to_bytes(&self) -> Bytes<'static> {
-        let mut bytes = self.latest.after(self.members);
+        let mut bytes = self.latest.encode_as_latest(self.cluster_size);
         if self.reset.version > 0 {
-            write(self.reset, &mut bytes);
+            write_total(self.reset, &mut bytes);
         }
-        if self.folded.version > 0 {
-            write(self.folded, &mut bytes);
-            bytes.extend(&self.folds.to_be_bytes());
+        if self.compacted.version > 0 {
+            write_total(self.compacted, &mut bytes);
+            bytes.extend(&self.compactions.to_be_bytes());
         }
-        let fractions = [self.latest, self.reset, self.folded].map(|it| it.total.exact.fraction);
+        let fractions = [self.latest, self.reset, self.compacted].map(|it| it.total.exact.fraction);
         let count = fractions.iter().rposition(|it| *it > 0).map_or(0, |last| last + 1);
         write_fractions(fractions[..count].iter().copied(), &mut bytes);
         bytes
@@ -337,75 +352,82 @@ impl Sum {
     /// `None` if the value has none.
     #[inline]
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
-        match plain(value) {
-            Some((members, Versioned { version, total })) if total.part.to_bits() == 0 => {
-                let whole = distance(i64::try_from(total.exact.whole).ok()?.cast_unsigned(), 0);
-                let head = u64::from(members) << 3 | PACKED_PLAIN;
-                Some(Bytes::of_numbers([head, distance(version, near), whole.checked_mul(2)?]))
+        match parse_plain_shard(value) {
+            Some((cluster_size, VersionedTotal { version, total }))
+                if total.float.to_bits() == 0 =>
+            {
+                let integer = distance(i64::try_from(total.exact.integer).ok()?.cast_unsigned(), 0);
+                let head = u64::from(cluster_size) << 3 | PACKED_PLAIN;
+                Some(Bytes::of_numbers([head, distance(version, near), integer.checked_mul(2)?]))
             }
-            _ => Sum::pack_any(value, near),
+            _ => CounterShard::pack_any(value, near),
         }
     }
 
     #[inline(never)]
     fn pack_any(value: &[u8], near: u64) -> Option<Bytes<'static>> {
         let (value, fractions) = split_fractions(value)?;
-        let (members, rest) = value.split_first_chunk()?;
-        let (totals, folds) = rest.as_chunks();
-        (matches!(totals.len(), 1..4) && matches!(folds.len(), 0 | 4)).then_some(())?;
-        let members = u64::from(u16::from_be_bytes(*members));
+        let (cluster_size, rest) = value.split_first_chunk()?;
+        let (totals, compactions) = rest.as_chunks();
+        (matches!(totals.len(), 1..4) && matches!(compactions.len(), 0 | 4)).then_some(())?;
+        let cluster_size = u64::from(u16::from_be_bytes(*cluster_size));
         let mut packed = Bytes::new();
-        packed
-            .push_number(members << 3 | (totals.len() as u64) << 1 | u64::from(!folds.is_empty()));
-        for Versioned { version, total } in totals.iter().copied().map(read) {
-            let whole = distance(i64::try_from(total.exact.whole).ok()?.cast_unsigned(), 0);
-            let has_part = total.part.to_bits() != 0;
+        packed.push_number(
+            cluster_size << 3 | (totals.len() as u64) << 1 | u64::from(!compactions.is_empty()),
+        );
+        for VersionedTotal { version, total } in totals.iter().copied().map(read_total) {
+            let integer = distance(i64::try_from(total.exact.integer).ok()?.cast_unsigned(), 0);
+            let has_float = total.float.to_bits() != 0;
             packed.push_number(distance(version, near));
-            packed.push_number(whole.checked_mul(2)? | u64::from(has_part));
-            if has_part {
+            packed.push_number(integer.checked_mul(2)? | u64::from(has_float));
+            if has_float {
                 // The last bytes of a float are mostly 0.
-                packed.push_number(total.part.to_bits().swap_bytes());
+                packed.push_number(total.float.to_bits().swap_bytes());
             }
         }
-        folds
+        compactions
             .try_into()
             .into_iter()
             .for_each(|it| packed.push_number(u32::from_be_bytes(it).into()));
         for fraction in fractions.iter().copied().map(u128::from_be_bytes) {
             // The later half of the places is mostly 0.
-            packed.push_number((fraction / HALF).try_into().ok()?);
-            packed.push_number((fraction % HALF) as u64);
+            packed.push_number((fraction / FRACTION_HALF_UNIT).try_into().ok()?);
+            packed.push_number((fraction % FRACTION_HALF_UNIT) as u64);
         }
         Some(packed)
     }
 
-    /// Returns true if [`Sum::unpack`] can read these bytes.
+    /// Returns true if [`CounterShard::unpack`] can read these bytes.
     pub fn is_packed(mut packed: &[u8]) -> bool {
         let mut numbers = std::iter::from_fn(|| try_take_number(&mut packed));
         let Some(head) = numbers.next() else { return false };
         let has_totals = (0..(head >> 1 & 3).max(1)).all(|_| {
-            let whole = numbers.nth(1);
-            whole.is_some_and(|whole| whole & 1 == 0 || numbers.next().is_some())
+            let integer = numbers.nth(1);
+            integer.is_some_and(|integer| integer & 1 == 0 || numbers.next().is_some())
         });
-        let has_folds = head & 1 == 0 || numbers.next().is_some();
+        let has_compactions = head & 1 == 0 || numbers.next().is_some();
         // Each fraction takes two numbers, and one byte counts the fractions.
         let rest = numbers.count();
-        has_totals && has_folds && rest % 2 == 0 && rest / 2 <= u8::MAX.into() && packed.is_empty()
+        has_totals
+            && has_compactions
+            && rest % 2 == 0
+            && rest / 2 <= u8::MAX.into()
+            && packed.is_empty()
     }
 
-    /// Returns the value of which [`Sum::pack`] has made `packed`.
+    /// Returns the value of which [`CounterShard::pack`] has made `packed`.
     #[inline]
     pub fn unpack(packed: &[u8], near: u64) -> Bytes<'static> {
         let mut rest = packed;
         let head = take_number(&mut rest);
         let version = at_distance(take_number(&mut rest), near);
-        let whole = take_number(&mut rest);
+        let integer = take_number(&mut rest);
         // A floating-point part, another total, folds or a fraction would follow.
         if !rest.is_empty() {
-            return Sum::unpack_any(packed, near);
+            return CounterShard::unpack_any(packed, near);
         }
-        let total = Total::from(at_distance(whole >> 1, 0).cast_signed());
-        Versioned { version, total }.after((head >> 3) as u16)
+        let total = CounterTotal::from(at_distance(integer >> 1, 0).cast_signed());
+        VersionedTotal { version, total }.encode_as_latest((head >> 3) as u16)
     }
 
     #[inline(never)]
@@ -413,19 +435,19 @@ impl Sum {
         let head = take_number(&mut packed);
         let mut total = || {
             let version = at_distance(take_number(&mut packed), near);
-            let whole = take_number(&mut packed);
-            let part = if whole & 1 == 1 { take_number(&mut packed).swap_bytes() } else { 0 };
-            let exact = i128::from(at_distance(whole >> 1, 0).cast_signed()).into();
-            Versioned { version, total: Total { exact, part: f64::from_bits(part) } }
+            let integer = take_number(&mut packed);
+            let float = if integer & 1 == 1 { take_number(&mut packed).swap_bytes() } else { 0 };
+            let exact = i128::from(at_distance(integer >> 1, 0).cast_signed()).into();
+            VersionedTotal { version, total: CounterTotal { exact, float: f64::from_bits(float) } }
         };
-        let mut value = total().after((head >> 3) as u16);
-        (1..head >> 1 & 3).for_each(|_| write(total(), &mut value));
+        let mut value = total().encode_as_latest((head >> 3) as u16);
+        (1..head >> 1 & 3).for_each(|_| write_total(total(), &mut value));
         if head & 1 == 1 {
             value.extend(&(take_number(&mut packed) as u32).to_be_bytes());
         }
         let fractions = std::iter::from_fn(|| {
             let first = (!packed.is_empty()).then(|| u128::from(take_number(&mut packed)))?;
-            Some(first * HALF + u128::from(take_number(&mut packed)))
+            Some(first * FRACTION_HALF_UNIT + u128::from(take_number(&mut packed)))
         });
         write_fractions(fractions, &mut value);
         value
@@ -433,35 +455,41 @@ impl Sum {
 
     /// Merges two concurrent versions of one sum.
     #[must_use]
-    pub fn join(self, other: Sum) -> Sum {
+    pub fn merge(self, other: CounterShard) -> CounterShard {
         let latest = self.latest.later(other.latest);
         let reset = self.reset.later(other.reset);
-        let (_, members) = (self.version(), self.members).max((other.version(), other.members));
-        let open = Sum { latest, reset, members, ..Sum::default() };
+        let (_, cluster_size) =
+            (self.version(), self.cluster_size).max((other.version(), other.cluster_size));
+        let open = CounterShard { latest, reset, cluster_size, ..CounterShard::default() };
         // A fold waits until every member has its sums. So a reset of its target had seen them too.
-        let seals = [self, other].into_iter().filter(|sum| sum.folded.version > reset.version);
-        let seal = seals.max_by_key(|sum| (sum.folds, sum.folded.version));
-        seal.map_or(open, |Sum { folded, folds, .. }| Sum { folded, folds, ..open })
+        let freezes =
+            [self, other].into_iter().filter(|shard| shard.compacted.version > reset.version);
+        let freeze = freezes.max_by_key(|shard| (shard.compactions, shard.compacted.version));
+        freeze.map_or(open, |CounterShard { compacted, compactions, .. }| CounterShard {
+            compacted,
+            compactions,
+            ..open
+        })
     }
 
     /// Returns the sum of the increments that no reset has seen. `None` if there are none.
     #[inline(always)]
-    pub fn total(self) -> Option<Total> {
+    pub fn total(self) -> Option<CounterTotal> {
         if !self.is_open() {
             return None;
         }
-        let Total { exact, part } = self.latest.total;
+        let CounterTotal { exact, float } = self.latest.total;
         // Adding zero turns -0 into 0, as the sum of the three totals does.
         Some(if self.has_only_latest() {
-            Total { exact, part: finite(part) + 0.0 }
+            CounterTotal { exact, float: nan_to_zero(float) + 0.0 }
         } else {
             self.net()
         })
     }
 
     #[inline(never)]
-    fn net(&self) -> Total {
-        self.folded.total + (self.latest.total - self.reset.total)
+    fn net(&self) -> CounterTotal {
+        self.compacted.total + (self.latest.total - self.reset.total)
     }
 
     /// Returns true if there are increments that no reset has seen.
@@ -473,31 +501,35 @@ impl Sum {
     /// Returns true if the sum has met neither a reset nor a seal.
     #[inline(always)]
     fn has_only_latest(&self) -> bool {
-        self.reset.version == 0 && self.folded.version == 0
+        self.reset.version == 0 && self.compacted.version == 0
     }
 
-    /// The sum after another increment by its own writer, in a cluster of `members` members.
+    /// The sum after another increment by its own writer, in a cluster of `cluster_size` members.
     /// `version` is higher than any before.
     #[must_use]
     #[inline(always)]
-    pub fn increased(self, by: Total, version: u64, members: u16) -> Sum {
+    pub fn increased(self, by: CounterTotal, version: u64, cluster_size: u16) -> CounterShard {
         debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
         let total = self.latest.total + by;
-        Sum { latest: Versioned { version, total }, members, ..self }
+        CounterShard { latest: VersionedTotal { version, total }, cluster_size, ..self }
     }
 
-    /// The sum once its writer is known to have ended, in a cluster of `members` members.
+    /// The sum once its writer is known to have ended, in a cluster of `cluster_size` members.
     #[must_use]
-    pub fn sealed(self, members: u16) -> Sum {
-        Sum { folded: Versioned { version: self.version(), ..self.folded }, members, ..self }
+    pub fn frozen(self, cluster_size: u16) -> CounterShard {
+        CounterShard {
+            compacted: VersionedTotal { version: self.version(), ..self.compacted },
+            cluster_size,
+            ..self
+        }
     }
 
     /// The sealed sum after it took over `total` from sums that are deleted.
     #[must_use]
-    pub fn folded(self, total: Total) -> Sum {
-        debug_assert_eq!(self.folded.version, self.version(), "only sealed sums are folded");
-        let folded = Versioned { total: total + self.folded.total, ..self.folded };
-        Sum { folded, folds: self.folds.saturating_add(1), ..self }
+    pub fn compacted(self, total: CounterTotal) -> CounterShard {
+        debug_assert_eq!(self.compacted.version, self.version(), "only sealed sums are folded");
+        let compacted = VersionedTotal { total: total + self.compacted.total, ..self.compacted };
+        CounterShard { compacted, compactions: self.compactions.saturating_add(1), ..self }
     }
 
     /// The writer of the sum with this name.
@@ -511,37 +543,43 @@ impl Sum {
     /// it meanwhile. Otherwise a plain delete does, which leaves nothing behind.
     pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
         // The sum of a proposal is written by a leader, so its origin is never the remover.
-        let is_own = Sum::writer(name) == remover && entry.dot.origin == remover;
+        let is_own = CounterShard::writer(name) == remover && entry.dot.origin == remover;
         // Only renewals follow a seal, and a clear marker removes those with their original.
-        let is_final = is_own || entry.value.is_some_and(Sum::is_sealed);
+        let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
         // A sum that has met a reset may have siblings, which another node replaces by an outcome.
-        let has_met_reset = |value| Sum::with_parsed(value, |sum| sum.reset.version > 0);
+        let has_met_reset =
+            |value| CounterShard::with_parsed(value, |shard| shard.reset.version > 0);
         !is_final || entry.value.and_then(has_met_reset) == Some(true)
     }
 
     /// The sum after a client set or deleted the counter.
     #[must_use]
-    pub fn reset(self) -> Sum {
+    pub fn reset(self) -> CounterShard {
         let seen = self.latest.later(self.reset);
-        Sum { latest: seen, reset: seen, members: self.members, ..Sum::default() }
+        CounterShard {
+            latest: seen,
+            reset: seen,
+            cluster_size: self.cluster_size,
+            ..CounterShard::default()
+        }
     }
 }
 
 /// Returns the number of members and the latest total, if `value` is that of a plain sum.
 #[inline(always)]
-fn plain(value: &[u8]) -> Option<(u16, Versioned)> {
-    let [high, low, latest @ ..] = <&[u8; PLAIN]>::try_from(value).ok()?;
-    Some((u16::from_be_bytes([*high, *low]), read(*latest)))
+fn parse_plain_shard(value: &[u8]) -> Option<(u16, VersionedTotal)> {
+    let [high, low, latest @ ..] = <&[u8; PLAIN_BYTES]>::try_from(value).ok()?;
+    Some((u16::from_be_bytes([*high, *low]), read_total(*latest)))
 }
 
 #[inline(always)]
-fn read(bytes: [u8; 32]) -> Versioned {
+fn read_total(bytes: [u8; 32]) -> VersionedTotal {
     let (version, rest) = bytes.split_at(8);
-    let (whole, part) = rest.split_at(16);
+    let (integer, float) = rest.split_at(16);
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap_or_default());
-    let whole = i128::from_be_bytes(whole.try_into().unwrap_or_default());
-    let total = Total { exact: whole.into(), part: f64::from_bits(number(part)) };
-    Versioned { version: number(version), total }
+    let integer = i128::from_be_bytes(integer.try_into().unwrap_or_default());
+    let total = CounterTotal { exact: integer.into(), float: f64::from_bits(number(float)) };
+    VersionedTotal { version: number(version), total }
 }
 
 /// Splits the value of a record into its fixed-size part, and the fractions of its totals. A
@@ -564,7 +602,7 @@ fn write_fractions(fractions: impl Iterator<Item = u128>, bytes: &mut Bytes<'_>)
     }
 }
 
-fn write(value: Versioned, bytes: &mut Bytes<'_>) {
+fn write_total(value: VersionedTotal, bytes: &mut Bytes<'_>) {
     bytes.extend(value.numbers().map(u64::to_be_bytes).as_flattened());
 }
 
@@ -572,70 +610,93 @@ fn write(value: Versioned, bytes: &mut Bytes<'_>) {
 mod tests {
     use super::*;
 
-    const ONE: Total = Total { exact: Decimal { whole: 1, fraction: 0 }, part: 0.0 };
+    const ONE: CounterTotal =
+        CounterTotal { exact: Decimal { integer: 1, fraction: 0 }, float: 0.0 };
 
-    fn whole(sum: Sum) -> Option<i128> {
-        sum.total().map(|total| total.exact.whole)
+    fn integer(shard: CounterShard) -> Option<i128> {
+        shard.total().map(|total| total.exact.integer)
     }
 
     #[test]
     fn values_are_read_as_they_are_written() {
         let exact = Decimal::parse(b"-4.0000000000000000000025").unwrap();
-        let sum = Sum::default().increased(Total { exact, part: 0.5 }, 3, 3);
-        let reopened = sum.reset().increased(ONE, 4, 3);
-        for sum in [sum, sum.reset(), reopened, sum.sealed(2), reopened.sealed(2).folded(ONE)] {
-            assert_eq!(Sum::parse(&sum.to_bytes()), Some(sum));
-            assert_eq!(Sum::unpack(&Sum::pack(&sum.to_bytes(), 9).unwrap(), 9), sum.to_bytes());
+        let shard = CounterShard::default().increased(CounterTotal { exact, float: 0.5 }, 3, 3);
+        let reopened = shard.reset().increased(ONE, 4, 3);
+        for shard in
+            [shard, shard.reset(), reopened, shard.frozen(2), reopened.frozen(2).compacted(ONE)]
+        {
+            assert_eq!(CounterShard::parse(&shard.to_bytes()), Some(shard));
+            assert_eq!(
+                CounterShard::unpack(&CounterShard::pack(&shard.to_bytes(), 9).unwrap(), 9),
+                shard.to_bytes()
+            );
         }
-        assert_eq!(Sum::parse(&[0; 31]), None);
+        assert_eq!(CounterShard::parse(&[0; 31]), None);
     }
 
     #[test]
-    fn a_plain_sum_is_converted_like_any_other() {
-        let wholes = [0, 1, -1, 1 << 61, -(1 << 62), i64::MAX.into(), i128::MIN];
-        for (whole, part) in wholes.into_iter().flat_map(|it| [(it, 0.0), (it, -0.0), (it, 0.5)]) {
-            let total = Total { exact: whole.into(), part };
-            let sum =
-                Sum { latest: Versioned { version: 300, total }, members: 3, ..Sum::default() };
-            let value = sum.to_bytes();
-            assert_eq!(value, sum.any_to_bytes());
-            assert_eq!(Sum::parse(&value), Sum::parse_any(&value));
-            assert_eq!(Sum::total_in(Some(&value)).part.to_bits(), sum.net().part.to_bits());
-            assert_eq!(sum.total(), Some(sum.net()));
+    fn a_plain_shard_is_converted_like_any_other() {
+        let integers = [0, 1, -1, 1 << 61, -(1 << 62), i64::MAX.into(), i128::MIN];
+        for (integer, float) in
+            integers.into_iter().flat_map(|it| [(it, 0.0), (it, -0.0), (it, 0.5)])
+        {
+            let total = CounterTotal { exact: integer.into(), float };
+            let shard = CounterShard {
+                latest: VersionedTotal { version: 300, total },
+                cluster_size: 3,
+                ..CounterShard::default()
+            };
+            let value = shard.to_bytes();
+            assert_eq!(value, shard.any_to_bytes());
+            assert_eq!(CounterShard::parse(&value), CounterShard::parse_any(&value));
+            assert_eq!(
+                CounterShard::total_in(Some(&value)).float.to_bits(),
+                shard.net().float.to_bits()
+            );
+            assert_eq!(shard.total(), Some(shard.net()));
             assert_eq!(total.added_to(None), total.added_to_any(None));
-            assert_eq!(Sum::pack(&value, 9), Sum::pack_any(&value, 9));
-            assert!(Sum::pack(&value, 9).is_none_or(|packed| Sum::unpack(&packed, 9) == value));
+            assert_eq!(CounterShard::pack(&value, 9), CounterShard::pack_any(&value, 9));
+            assert!(
+                CounterShard::pack(&value, 9)
+                    .is_none_or(|packed| CounterShard::unpack(&packed, 9) == value)
+            );
         }
     }
 
     #[test]
     fn a_reset_takes_away_what_it_saw() {
-        let seen = Sum::default().increased(ONE, 1, 3).increased(ONE, 2, 3);
-        assert_eq!((whole(seen), whole(seen.reset())), (Some(2), None));
+        let seen = CounterShard::default().increased(ONE, 1, 3).increased(ONE, 2, 3);
+        assert_eq!((integer(seen), integer(seen.reset())), (Some(2), None));
         let unseen = seen.increased(ONE, 3, 3);
-        for joined in [unseen.join(seen.reset()), seen.reset().join(unseen)] {
-            assert_eq!(whole(joined), Some(1));
-            assert_eq!(whole(joined.increased(ONE, 4, 3)), Some(2));
+        for merged in [unseen.merge(seen.reset()), seen.reset().merge(unseen)] {
+            assert_eq!(integer(merged), Some(1));
+            assert_eq!(integer(merged.increased(ONE, 4, 3)), Some(2));
         }
-        assert_eq!(whole(unseen.reset().join(seen.reset())), None);
+        assert_eq!(integer(unseen.reset().merge(seen.reset())), None);
     }
 
     #[test]
-    fn a_fold_beats_a_seal_loses_to_a_reset_and_survives_a_late_increment() {
-        let sum = Sum::default().increased(ONE, 1, 3);
-        let fold = sum.sealed(3).folded(Total::from(10));
-        let cases =
-            [(sum.sealed(3), Some(11)), (sum.reset(), None), (sum.increased(ONE, 2, 3), Some(12))];
+    fn a_compaction_beats_a_freeze_loses_to_a_reset_and_survives_a_late_increment() {
+        let shard = CounterShard::default().increased(ONE, 1, 3);
+        let compacted = shard.frozen(3).compacted(CounterTotal::from(10));
+        let cases = [
+            (shard.frozen(3), Some(11)),
+            (shard.reset(), None),
+            (shard.increased(ONE, 2, 3), Some(12)),
+        ];
         for (other, total) in cases {
-            assert_eq!(whole(fold.join(other)), total);
-            assert_eq!(fold.join(other), other.join(fold));
+            assert_eq!(integer(compacted.merge(other)), total);
+            assert_eq!(compacted.merge(other), other.merge(compacted));
         }
-        assert_eq!(whole(fold.join(sum.reset()).join(sum.increased(ONE, 2, 3))), Some(1));
+        assert_eq!(
+            integer(compacted.merge(shard.reset()).merge(shard.increased(ONE, 2, 3))),
+            Some(1)
+        );
     }
 
     #[test]
-    fn the_name_of_a_sum_tells_its_writer() {
-        let name = Sum::name(b"field", 6, Incarnation(7), 8);
-        assert_eq!(Sum::writer(&name), Incarnation(7));
+    fn the_name_of_a_shard_contains_its_writer() {
+        let name = CounterShard::name(b"field", 6, Incarnation(7), 8);
+        assert_eq!(CounterShard::writer(&name), Incarnation(7));
     }
 }

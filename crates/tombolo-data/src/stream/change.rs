@@ -1,23 +1,23 @@
 //! Changes of a stream: its entries, its ids, and which groups it has.
 
-use super::read::{self, Stream, added};
+use super::read::{self, Stream, entries_ever_added};
 use crate::editor::{Editor, charge_visit};
-use crate::encoding::batch::Batch;
-use crate::encoding::stream::{Definition, Head, Link, Mark, Progress, Run, RunId, Section};
+use crate::encoding::batch::TrimBatch;
+use crate::encoding::stream::{
+    EntryHeader, GroupDefinition, GroupMark, GroupProgress, Run, RunId, Section, StreamHead,
+};
 use crate::encoding::stream::{Generation, encode, entry_name, mark_name};
 use crate::encoding::{CollectionType, StreamId};
-use crate::error::TransactionError;
+use crate::error::{TransactionError, TxResult};
 use crate::meter::LOOKUP;
 use crate::records::{Collection, Member};
-use crate::transaction::{Start, Transaction};
+use crate::transaction::{Transaction, TransactionContext};
 use serde::{Deserialize, Serialize};
 use std::mem;
 use xxhash_rust::xxh3::xxh3_64;
 
-type Done<T = ()> = Result<T, TransactionError>;
-
 /// Number of entries after which a writer looks for runs that have none left.
-const FOLD_EVERY: u64 = 256;
+const RUN_COMPACTION_PERIOD: u64 = 256;
 
 /// The id of a new entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,10 +47,10 @@ pub struct StreamMut<'t, 'a> {
     pub(super) editor: Editor<'t, 'a>,
     /// The records of the runs, sorted by id.
     pub(super) runs: Vec<(RunId, Run)>,
-    pub(super) head: Head,
+    pub(super) head: StreamHead,
     /// The number of entries. `None` if there are some, and they have not been counted.
     len: Option<usize>,
-    pub(super) has_holes: bool,
+    pub(super) is_catching_up: bool,
     /// The buffer in which the values of records are encoded.
     buffer: Vec<u8>,
 }
@@ -61,17 +61,18 @@ impl<'a> Transaction<'a> {
     /// # Errors
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
-    pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<StreamMut<'t, 'a>> {
+    pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<StreamMut<'t, 'a>> {
         // A proposal extends its leader's run. Two leaders could extend a run of its own.
         if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
             reads.note_leader(self.start.leader);
         }
         let editor = Editor::open(self, key, CollectionType::Stream)?;
         let (runs, head, buffer) = Default::default();
-        let mut stream = StreamMut { editor, runs, head, len: Some(0), has_holes: false, buffer };
+        let mut stream =
+            StreamMut { editor, runs, head, len: Some(0), is_catching_up: false, buffer };
         stream.read_summary()?;
         // Ask afterwards: the table may begin to catch up during the read.
-        stream.has_holes = stream.editor.transaction.records.is_catching_up();
+        stream.is_catching_up = stream.editor.transaction.records.is_catching_up();
         Ok(stream)
     }
 }
@@ -93,24 +94,24 @@ fn tag_of(id: StreamId) -> Option<u32> {
 
 impl StreamMut<'_, '_> {
     /// Reads the runs and the head, without taking a snapshot.
-    fn read_summary(&mut self) -> Done {
+    fn read_summary(&mut self) -> TxResult {
         let (Some(records), meter) = self.editor.current()? else { return Ok(()) };
         let count = records.count();
         for rank in 0..count {
             let record = charge_visit(records.nth(rank), meter)?;
             let Some(record) = record.filter(|it| Section::Runs.has(it.name())) else { break };
-            self.runs.extend(read::run(&record));
+            self.runs.extend(read::parse_run(&record));
         }
         let last = charge_visit(count.checked_sub(1).and_then(|rank| records.nth(rank)), meter)?;
         let last = last.as_ref().map(Member::name).filter(|name| Section::Entries.has(name));
         let last = last.map(StreamId::ending);
         self.len = last.is_none().then_some(0);
-        self.head = read::head(self.runs.iter().map(|(_, run)| *run), last);
+        self.head = read::merged_head(self.runs.iter().map(|(_, run)| *run), last);
         self.editor.transaction.charge(LOOKUP, 0)
     }
 
     /// Returns the number of entries. Counting them takes a search, which `XADD` does not need.
-    fn len(&mut self) -> Done<usize> {
+    fn len(&mut self) -> TxResult<usize> {
         if let Some(len) = self.len {
             return Ok(len);
         }
@@ -124,17 +125,17 @@ impl StreamMut<'_, '_> {
     }
 
     /// Returns the stream as it is now. A change copies part of the stream while that is kept.
-    pub fn stream(&mut self) -> Done<Stream> {
-        Ok(Stream { records: self.editor.members()?, has_holes: self.has_holes })
+    pub fn stream(&mut self) -> TxResult<Stream> {
+        Ok(Stream { records: self.editor.members()?, is_catching_up: self.is_catching_up })
     }
 
     /// Returns false if the key is missing.
     pub fn exists(&self) -> bool {
-        !self.runs.is_empty() || self.editor.had_members()
+        !self.runs.is_empty() || self.editor.had_elements()
     }
 
     /// Makes the key exist.
-    pub fn create(&mut self) -> Done {
+    pub fn create(&mut self) -> TxResult {
         if self.runs.is_empty() { self.change_own_run(|_| ()).map(drop) } else { Ok(()) }
     }
 
@@ -144,7 +145,7 @@ impl StreamMut<'_, '_> {
         &mut self,
         id: NewId,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
-    ) -> Done<StreamId> {
+    ) -> TxResult<StreamId> {
         self.add_entry(id, fields, true)
     }
 
@@ -154,7 +155,7 @@ impl StreamMut<'_, '_> {
         &mut self,
         id: StreamId,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
-    ) -> Done {
+    ) -> TxResult {
         self.add_entry(NewId::Exact(id), fields, false).map(drop)
     }
 
@@ -164,18 +165,18 @@ impl StreamMut<'_, '_> {
         id: NewId,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
         writes_run: bool,
-    ) -> Done<StreamId> {
+    ) -> TxResult<StreamId> {
         let previous = self.head.last;
         let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
         let at = self.own_run();
         let batch = self.open_batch().with(id, fields.clone());
-        let link = Link {
+        let link = EntryHeader {
             run: self.runs[at].0,
             previous: id.back_to(previous),
             batch: id.back_to(batch.first),
         };
-        let words = fields.clone().count();
-        if words == 0 || !words.is_multiple_of(2) {
+        let items = fields.clone().count();
+        if items == 0 || !items.is_multiple_of(2) {
             return Err(TransactionError::NoFields);
         }
         let mut value = self.take_buffer();
@@ -191,22 +192,23 @@ impl StreamMut<'_, '_> {
         run.batch = batch;
         run.added = run.added.wrapping_add(1);
         let is_first = run.first == id;
-        let is_fold_due = (is_first || run.added.is_multiple_of(FOLD_EVERY)) && self.runs.len() > 1;
-        if writes_run || is_first || is_fold_due {
+        let is_compaction_due =
+            (is_first || run.added.is_multiple_of(RUN_COMPACTION_PERIOD)) && self.runs.len() > 1;
+        if writes_run || is_first || is_compaction_due {
             self.change_own_run(|_| ())?;
         }
         // With holes, a group may be ahead only because the entries before its place are missing.
-        if is_first && self.head.epoch > 0 && !self.has_holes {
+        if is_first && self.head.lowerings > 0 && !self.is_catching_up {
             self.hide_from_groups_ahead(id)?;
         }
-        if is_fold_due {
-            self.fold_runs()?;
+        if is_compaction_due {
+            self.compact_runs()?;
         }
         Ok(id)
     }
 
     /// Returns the batch that the next entry may join.
-    fn open_batch(&self) -> Batch {
+    fn open_batch(&self) -> TrimBatch {
         let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
         // Two islands must not fill one batch: it could grow beyond the limit of a trim.
         let is_open =
@@ -216,11 +218,11 @@ impl StreamMut<'_, '_> {
 
     /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
     /// Concerns only this writer's run, which begins with the id `first`.
-    fn hide_from_groups_ahead(&mut self, first: StreamId) -> Done {
+    fn hide_from_groups_ahead(&mut self, first: StreamId) -> TxResult {
         let stream = self.stream()?;
         let at = self.own_run();
         for group in stream.groups().filter(|group| group.last_delivered() >= first) {
-            let mark = Mark::at(group.last_delivered(), group.progress);
+            let mark = GroupMark::at(group.last_delivered(), group.progress);
             self.put(&group.mark_in(self.runs[at].0), &mark)?;
         }
         Ok(())
@@ -229,8 +231,8 @@ impl StreamMut<'_, '_> {
     fn new_id(&self, id: NewId) -> Option<StreamId> {
         let now = self.editor.transaction.cluster_millis();
         let has_forgotten = self.editor.transaction.start.has_forgotten;
-        let may_be_split = !self.is_only_writer() || has_forgotten;
-        let tag = may_be_split.then(|| xxh3_64(&self.writer()) as u32 | 1 << 31);
+        let may_be_partitioned = !self.is_only_writer() || has_forgotten;
+        let tag = may_be_partitioned.then(|| xxh3_64(&self.writer()) as u32 | 1 << 31);
         let last = self.head.last;
         let at = |ms: u64| {
             let least = if ms == last.ms { last.seq.checked_add(1)? } else { 0 };
@@ -245,10 +247,11 @@ impl StreamMut<'_, '_> {
 
     /// Returns true if, for all this node knows, no other island has entries that it lacks.
     fn is_only_writer(&self) -> bool {
-        let Start { rules, leads_all, is_proposal, .. } = self.editor.transaction.start;
+        let TransactionContext { rules, leads_all, is_proposal, .. } =
+            self.editor.transaction.start;
         // A proposal may wait for its leader until after a split.
         let may_wait = is_proposal && !rules.is_strict;
-        leads_all && !self.has_holes && !may_wait
+        leads_all && !self.is_catching_up && !may_wait
     }
 
     /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
@@ -264,7 +267,7 @@ impl StreamMut<'_, '_> {
         };
         // The delivery of an entry by a second site may overtake the entry itself (rule 21).
         let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
-        self.has_holes || is_unknown && !self.editor.is_written_here(delivery)
+        self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
     }
 
     /// Returns true if other sites may write, whose writes can overtake each other.
@@ -273,7 +276,7 @@ impl StreamMut<'_, '_> {
     }
 
     /// Removes an entry. Returns true if it was there.
-    pub fn remove(&mut self, id: StreamId) -> Done<bool> {
+    pub fn remove(&mut self, id: StreamId) -> TxResult<bool> {
         let len = self.len()?;
         if !self.editor.remove(&entry_name(id))? {
             return Ok(false);
@@ -288,9 +291,9 @@ impl StreamMut<'_, '_> {
 
     /// Removes the first entries, with one write for each. Returns their number.
     ///
-    /// With `roughly`, at most that many go, and only in the batches in which Redis removes them:
+    /// With `approximate_limit`, at most that many go, and only in the batches in which Redis removes them:
     /// 100 entries or 4 KiB.
-    pub fn trim(&mut self, keep: Keep, roughly: Option<usize>) -> Done<usize> {
+    pub fn trim(&mut self, keep: Keep, approximate_limit: Option<usize>) -> TxResult<usize> {
         let len = self.len()?;
         let excess = match keep {
             Keep::Last(count) => len.saturating_sub(count),
@@ -300,8 +303,8 @@ impl StreamMut<'_, '_> {
             return Ok(0);
         }
         let stream = self.stream()?;
-        let count =
-            roughly.map_or(excess, |most| self.start_of_batch(&stream, len, excess.min(most)));
+        let count = approximate_limit
+            .map_or(excess, |limit| self.start_of_batch(&stream, len, excess.min(limit)));
         let first = stream.records.range(stream.entry_ranks()).take(count);
         let ids: Vec<_> = first.map(|entry| StreamId::ending(entry.name())).collect();
         drop(stream);
@@ -309,7 +312,10 @@ impl StreamMut<'_, '_> {
     }
 
     /// Removes entries that the last read has shown. Returns their number.
-    pub(super) fn remove_trimmed(&mut self, ids: impl Iterator<Item = StreamId>) -> Done<usize> {
+    pub(super) fn remove_trimmed(
+        &mut self,
+        ids: impl Iterator<Item = StreamId>,
+    ) -> TxResult<usize> {
         let len = self.len()?;
         let mut count = 0;
         for id in ids {
@@ -344,19 +350,19 @@ impl StreamMut<'_, '_> {
         last: StreamId,
         entries_added: Option<u64>,
         max_deleted: Option<StreamId>,
-    ) -> Done {
+    ) -> TxResult {
         // No entry is above the head, so the stream is read only if the last id is lowered.
         if last < self.head.last && self.stream()?.last().is_some_and(|entry| entry.id > last) {
             return Err(TransactionError::IdTooLow);
         }
         let deleted = max_deleted.unwrap_or(self.head.deleted);
         let is_lowered = last < self.head.last || deleted < self.head.deleted;
-        let epoch = self.head.epoch.saturating_add(is_lowered.into());
-        self.head = Head { epoch, last, deleted, trimmed: self.head.trimmed.min(last) };
+        let lowerings = self.head.lowerings.saturating_add(is_lowered.into());
+        self.head = StreamHead { lowerings, last, deleted, trimmed: self.head.trimmed.min(last) };
         if is_lowered {
-            self.fold_runs()?;
+            self.compact_runs()?;
         }
-        let before = added(self.runs.iter().map(|(_, run)| *run));
+        let before = entries_ever_added(self.runs.iter().map(|(_, run)| *run));
         let more = entries_added.unwrap_or(before).wrapping_sub(before);
         let set = |run: &mut Run| {
             run.added = run.added.wrapping_add(more);
@@ -372,22 +378,22 @@ impl StreamMut<'_, '_> {
         name: &[u8],
         after: StreamId,
         entries_read: Option<u64>,
-    ) -> Done<bool> {
+    ) -> TxResult<bool> {
         if self.has_group(name)? {
             return Ok(false);
         }
         self.create()?;
         // Another island may have used an earlier group of this name while it was destroyed here.
         // But a group may also be on its way, with marks that have passed these deliveries.
-        if !self.has_holes && !self.has_sites() {
+        if !self.is_catching_up && !self.has_sites() {
             self.remove_records_of(name)?;
         }
-        self.define(name, Progress { delivered: after, read: entries_read })?;
+        self.write_group(name, GroupProgress { delivered: after, read: entries_read })?;
         Ok(true)
     }
 
     /// Removes a group with its consumers and pending entries. Returns true if it was there.
-    pub fn destroy_group(&mut self, name: &[u8]) -> Done<bool> {
+    pub fn destroy_group(&mut self, name: &[u8]) -> TxResult<bool> {
         if !self.has_group(name)? {
             return Ok(false);
         }
@@ -396,21 +402,22 @@ impl StreamMut<'_, '_> {
         self.editor.remove(&Section::Groups.name(name))
     }
 
-    pub(super) fn has_group(&mut self, name: &[u8]) -> Done<bool> {
+    pub(super) fn has_group(&mut self, name: &[u8]) -> TxResult<bool> {
         Ok(self.editor.get(&Section::Groups.name(name))?.is_some())
     }
 
-    fn remove_records_of(&mut self, group: &[u8]) -> Done {
+    fn remove_records_of(&mut self, group: &[u8]) -> TxResult {
         let stream = self.stream()?;
         let sections = [Section::Marks, Section::Consumers, Section::Deliveries].into_iter();
-        let mut records = sections.flat_map(|section| stream.below(section.name_in(group, &[])));
+        let mut records =
+            sections.flat_map(|section| stream.with_prefix(section.name_in(group, &[])));
         records.try_for_each(|record| self.editor.remove_known(record.name()))
     }
 
     /// Writes a group that is done with the known entries up to `progress`, and with no others.
-    pub(super) fn define(&mut self, group: &[u8], progress: Progress) -> Done {
+    pub(super) fn write_group(&mut self, group: &[u8], progress: GroupProgress) -> TxResult {
         let stream = self.stream()?;
-        for mark in stream.below(Section::Marks.name_in(group, &[])) {
+        for mark in stream.with_prefix(Section::Marks.name_in(group, &[])) {
             self.editor.remove_known(mark.name())?;
         }
         let after = progress.delivered;
@@ -418,18 +425,20 @@ impl StreamMut<'_, '_> {
         let floor = if after > self.head.last { after } else { StreamId::MIN };
         // Two islands that each create a stream with its group should not repeat each other's work.
         // But a mark also passes the entries below its floor, so it counts for no other floor.
-        let generation = match !self.has_entries() && !self.has_holes {
+        let generation = match !self.has_entries() && !self.is_catching_up {
             true if floor == StreamId::MIN => Generation::default(),
             true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
             false => self.editor.transaction.new_name(),
         };
-        self.put(&Section::Groups.name(group), &Definition { floor, generation, progress })?;
+        self.put(&Section::Groups.name(group), &GroupDefinition { floor, generation, progress })?;
         for (id, run) in stream.covering_runs() {
-            let mut mark = Mark::at(after.min(run.last), progress);
+            let mut mark = GroupMark::at(after.min(run.last), progress);
             if mark.passed > StreamId::MIN && run.first <= after {
                 if !self.has_written(&run) {
                     let (gaps, lost) = stream.gaps_in(id, run.first..=mark.passed);
-                    self.editor.transaction.note_lost_gaps(lost + stream.crowded(id, &gaps));
+                    self.editor
+                        .transaction
+                        .note_lost_gaps(lost + stream.count_crowded_gaps(id, &gaps));
                     mark.gaps = gaps;
                 }
                 self.put(&mark_name(group, generation, &id), &mark)?;
@@ -438,7 +447,7 @@ impl StreamMut<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn put(&mut self, name: &[u8], value: &impl Serialize) -> Done {
+    pub(super) fn put(&mut self, name: &[u8], value: &impl Serialize) -> TxResult {
         self.buffer = encode(value, self.take_buffer());
         self.editor.put(name, &self.buffer, None)
     }
@@ -461,9 +470,10 @@ impl StreamMut<'_, '_> {
 
     /// Returns the index of the run that this writer extends, which may not be written yet.
     fn own_run(&mut self) -> usize {
-        let Head { epoch, last, .. } = self.head;
-        let is_own =
-            |run: &Run| self.has_written(run) && run.head.epoch == epoch && run.last <= last;
+        let StreamHead { lowerings, last, .. } = self.head;
+        let is_own = |run: &Run| {
+            self.has_written(run) && run.head.lowerings == lowerings && run.last <= last
+        };
         self.runs.iter().position(|(_, run)| is_own(run)).unwrap_or_else(|| {
             // Marks in a deleted stream may survive, so a run never gets the id of an earlier one.
             let id = self.editor.transaction.new_name();
@@ -475,7 +485,7 @@ impl StreamMut<'_, '_> {
     }
 
     /// Changes this writer's run, and writes it with the present head.
-    fn change_own_run(&mut self, change: impl FnOnce(&mut Run)) -> Done<Run> {
+    fn change_own_run(&mut self, change: impl FnOnce(&mut Run)) -> TxResult<Run> {
         let at = self.own_run();
         let (id, run) = &mut self.runs[at];
         run.head = self.head;
@@ -489,7 +499,7 @@ impl StreamMut<'_, '_> {
     }
 
     /// Folds the runs without entries into this writer's run, and drops the marks in them.
-    fn fold_runs(&mut self) -> Done {
+    fn compact_runs(&mut self) -> TxResult {
         // The writer of a run may be adding to it on another island. It would count twice then.
         if !self.is_only_writer() {
             return Ok(());
@@ -509,12 +519,12 @@ impl StreamMut<'_, '_> {
         let more = spent.iter().map(|(_, run)| run.added).fold(0, u64::wrapping_add);
         let run = self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
         for group in stream.groups() {
-            for mark in stream.below(Section::Marks.name_in(group.name(), &[])) {
+            for mark in stream.with_prefix(Section::Marks.name_in(group.name(), &[])) {
                 if mark.name().last_chunk().is_none_or(is_spent) {
                     self.editor.remove_known(mark.name())?;
                 }
             }
-            let mark = Mark::at(group.passed(own, &run), group.progress);
+            let mark = GroupMark::at(group.passed(own, &run), group.progress);
             self.put(&group.mark_in(own), &mark)?;
         }
         Ok(())

@@ -5,20 +5,20 @@
 
 use super::change::StreamMut;
 use super::gaps::note_gap;
-use super::group::{Consumer, Counts, Pending};
+use super::group::{Consumer, EntryCounts, PendingEntry};
 use super::read::{self, Stream, StreamEntry};
-use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times, entry_name};
+use crate::encoding::stream::{
+    ConsumerTimes, Delivery, Gap, GroupMark, GroupProgress, RunId, Section, entry_name,
+};
 use crate::encoding::{Bytes, StreamId};
-use crate::error::TransactionError;
+use crate::error::{TransactionError, TxResult};
 use tombolo_core::Millis;
 
-type Done<T = ()> = Result<T, TransactionError>;
-
 /// Precision of a consumer's times, in milliseconds. It spares a busy consumer most writes.
-const PRECISION: u64 = 10;
+const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 
 /// Number of pending entries that a claim looks at, for each that it may return.
-const ATTEMPTS: usize = 10;
+const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 
 /// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
 ///
@@ -30,7 +30,7 @@ pub struct GroupMut<'g, 't, 'a> {
 
 /// The result of [`GroupMut::claim_idle`], besides the entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Claimed {
+pub struct ClaimResult {
     /// The id at which the next claim goes on; the lowest id after the last pending entry.
     pub next: StreamId,
     /// The ids that are no longer pending, because the stream lacks their entries.
@@ -38,11 +38,11 @@ pub struct Claimed {
 }
 
 /// The writes by which a group passes entries that it has not delivered before.
-struct Advance {
+struct GroupAdvance {
     /// The entries that are delivered.
     ids: Vec<StreamId>,
     /// The new marks, with the names of their records.
-    marks: Vec<(Bytes<'static>, Mark)>,
+    marks: Vec<(Bytes<'static>, GroupMark)>,
     /// Number of gaps that did not fit into the marks.
     lost_gaps: u64,
 }
@@ -83,7 +83,7 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
 impl<'t, 'a> StreamMut<'t, 'a> {
     /// Opens a group for changes. [`TransactionError::NoGroup`] if the stream or the group is
     /// missing.
-    pub fn group_mut<'g>(&'g mut self, name: &'g [u8]) -> Done<GroupMut<'g, 't, 'a>> {
+    pub fn group_mut<'g>(&'g mut self, name: &'g [u8]) -> TxResult<GroupMut<'g, 't, 'a>> {
         if !self.has_group(name)? {
             return Err(TransactionError::NoGroup);
         }
@@ -93,21 +93,21 @@ impl<'t, 'a> StreamMut<'t, 'a> {
 
 impl GroupMut<'_, '_, '_> {
     /// Returns the stream as it is now. A change copies part of the stream while that is kept.
-    pub fn stream(&mut self) -> Done<Stream> {
+    pub fn stream(&mut self) -> TxResult<Stream> {
         self.stream.stream()
     }
 
-    /// Calls `look` with the entry that has this id, if there is one.
+    /// Calls `inspect` with the entry that has this id, if there is one.
     pub fn entry<R>(
         &mut self,
         id: StreamId,
-        look: impl FnOnce(StreamEntry<'_>) -> R,
-    ) -> Done<Option<R>> {
+        inspect: impl FnOnce(StreamEntry<'_>) -> R,
+    ) -> TxResult<Option<R>> {
         let name = entry_name(id);
-        Ok(self.stream.editor.get(&name)?.and_then(read::entry).map(look))
+        Ok(self.stream.editor.get(&name)?.and_then(read::parse_entry).map(inspect))
     }
 
-    /// Returns the cluster time of the transaction, which [`Pending`] and [`Consumer`] go by.
+    /// Returns the cluster time of the transaction, which [`PendingEntry`] and [`Consumer`] go by.
     fn now(&self) -> u64 {
         self.stream.editor.transaction.cluster_millis().0
     }
@@ -117,8 +117,8 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Makes the group deliver the entries after the id `after`. Pending entries stay.
-    pub fn move_to(&mut self, after: StreamId, entries_read: Option<u64>) -> Done {
-        self.stream.define(self.name, Progress { delivered: after, read: entries_read })
+    pub fn move_to(&mut self, after: StreamId, entries_read: Option<u64>) -> TxResult {
+        self.stream.write_group(self.name, GroupProgress { delivered: after, read: entries_read })
     }
 
     /// Delivers up to `count` entries that the group has not delivered yet, in the order of their
@@ -128,9 +128,9 @@ impl GroupMut<'_, '_, '_> {
         consumer: &[u8],
         count: usize,
         needs_acknowledgement: bool,
-        see: impl FnMut(StreamEntry<'_>),
-    ) -> Done<usize> {
-        let Advance { ids, marks, lost_gaps } = self.read_new(count, see)?;
+        visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<usize> {
+        let GroupAdvance { ids, marks, lost_gaps } = self.read_new(count, visit)?;
         if needs_acknowledgement {
             ids.iter().try_for_each(|id| self.hand_over(*id, consumer, 1))?;
         }
@@ -141,12 +141,16 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Makes an entry pending for `consumer` from now on, with this number of deliveries.
-    fn hand_over(&mut self, id: StreamId, consumer: &[u8], deliveries: u64) -> Done {
-        self.set_pending(Pending { id, consumer, delivered: self.now(), deliveries })
+    fn hand_over(&mut self, id: StreamId, consumer: &[u8], deliveries: u64) -> TxResult {
+        self.set_pending(PendingEntry { id, consumer, delivered: self.now(), deliveries })
     }
 
-    /// Passes up to `count` entries that the group has not delivered yet to `see`. Writes nothing.
-    fn read_new(&mut self, count: usize, mut see: impl FnMut(StreamEntry<'_>)) -> Done<Advance> {
+    /// Passes up to `count` entries that the group has not delivered yet to `visit`. Writes nothing.
+    fn read_new(
+        &mut self,
+        count: usize,
+        mut visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<GroupAdvance> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut backlogs = Vec::new();
@@ -154,11 +158,11 @@ impl GroupMut<'_, '_, '_> {
         for (id, run) in &runs {
             let passed = group.passed(*id, run);
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
-            let is_complete = !stream.has_holes || self.stream.has_written(run);
+            let is_complete = !stream.is_catching_up || self.stream.has_written(run);
             let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
             // Another leader's gaps in this writer's run are searched only once the table is whole.
-            let gaps = (stream.has_holes || !self.stream.has_written(run)).then(known);
-            let later = stream.along(*id, from..=run.last);
+            let gaps = (stream.is_catching_up || !self.stream.has_written(run)).then(known);
+            let later = stream.entries_around_run(*id, from..=run.last);
             let last = run.last;
             let mut backlog = Backlog {
                 run: *id,
@@ -174,7 +178,8 @@ impl GroupMut<'_, '_, '_> {
             backlog.advance();
             backlogs.push(backlog);
         }
-        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &runs, self.stream.head));
+        let counts =
+            (!backlogs.is_empty()).then(|| EntryCounts::of(&stream, &runs, self.stream.head));
         let mut progress = group.progress;
         let mut ids = Vec::new();
         while let Some(counts) = counts.as_ref().filter(|_| ids.len() < count) {
@@ -183,7 +188,7 @@ impl GroupMut<'_, '_, '_> {
             backlog.passed = entry.id;
             backlog.advance();
             progress = counts.after(progress, entry.id);
-            see(entry);
+            visit(entry);
             ids.push(entry.id);
         }
         if let Some(counts) = counts.filter(|counts| counts.has_several_writers && !ids.is_empty())
@@ -194,15 +199,15 @@ impl GroupMut<'_, '_, '_> {
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
         // A later sync may crowd a gap, so each delivery looks at the earlier ones again.
-        let mut lost_gaps = if ids.is_empty() { 0 } else { group.crowded() };
+        let mut lost_gaps = if ids.is_empty() { 0 } else { group.count_crowded_gaps() };
         let mut marks = Vec::new();
         for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
-            let mark = Mark { passed, progress, gaps: gaps.unwrap_or_default() };
+            let mark = GroupMark { passed, progress, gaps: gaps.unwrap_or_default() };
             let earlier = mark.gaps.partition_point(|gap| gap.first <= before);
-            lost_gaps += lost + stream.crowded(run, &mark.gaps[earlier..]);
+            lost_gaps += lost + stream.count_crowded_gaps(run, &mark.gaps[earlier..]);
             marks.push((group.mark_in(run), mark));
         }
-        Ok(Advance { ids, marks, lost_gaps })
+        Ok(GroupAdvance { ids, marks, lost_gaps })
     }
 
     /// Delivers up to `count` of the pending entries of `consumer` again, those after the id
@@ -212,17 +217,17 @@ impl GroupMut<'_, '_, '_> {
         consumer: &[u8],
         after: StreamId,
         count: usize,
-        mut see: impl FnMut(StreamId, Option<StreamEntry<'_>>),
-    ) -> Done<usize> {
+        mut visit: impl FnMut(StreamId, Option<StreamEntry<'_>>),
+    ) -> TxResult<usize> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let later = after.next().map(|from| group.pending_of(consumer, from..=StreamId::MAX));
         let mut delivered = 0;
         let mut again = Vec::new();
-        for Pending { id, deliveries, .. } in later.into_iter().flatten().take(count) {
+        for PendingEntry { id, deliveries, .. } in later.into_iter().flatten().take(count) {
             let entry = stream.get(id);
             again.extend(entry.map(|_| (id, deliveries.saturating_add(1))));
-            see(id, entry);
+            visit(id, entry);
             delivered += 1;
         }
         drop(stream);
@@ -240,23 +245,23 @@ impl GroupMut<'_, '_, '_> {
         (from, idle): (StreamId, u64),
         count: usize,
         is_delivery: bool,
-        mut see: impl FnMut(StreamEntry<'_>),
-    ) -> Done<Claimed> {
+        mut visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<ClaimResult> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut later = group.pending(from..=StreamId::MAX);
         // The new number of deliveries of each entry. `None` ends the delivery of a missing one.
         let mut changes = Vec::new();
         let now = self.now();
-        for _ in 0..count.saturating_mul(ATTEMPTS) {
+        for _ in 0..count.saturating_mul(CLAIM_ATTEMPTS_FACTOR) {
             if changes.len() == count {
                 break;
             }
-            let Some(pending @ Pending { id, deliveries, .. }) = later.next() else { break };
+            let Some(pending @ PendingEntry { id, deliveries, .. }) = later.next() else { break };
             match stream.get(id) {
                 Some(entry) if pending.is_idle(now, idle) => {
                     changes.push((id, Some(deliveries.saturating_add(is_delivery.into()))));
-                    see(entry);
+                    visit(entry);
                 }
                 None if !self.may_arrive(id) => changes.push((id, None)),
                 _ => {}
@@ -273,11 +278,11 @@ impl GroupMut<'_, '_, '_> {
             }
         }
         self.note_attempt(consumer, changes.iter().any(|(_, deliveries)| deliveries.is_some()))?;
-        Ok(Claimed { next, missing })
+        Ok(ClaimResult { next, missing })
     }
 
-    /// Delivers to `consumer` up to `count` entries that are [idle](Pending::is_idle), the one that
-    /// has waited longest first. `see` gets each with its delivery before. Returns their number.
+    /// Delivers to `consumer` up to `count` entries that are [idle](PendingEntry::is_idle), the one that
+    /// has waited longest first. `visit` gets each with its delivery before. Returns their number.
     ///
     /// Looks at all pending entries of the group.
     pub fn deliver_idle(
@@ -285,8 +290,8 @@ impl GroupMut<'_, '_, '_> {
         consumer: &[u8],
         idle: u64,
         count: usize,
-        mut see: impl FnMut(StreamEntry<'_>, Pending<'_>),
-    ) -> Done<usize> {
+        mut visit: impl FnMut(StreamEntry<'_>, PendingEntry<'_>),
+    ) -> TxResult<usize> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let now = self.now();
@@ -298,7 +303,7 @@ impl GroupMut<'_, '_, '_> {
             all.iter().filter_map(|it| Some((stream.get(it.id)?, *it))).take(count)
         {
             again.push((entry.id, before.deliveries.saturating_add(1)));
-            see(entry, before);
+            visit(entry, before);
         }
         drop(stream);
         again.iter().try_for_each(|(id, count)| self.hand_over(*id, consumer, *count))?;
@@ -308,7 +313,7 @@ impl GroupMut<'_, '_, '_> {
 
     /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
     /// Returns true if it has ended one.
-    pub fn drop_missing(&mut self, id: StreamId) -> Done<bool> {
+    pub fn drop_missing(&mut self, id: StreamId) -> TxResult<bool> {
         if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
     }
 
@@ -318,36 +323,37 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.
-    pub fn acknowledge(&mut self, id: StreamId) -> Done<bool> {
+    pub fn acknowledge(&mut self, id: StreamId) -> TxResult<bool> {
         self.stream.editor.remove(&Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }
 
-    /// Calls `look` with the last delivery of an entry, if it is pending.
+    /// Calls `inspect` with the last delivery of an entry, if it is pending.
     pub fn last_delivery<R>(
         &mut self,
         id: StreamId,
-        look: impl FnOnce(Pending<'_>) -> R,
-    ) -> Done<Option<R>> {
+        inspect: impl FnOnce(PendingEntry<'_>) -> R,
+    ) -> TxResult<Option<R>> {
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
-        Ok(self.stream.editor.get(&name)?.map(Pending::of).map(look))
+        Ok(self.stream.editor.get(&name)?.map(PendingEntry::of).map(inspect))
     }
 
     /// Makes an entry pending, in place of an earlier delivery. Does not create the consumer.
-    pub fn set_pending(&mut self, pending: Pending<'_>) -> Done {
-        let Pending { id, consumer, delivered: time, deliveries } = pending;
-        let count = deliveries.min(Pending::MOST_DELIVERIES);
+    pub fn set_pending(&mut self, pending: PendingEntry<'_>) -> TxResult {
+        let PendingEntry { id, consumer, delivered: time, deliveries } = pending;
+        let count = deliveries.min(PendingEntry::MAX_DELIVERIES);
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
         let stored = Delivery { consumer, time, count }.converted(|at| self.to_table(at));
         self.stream.put(&name, &stored)
     }
 
     /// Notes that a consumer has tried to get entries, and creates it if it is new.
-    pub fn note_attempt(&mut self, name: &[u8], has_succeeded: bool) -> Done {
+    pub fn note_attempt(&mut self, name: &[u8], has_succeeded: bool) -> TxResult {
         let seen = self.now();
         let before = self.times(name)?;
-        let is_recent = |time: u64| seen.abs_diff(time) < PRECISION;
-        let is_noted =
-            |it: Times| is_recent(it.seen) && (!has_succeeded || it.active.is_some_and(is_recent));
+        let is_recent = |time: u64| seen.abs_diff(time) < CONSUMER_TIME_PRECISION_MS;
+        let is_noted = |it: ConsumerTimes| {
+            is_recent(it.seen) && (!has_succeeded || it.active.is_some_and(is_recent))
+        };
         if before.is_some_and(is_noted) {
             return Ok(());
         }
@@ -356,7 +362,7 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Creates a consumer. Returns false, and does nothing, if there is one with this name.
-    pub fn create_consumer(&mut self, name: &[u8]) -> Done<bool> {
+    pub fn create_consumer(&mut self, name: &[u8]) -> TxResult<bool> {
         let is_new = self.times(name)?.is_none();
         if is_new {
             self.note_attempt(name, false)?;
@@ -365,13 +371,13 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Writes a consumer, in place of one with its name.
-    pub fn set_consumer(&mut self, Consumer { name, seen, active }: Consumer<'_>) -> Done {
-        let stored = Times { seen, active }.converted(|at| self.to_table(at));
+    pub fn set_consumer(&mut self, Consumer { name, seen, active }: Consumer<'_>) -> TxResult {
+        let stored = ConsumerTimes { seen, active }.converted(|at| self.to_table(at));
         self.stream.put(&Section::Consumers.name_in(self.name, name), &stored)
     }
 
     /// Removes a consumer, and ends its deliveries. Returns their number, if it was there.
-    pub fn remove_consumer(&mut self, name: &[u8]) -> Done<Option<usize>> {
+    pub fn remove_consumer(&mut self, name: &[u8]) -> TxResult<Option<usize>> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let pending = group.pending_of(name, StreamId::MIN..=StreamId::MAX);
@@ -386,9 +392,9 @@ impl GroupMut<'_, '_, '_> {
     }
 
     /// Returns the times of a consumer as cluster times.
-    fn times(&mut self, consumer: &[u8]) -> Done<Option<Times>> {
+    fn times(&mut self, consumer: &[u8]) -> TxResult<Option<ConsumerTimes>> {
         let name = Section::Consumers.name_in(self.name, consumer);
         let found = self.stream.editor.get(&name)?.map(Consumer::of);
-        Ok(found.map(|Consumer { seen, active, .. }| Times { seen, active }))
+        Ok(found.map(|Consumer { seen, active, .. }| ConsumerTimes { seen, active }))
     }
 }

@@ -1,8 +1,10 @@
 //! The consumer groups of a stream, for reading.
 
-use super::read::{self, Stream, added};
-use crate::encoding::stream::{Definition, Delivery, Mark, Progress, Run, RunId, Section, Times};
-use crate::encoding::stream::{Generation, Head, decode, filing_of, mark_name};
+use super::read::{self, Stream, entries_ever_added};
+use crate::encoding::stream::{
+    ConsumerTimes, Delivery, GroupDefinition, GroupMark, GroupProgress, Run, RunId, Section,
+};
+use crate::encoding::stream::{Generation, StreamHead, consumer_index_key, decode, mark_name};
 use crate::encoding::{Bytes, StreamId};
 use crate::records::Member;
 use std::ops::{Range, RangeInclusive};
@@ -15,8 +17,8 @@ pub struct Group<'s> {
     floor: StreamId,
     generation: Generation,
     /// The marks, in the order of their runs' ids.
-    marks: Vec<(RunId, Mark)>,
-    pub(super) progress: Progress,
+    marks: Vec<(RunId, GroupMark)>,
+    pub(super) progress: GroupProgress,
 }
 
 /// A consumer of a group. Times are milliseconds since the Unix epoch.
@@ -32,7 +34,7 @@ pub struct Consumer<'a> {
 
 /// An entry that was delivered, and not acknowledged. It may have been removed from the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pending<'a> {
+pub struct PendingEntry<'a> {
     /// The id of the entry.
     pub id: StreamId,
     /// The consumer that has the entry. After a split the group may lack that consumer.
@@ -43,16 +45,16 @@ pub struct Pending<'a> {
     pub deliveries: u64,
 }
 
-impl<'a> Pending<'a> {
+impl<'a> PendingEntry<'a> {
     /// The number of deliveries from which no more are counted.
-    pub const MOST_DELIVERIES: u64 = i64::MAX as u64;
+    pub const MAX_DELIVERIES: u64 = i64::MAX as u64;
 
     /// An entry that its consumer has given back. Any other may claim it at once.
-    pub fn released(id: StreamId, deliveries: u64) -> Pending<'static> {
-        Pending { id, consumer: &[], delivered: 0, deliveries }
+    pub fn released(id: StreamId, deliveries: u64) -> PendingEntry<'static> {
+        PendingEntry { id, consumer: &[], delivered: 0, deliveries }
     }
 
-    /// Returns true if the entry is [released](Pending::released).
+    /// Returns true if the entry is [released](PendingEntry::released).
     pub fn is_released(&self) -> bool {
         self.consumer.is_empty() && self.delivered == 0
     }
@@ -63,11 +65,11 @@ impl<'a> Pending<'a> {
         self.is_released() || now.saturating_sub(self.delivered) >= idle
     }
 
-    pub(super) fn of(record: Member<'a>) -> Pending<'a> {
+    pub(super) fn of(record: Member<'a>) -> PendingEntry<'a> {
         let stored: Delivery<'_> = decode(record.stored_value());
         let Delivery { consumer, time, count } =
             stored.converted(|at| record.offset.to_cluster(at));
-        Pending {
+        PendingEntry {
             id: StreamId::ending(record.name()),
             consumer,
             delivered: time,
@@ -78,14 +80,14 @@ impl<'a> Pending<'a> {
 
 impl<'a> Consumer<'a> {
     pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
-        let stored: Times = decode(record.value());
-        let Times { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
+        let stored: ConsumerTimes = decode(record.value());
+        let ConsumerTimes { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
         Consumer { name: Section::split(record.stored_name()).1, seen, active }
     }
 }
 
 /// The numbers from which Redis tells how many entries came before an id.
-pub(super) struct Counts {
+pub(super) struct EntryCounts {
     pub(super) added: u64,
     len: u64,
     first: StreamId,
@@ -95,15 +97,22 @@ pub(super) struct Counts {
     pub(super) has_several_writers: bool,
 }
 
-impl Counts {
-    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)], head: Head) -> Counts {
+impl EntryCounts {
+    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)], head: StreamHead) -> EntryCounts {
         let has_several_writers = runs.windows(2).any(|two| two[0].1.writer != two[1].1.writer);
         let ranks = stream.entry_ranks();
-        let first = stream.records.nth(ranks.start).and_then(read::entry);
+        let first = stream.records.nth(ranks.start).and_then(read::parse_entry);
         let first = first.map_or(StreamId::MIN, |entry| entry.id);
         let len = ranks.len() as u64;
-        let added = added(runs.iter().map(|(_, run)| *run)).max(len);
-        Counts { added, len, first, last: head.last, deleted: head.deleted, has_several_writers }
+        let added = entries_ever_added(runs.iter().map(|(_, run)| *run)).max(len);
+        EntryCounts {
+            added,
+            len,
+            first,
+            last: head.last,
+            deleted: head.deleted,
+            has_several_writers,
+        }
     }
 
     /// Returns the number of entries that were added up to `id`, if that can be told.
@@ -122,20 +131,23 @@ impl Counts {
     }
 
     /// Returns the progress of a group after it has delivered the entry `id`.
-    pub(super) fn after(&self, before: Progress, id: StreamId) -> Progress {
+    pub(super) fn after(&self, before: GroupProgress, id: StreamId) -> GroupProgress {
         let is_exact = before.delivered >= self.first && !self.has_gaps_from(before.delivered);
         let counted = before.read.map(|read| read.saturating_add(1));
         if id <= before.delivered {
-            return Progress { read: counted.map(|read| read.min(self.added)), ..before };
+            return GroupProgress { read: counted.map(|read| read.min(self.added)), ..before };
         }
-        Progress { delivered: id, read: counted.filter(|_| is_exact).or_else(|| self.up_to(id)) }
+        GroupProgress {
+            delivered: id,
+            read: counted.filter(|_| is_exact).or_else(|| self.up_to(id)),
+        }
     }
 }
 
 impl Stream {
     /// The groups, in the order of their names.
     pub fn groups(&self) -> impl Iterator<Item = Group<'_>> {
-        self.below(Section::Groups.name(&[])).map(|record| self.group_of(record))
+        self.with_prefix(Section::Groups.name(&[])).map(|record| self.group_of(record))
     }
 
     /// The group with this name.
@@ -145,34 +157,35 @@ impl Stream {
 
     /// The pending entries whose group is missing, each with that group's name. Another island
     /// has destroyed that group, or it has not arrived yet. Looks at all pending entries.
-    pub fn orphans(&self) -> impl Iterator<Item = (&[u8], Pending<'_>)> {
-        self.below(Section::Deliveries.name(&[]))
-            .map(|record| (Section::split(record.stored_name()).0, Pending::of(record)))
+    pub fn orphans(&self) -> impl Iterator<Item = (&[u8], PendingEntry<'_>)> {
+        self.with_prefix(Section::Deliveries.name(&[]))
+            .map(|record| (Section::split(record.stored_name()).0, PendingEntry::of(record)))
             .filter(|(name, _)| self.group(name).is_none())
     }
 
     fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
         let name = &record.stored_name()[1..];
-        let Definition { floor, generation, progress } = decode(record.value());
-        let marks = self.below(mark_name(name, generation, &[]));
-        let mut marks: Vec<(RunId, Mark)> =
+        let GroupDefinition { floor, generation, progress } = decode(record.value());
+        let marks = self.with_prefix(mark_name(name, generation, &[]));
+        let mut marks: Vec<(RunId, GroupMark)> =
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
         // Amid a sync, a mark may arrive before the removals that made its gaps.
-        for (run, mark) in marks.iter_mut().filter(|_| !self.has_holes) {
-            if let Some(at) = mark.gaps.iter().position(|gap| self.fills(*run, gap)) {
+        for (run, mark) in marks.iter_mut().filter(|_| !self.is_catching_up) {
+            if let Some(at) = mark.gaps.iter().position(|gap| self.is_filled(*run, gap)) {
                 mark.passed = mark.gaps[at].back_to;
                 mark.gaps.truncate(at);
             }
         }
-        let progress = marks.iter().map(|(_, mark)| mark.progress).fold(progress, Progress::max);
+        let progress =
+            marks.iter().map(|(_, mark)| mark.progress).fold(progress, GroupProgress::max);
         Group { stream: self, name, floor, generation, marks, progress }
     }
 }
 
 impl<'s> Group<'s> {
     /// Counts the gaps that are not searched to their ends.
-    pub(super) fn crowded(&self) -> u64 {
-        self.marks.iter().map(|(run, mark)| self.stream.crowded(*run, &mark.gaps)).sum()
+    pub(super) fn count_crowded_gaps(&self) -> u64 {
+        self.marks.iter().map(|(run, mark)| self.stream.count_crowded_gaps(*run, &mark.gaps)).sum()
     }
 
     /// The name of the group.
@@ -196,7 +209,7 @@ impl<'s> Group<'s> {
     pub fn next_id(&self) -> Option<StreamId> {
         let next = self.stream.covering_runs().into_iter().filter_map(|(id, run)| {
             let ahead = self.passed(id, &run).next()?..=run.last;
-            Some(self.stream.along(id, ahead).find(|entry| entry.run == id)?.id)
+            Some(self.stream.entries_around_run(id, ahead).find(|entry| entry.run == id)?.id)
         });
         next.min()
     }
@@ -220,8 +233,8 @@ impl<'s> Group<'s> {
     /// After a split it may be wrong until the group has read them all.
     pub fn lag(&self) -> Option<i64> {
         let runs = self.stream.covering_runs();
-        let counts = Counts::of(self.stream, &runs, self.stream.head());
-        let Progress { delivered, read } = self.progress;
+        let counts = EntryCounts::of(self.stream, &runs, self.stream.head());
+        let GroupProgress { delivered, read } = self.progress;
         let is_passed = |(id, run): &(RunId, Run)| self.passed(*id, run) >= run.last;
         let is_done = counts.has_several_writers && runs.iter().all(is_passed);
         if counts.len == 0 || is_done {
@@ -236,7 +249,7 @@ impl<'s> Group<'s> {
 
     /// The consumers, in the order of their names.
     pub fn consumers(&self) -> impl Iterator<Item = Consumer<'s>> + use<'s> {
-        self.stream.below(Section::Consumers.name_in(self.name, &[])).map(Consumer::of)
+        self.stream.with_prefix(Section::Consumers.name_in(self.name, &[])).map(Consumer::of)
     }
 
     /// The consumer with this name.
@@ -245,8 +258,8 @@ impl<'s> Group<'s> {
     }
 
     /// The pending entry with this id.
-    pub fn pending_at(&self, id: StreamId) -> Option<Pending<'s>> {
-        self.stream.records.get(&self.delivery(id)).map(Pending::of)
+    pub fn pending_at(&self, id: StreamId) -> Option<PendingEntry<'s>> {
+        self.stream.records.get(&self.delivery(id)).map(PendingEntry::of)
     }
 
     /// Number of pending entries.
@@ -258,20 +271,20 @@ impl<'s> Group<'s> {
     pub fn pending(
         &self,
         ids: RangeInclusive<StreamId>,
-    ) -> impl Iterator<Item = Pending<'s>> + use<'s> {
-        self.stream.records.range(self.pending_ranks(ids)).map(Pending::of)
+    ) -> impl Iterator<Item = PendingEntry<'s>> + use<'s> {
+        self.stream.records.range(self.pending_ranks(ids)).map(PendingEntry::of)
     }
 
     /// The pending entry with the highest id.
-    pub fn last_pending(&self) -> Option<Pending<'s>> {
+    pub fn last_pending(&self) -> Option<PendingEntry<'s>> {
         let ranks = self.pending_ranks(StreamId::MIN..=StreamId::MAX);
-        self.stream.records.range_back(ranks).next().map(Pending::of)
+        self.stream.records.range_back(ranks).next().map(PendingEntry::of)
     }
 
     /// Number of the pending entries of one consumer.
     pub fn pending_count_of(&self, consumer: &[u8]) -> usize {
         let (from, to) = self.deliveries(StreamId::MIN..=StreamId::MAX);
-        self.stream.records.filed(filing_of(consumer), &from, &to).0
+        self.stream.records.indexed_by(consumer_index_key(consumer), &from, &to).0
     }
 
     /// The pending entries of one consumer with these ids, from the lowest to the highest.
@@ -279,10 +292,10 @@ impl<'s> Group<'s> {
         &self,
         consumer: &'c [u8],
         ids: RangeInclusive<StreamId>,
-    ) -> impl Iterator<Item = Pending<'s>> + use<'s, 'c> {
+    ) -> impl Iterator<Item = PendingEntry<'s>> + use<'s, 'c> {
         let (from, to) = self.deliveries(ids);
-        let filed = self.stream.records.filed(filing_of(consumer), &from, &to).1;
-        filed.map(Pending::of).filter(move |pending| pending.consumer == consumer)
+        let indexed_by = self.stream.records.indexed_by(consumer_index_key(consumer), &from, &to).1;
+        indexed_by.map(PendingEntry::of).filter(move |pending| pending.consumer == consumer)
     }
 
     fn delivery(&self, id: StreamId) -> Bytes<'static> {
@@ -307,7 +320,7 @@ impl<'s> Group<'s> {
         mark_name(self.name, self.generation, &run)
     }
 
-    pub(super) fn mark(&self, run: RunId) -> Option<&Mark> {
+    pub(super) fn mark(&self, run: RunId) -> Option<&GroupMark> {
         Some(&self.marks[self.marks.binary_search_by_key(&run, |(id, _)| *id).ok()?].1)
     }
 

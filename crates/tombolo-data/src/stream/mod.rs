@@ -13,8 +13,8 @@ mod read;
 mod references;
 
 pub use change::{Keep, NewId, StreamMut};
-pub use deliver::{Claimed, GroupMut};
-pub use group::{Consumer, Group, Pending};
-pub use producers::{Message, Producers, Remembering};
+pub use deliver::{ClaimResult, GroupMut};
+pub use group::{Consumer, Group, PendingEntry};
+pub use producers::{DedupLimits, Message, Producers};
 pub use read::{Fields, Stream, StreamEntry};
 pub use references::References;

@@ -1,6 +1,6 @@
 //! The entries of a stream, for reading.
 
-use crate::encoding::stream::{Head, Link, Run, RunId, Section, entry_name};
+use crate::encoding::stream::{EntryHeader, Run, RunId, Section, StreamHead, entry_name};
 use crate::encoding::{Bytes, CollectionType, StreamId};
 use crate::error::TransactionError;
 use crate::members::Members;
@@ -16,7 +16,7 @@ use std::ops::{Range, RangeInclusive};
 pub struct Stream {
     pub(super) records: Members,
     /// True if earlier entries may still arrive, because the table is catching up (rule 16).
-    pub(super) has_holes: bool,
+    pub(super) is_catching_up: bool,
 }
 
 /// An entry of a stream.
@@ -41,23 +41,23 @@ impl<'a> Iterator for Fields<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
-        let (word, rest) = postcard::take_from_bytes(self.0).ok()?;
+        let (item, rest) = postcard::take_from_bytes(self.0).ok()?;
         self.0 = rest;
-        Some(word)
+        Some(item)
     }
 }
 
 impl<'a> StreamEntry<'a> {
     /// Decodes the value of a record. `None` if the record is no entry of a stream.
     pub fn of(subject: Subject<'_>, value: &'a [u8]) -> Option<StreamEntry<'a>> {
-        let Aspect::Member(CollectionType::Stream, name) = subject.aspect else { return None };
+        let Aspect::Element(CollectionType::Stream, name) = subject.aspect else { return None };
         StreamEntry::parse(name, value)
     }
 
     #[inline]
     fn parse(name: &[u8], mut value: &'a [u8]) -> Option<StreamEntry<'a>> {
         let id = Section::Entries.has(name).then(|| StreamId::ending(name))?;
-        let Link { run, previous, batch } = Link::take(&mut value)?;
+        let EntryHeader { run, previous, batch } = EntryHeader::take(&mut value)?;
         Some(StreamEntry {
             id,
             run,
@@ -73,20 +73,20 @@ impl<'a> StreamEntry<'a> {
     }
 }
 
-pub(super) fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
+pub(super) fn parse_entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
     StreamEntry::parse(record.name(), record.stored_value())
 }
 
 /// Decodes a record of the section of runs.
-pub(super) fn run(record: &Member<'_>) -> Option<(RunId, Run)> {
+pub(super) fn parse_run(record: &Member<'_>) -> Option<(RunId, Run)> {
     Some((*record.name().last_chunk()?, Run::parse(record.value())))
 }
 
 /// Returns the head of a stream with these runs, whose last entry has the id `last`.
-pub(super) fn head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> Head {
-    let head = runs.map(|run| run.head).fold(Head::default(), Head::join);
+pub(super) fn merged_head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> StreamHead {
+    let head = runs.map(|run| run.head).fold(StreamHead::default(), StreamHead::merge);
     // The run of the last entry may still arrive, or another island has lowered the last id.
-    Head { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
+    StreamHead { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
 }
 
 impl Transaction<'_> {
@@ -98,7 +98,7 @@ impl Transaction<'_> {
     pub fn stream(&mut self, key: &[u8]) -> Result<Stream, TransactionError> {
         let records = self.members(key, CollectionType::Stream)?;
         // Ask afterwards: the table may begin to catch up during the read.
-        Ok(Stream { records, has_holes: self.records.is_catching_up() })
+        Ok(Stream { records, is_catching_up: self.records.is_catching_up() })
     }
 }
 
@@ -107,7 +107,7 @@ impl From<Members> for Stream {
     /// Readers that remember their place use [`Transaction::stream`].
     fn from(records: Members) -> Stream {
         debug_assert_eq!(records.of(), CollectionType::Stream);
-        Stream { records, has_holes: false }
+        Stream { records, is_catching_up: false }
     }
 }
 
@@ -145,12 +145,12 @@ impl Stream {
     /// Number of entries that were ever added.
     pub fn entries_added(&self) -> u64 {
         // The record that has counted an entry may be lost.
-        added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
+        entries_ever_added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
     }
 
     /// The entry with this id.
     pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
-        entry(self.records.get(&entry_name(id))?)
+        parse_entry(self.records.get(&entry_name(id))?)
     }
 
     /// The entry with the lowest id.
@@ -160,13 +160,13 @@ impl Stream {
 
     /// The entry with the highest id.
     pub fn last(&self) -> Option<StreamEntry<'_>> {
-        entry(self.records.nth(self.records.ranks().checked_sub(1)?)?)
+        parse_entry(self.records.nth(self.records.ranks().checked_sub(1)?)?)
     }
 
     /// The entries with these ids, from the lowest to the highest.
     pub fn range(&self, ids: RangeInclusive<StreamId>) -> impl Iterator<Item = StreamEntry<'_>> {
         let from = self.records.count_below(&entry_name(*ids.start()));
-        let all = self.records.range(from..self.records.ranks()).filter_map(entry);
+        let all = self.records.range(from..self.records.ranks()).filter_map(parse_entry);
         all.take_while(move |entry| entry.id <= *ids.end())
     }
 
@@ -175,7 +175,7 @@ impl Stream {
         &self,
         ids: RangeInclusive<StreamId>,
     ) -> impl Iterator<Item = StreamEntry<'_>> {
-        self.records.range_back(self.ranks_of(ids)).filter_map(entry)
+        self.records.range_back(self.ranks_of(ids)).filter_map(parse_entry)
     }
 
     /// The next entries for a reader that has read up to `id`. While the table is catching up, they
@@ -183,14 +183,14 @@ impl Stream {
     pub fn after(&self, mut id: StreamId) -> impl Iterator<Item = StreamEntry<'_>> {
         let later = id.next().map(|next| self.range(next..=StreamId::MAX));
         later.into_iter().flatten().take_while(move |entry| {
-            entry.previous <= std::mem::replace(&mut id, entry.id) || !self.has_holes
+            entry.previous <= std::mem::replace(&mut id, entry.id) || !self.is_catching_up
         })
     }
 
     /// Returns the entry that has `index` entries before it.
     pub(super) fn nth(&self, index: usize) -> Option<StreamEntry<'_>> {
         let Range { start, end } = self.entry_ranks();
-        entry(self.records.nth(Some(start + index).filter(|rank| *rank < end)?)?)
+        parse_entry(self.records.nth(Some(start + index).filter(|rank| *rank < end)?)?)
     }
 
     pub(super) fn entry_ranks(&self) -> Range<usize> {
@@ -205,7 +205,7 @@ impl Stream {
     }
 
     /// Returns the records whose names begin with `prefix`.
-    pub(super) fn below(
+    pub(super) fn with_prefix(
         &self,
         prefix: impl Into<Bytes<'static>>,
     ) -> impl Iterator<Item = Member<'_>> {
@@ -218,7 +218,7 @@ impl Stream {
     pub(super) fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
         let all = self.records.range(0..self.records.ranks());
         let runs = all.take_while(|record| Section::Runs.has(record.name()));
-        runs.filter_map(|record| run(&record))
+        runs.filter_map(|record| parse_run(&record))
     }
 
     /// Returns runs that cover every entry, also one whose run has an older record or none.
@@ -243,7 +243,7 @@ impl Stream {
     }
 
     /// Returns the entries with these ids among which those of `run` lie.
-    pub(super) fn along(
+    pub(super) fn entries_around_run(
         &self,
         run: RunId,
         ids: RangeInclusive<StreamId>,
@@ -253,13 +253,13 @@ impl Stream {
         shared.into_iter().flat_map(|ids| self.range(ids))
     }
 
-    pub(super) fn head(&self) -> Head {
-        head(self.runs().map(|(_, run)| run), self.last().map(|entry| entry.id))
+    pub(super) fn head(&self) -> StreamHead {
+        merged_head(self.runs().map(|(_, run)| run), self.last().map(|entry| entry.id))
     }
 }
 
 /// Returns the number of entries that were ever added to a stream with these runs.
-pub(super) fn added(runs: impl Iterator<Item = Run>) -> u64 {
+pub(super) fn entries_ever_added(runs: impl Iterator<Item = Run>) -> u64 {
     // Two islands that both lowered the number may have taken away more than there was.
     runs.map(|run| run.added).fold(0, u64::wrapping_add).cast_signed().max(0).cast_unsigned()
 }

@@ -4,9 +4,7 @@ use super::change::{Keep, StreamMut};
 use super::group::Group;
 use super::read::Stream;
 use crate::encoding::{Bytes, StreamId};
-use crate::error::TransactionError;
-
-type Done<T = ()> = Result<T, TransactionError>;
+use crate::error::TxResult;
 
 /// The treatment of an entry that a group has yet to deliver, or has pending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -27,19 +25,19 @@ impl StreamMut<'_, '_> {
         &mut self,
         ids: &[StreamId],
         references: References,
-    ) -> Done<Vec<Option<bool>>> {
+    ) -> TxResult<Vec<Option<bool>>> {
         let stream = self.stream()?;
         let groups: Vec<_> = stream.groups().filter(|_| references != References::Keep).collect();
         let plan = |id: &StreamId| {
             let stays = references == References::Respect && groups.iter().any(|it| it.needs(*id));
-            let holders = groups.iter().filter(|group| group.pending_at(*id).is_some());
-            (!stays).then(|| holders.map(copy_name).collect::<Vec<_>>())
+            let pending_groups = groups.iter().filter(|group| group.pending_at(*id).is_some());
+            (!stays).then(|| pending_groups.map(copy_name).collect::<Vec<_>>())
         };
         let plans: Vec<_> = ids.iter().map(plan).collect();
         drop(stream);
-        let remove = |(id, holders): (&StreamId, Option<Vec<Bytes<'_>>>)| {
-            let Some(holders) = holders else { return Ok(None) };
-            for group in &holders {
+        let remove = |(id, pending_groups): (&StreamId, Option<Vec<Bytes<'_>>>)| {
+            let Some(pending_groups) = pending_groups else { return Ok(None) };
+            for group in &pending_groups {
                 self.group_mut(group)?.acknowledge(*id)?;
             }
             self.remove(*id).map(Some)
@@ -49,17 +47,17 @@ impl StreamMut<'_, '_> {
 
     /// Does what [`StreamMut::trim`] does. Unless it keeps the references, it removes single
     /// entries, and passes those that stay.
-    pub fn trim_heeding(
+    pub fn trim_with_references(
         &mut self,
         keep: Keep,
-        most: Option<usize>,
+        limit: Option<usize>,
         references: References,
-    ) -> Done<usize> {
+    ) -> TxResult<usize> {
         if references == References::Keep {
-            return self.trim(keep, most);
+            return self.trim(keep, limit);
         }
         let stream = self.stream()?;
-        let gone = removable(&stream, keep, most.unwrap_or(usize::MAX), references);
+        let gone = removable(&stream, keep, limit.unwrap_or(usize::MAX), references);
         let mut deliveries = Vec::new();
         for group in stream.groups().filter(|_| references == References::Delete) {
             let pending = gone.iter().copied().filter(|id| group.pending_at(*id).is_some());
@@ -79,8 +77,8 @@ fn copy_name(group: &Group<'_>) -> Bytes<'static> {
     Bytes::copied(group.name())
 }
 
-/// Returns the ids of the entries that a trim removes, at most `most`.
-fn removable(stream: &Stream, keep: Keep, most: usize, references: References) -> Vec<StreamId> {
+/// Returns the ids of the entries that a trim removes, at most `limit`.
+fn removable(stream: &Stream, keep: Keep, limit: usize, references: References) -> Vec<StreamId> {
     let groups: Vec<_> = stream.groups().filter(|_| references == References::Respect).collect();
     let (below, excess) = match keep {
         Keep::Last(count) => (StreamId::MAX, stream.len().saturating_sub(count)),
@@ -89,5 +87,5 @@ fn removable(stream: &Stream, keep: Keep, most: usize, references: References) -
     // Without this end, each trim would pass the whole backlog of a slow group.
     let last = groups.iter().map(|group| group.last_delivered()).fold(below, StreamId::min);
     let ids = stream.range(StreamId::MIN..=last).map(|entry| entry.id);
-    ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(most)).collect()
+    ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(limit)).collect()
 }
