@@ -45,7 +45,7 @@ MUTANTS = [
            "tombolo/src/strict/asking.rs",
            "Reply::Uncertain if call.is_some()", "Reply::Uncertain if false"),
     Mutant("WATCH misses a write of the same round", "kill,pause",
-           "tombolo-data/src/transaction.rs", "!condition.keys().any(is_written) && ", ""),
+           "tombolo-data/src/transaction/mod.rs", "!condition.keys().any(is_written) && ", ""),
 ]
 
 

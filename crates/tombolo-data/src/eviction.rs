@@ -1,7 +1,8 @@
 //! Eviction: tables with an eviction policy delete keys when the memory is nearly full.
 //!
-//! The node that executes a write makes room for it, in the written table or in its [`NeighbourTables`].
-//! An eviction is a write, so it reaches every node. A key without a TTL is simply deleted.
+//! The node that executes a write makes room for it, in the written table or in its
+//! [`NeighbourTables`]. An eviction is a write, so it reaches every node. A key without a TTL is
+//! simply deleted.
 //!
 //! A key with a TTL expires early instead. Suppose that a user's requests go to node B during a
 //! network partition, and that each extends the TTL of her session. To the full node A the session
@@ -13,21 +14,23 @@
 //! A collection is not evicted while a sync has brought only a part of it, because the rest would
 //! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
 
-use crate::changes::ChangeKind;
 use crate::encoding::{PartKey, TtlRecord};
 use crate::error::TransactionError;
-use crate::records::{Collection, CollectionRecord, Records, SAMPLE_SLOTS, SampledKey};
+use crate::records::{Collection, CollectionRecord, Records, SAMPLE_SLOTS, SampledKey, UsageLevel};
+use crate::timeouts::{KEYS_PER_PAUSE_MS, LFU_HALF_LIFE_MS, MIN_EVICTION_PAUSE_MS};
+use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
-use crate::usage::UsageLevel;
-use std::{ops::Range, sync::Arc, vec::IntoIter};
+use std::ops::Range;
+use std::sync::Arc;
+use std::vec::IntoIter;
 use tombolo_core::{Dot, Evict, Millis, Store, Table, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
 const SAMPLE_KEYS: usize = 128;
 
-/// Number of samples after which a search makes do with [`MIN_CANDIDATES`] candidates. Eligible keys may be
-/// rare if the policy evicts only keys with an expiry.
+/// Number of samples after which a search makes do with [`MIN_CANDIDATES`] candidates. Eligible
+/// keys may be rare if the policy evicts only keys with an expiry.
 const USUAL_SAMPLES: usize = 32;
 
 /// Number of candidates for which a search takes up to [`MAX_SAMPLES`] samples.
@@ -35,15 +38,6 @@ const MIN_CANDIDATES: usize = 8;
 
 /// Maximum number of samples that a search takes.
 const MAX_SAMPLES: usize = 256;
-
-/// Least pause after the hand has gone round without a candidate, in milliseconds.
-const MIN_EVICTION_PAUSE_MS: u64 = 10;
-
-/// Number of keys for which that pause lasts a millisecond. The round takes a 20th of that.
-const KEYS_PER_PAUSE_MS: u64 = 1_000;
-
-/// Shortest time in which LFU halves the uses of a key, in milliseconds.
-const LFU_HALF_LIFE_MS: u64 = 60_000;
 
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MAX_CANDIDATES_PER_TRANSACTION: usize = 10_000;
@@ -64,6 +58,224 @@ pub trait NeighbourTables {
 /// No other tables.
 impl NeighbourTables for () {
     fn for_each(&self, _: &mut dyn FnMut(TableId, Evict, &dyn Records)) {}
+}
+
+/// The keys that are to be evicted next.
+#[derive(Default)]
+pub(crate) struct Evictor {
+    chosen: IntoIter<Candidate>,
+    /// Victims in other tables, which the caller evicts once it has released this table's lock.
+    pub(crate) displaced: Vec<(TableId, Victim)>,
+    /// Place at which the next search begins. It goes round all tables at once.
+    hand: u64,
+    /// True if LFU halves the uses in this round of the hand.
+    halves: bool,
+    /// Beginning of the last such round, or of the first round.
+    halved: Option<Millis>,
+    /// Number of places that the hand has passed since the last candidate.
+    fruitless_slots: u64,
+    /// The time in which no search begins.
+    pause: Range<Millis>,
+}
+
+impl Evictor {
+    /// Evicts keys of about `bytes` bytes, none of which `is_protected`. Without `neighbours`, all
+    /// are of the transaction's table.
+    pub(crate) fn evict(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        replication: &dyn ReplicationState,
+        neighbours: Option<&dyn NeighbourTables>,
+        bytes: usize,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<EvictionProgress, TransactionError> {
+        if !transaction.stage() {
+            return Err(TransactionError::Halted);
+        }
+        let mut evicted = EvictionProgress::default();
+        let mut freed = 0;
+        // The table does not change before the commit, so a second search could find the same keys.
+        let mut may_search = true;
+        for _ in 0..MAX_CANDIDATES_PER_TRANSACTION {
+            if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
+                evicted.searched = self.search(transaction, replication, neighbours.unwrap_or(&()));
+            }
+            let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
+            match table {
+                None if !is_protected(&victim.key) && victim.evict(transaction, replication)? => {
+                    debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
+                    evicted.keys += 1;
+                    freed += victim.bytes;
+                }
+                Some(table) if neighbours.is_some() && !self.has_displaced(table, &victim) => {
+                    evicted.displaced += victim.bytes;
+                    self.displaced.push((table, victim));
+                }
+                _ => {}
+            }
+            if freed + evicted.displaced >= bytes {
+                break;
+            }
+        }
+        Ok(evicted)
+    }
+
+    /// Returns true if a victim was chosen before. That happens once the hand has gone round.
+    fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
+        let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
+        latest.any(|(other, known)| *other == table && known.key == victim.key)
+    }
+
+    /// Returns true if there are candidates, or a search at `now` may find some.
+    pub(crate) fn may_find(&self, now: Millis) -> bool {
+        self.chosen.len() > 0 || !self.pause.contains(&now)
+    }
+
+    /// Ends the pause of the searches, because a key gets an expiry.
+    pub(crate) fn wake(&mut self) {
+        self.fruitless_slots = 0;
+        self.pause = Range::default();
+    }
+
+    /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
+    /// key is visited once in a round of the hand, so levels of different tables can be compared.
+    /// Returns the number of places that it has searched.
+    fn search(
+        &mut self,
+        transaction: &Transaction<'_>,
+        replication: &dyn ReplicationState,
+        neighbours: &dyn NeighbourTables,
+    ) -> u64 {
+        let now = transaction.start.now;
+        let tables = |visit: &mut TableVisitor<'_>| {
+            let policy = transaction.start.rules.evict;
+            if policy != Evict::NoEviction {
+                visit(None, policy, transaction.records);
+            }
+            neighbours.for_each(&mut |table, policy, records| visit(Some(table), policy, records));
+        };
+        let mut keys = 0;
+        tables(&mut |_, _, records| keys += records.keys() as u64);
+        let width = (SAMPLE_SLOTS * SAMPLE_KEYS as u64 / keys.max(1)).max(1);
+        let mut found = Vec::new();
+        let mut left = if keys > 0 { SAMPLE_SLOTS } else { 0 };
+        for taken in 0..MAX_SAMPLES {
+            if left == 0
+                || found.len()
+                    >= if taken < USUAL_SAMPLES { SAMPLE_KEYS / 2 } else { MIN_CANDIDATES }
+            {
+                break;
+            }
+            let mut slots = self.hand..SAMPLE_SLOTS.min(self.hand + width.min(left));
+            tables(&mut |table, policy, records| {
+                let age = |usage| self.aged(policy, usage);
+                slots.end = records.sample(slots.clone(), now, &age, &mut |sampled| {
+                    let is_complete =
+                        |_: &_| table.is_some() || !replication.is_cut_by_sync(sampled.key);
+                    let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
+                    let SampledKey { key, usage, bytes, expires, .. } = sampled;
+                    let victim = Victim {
+                        key: key.into(),
+                        usage: age(usage),
+                        expires: expires.is_some(),
+                        bytes,
+                    };
+                    found.push(Candidate { table, policy, rank, victim });
+                });
+            });
+            left -= slots.end - slots.start;
+            self.advance(slots.end, now);
+        }
+        self.fruitless_slots =
+            if found.is_empty() { self.fruitless_slots + SAMPLE_SLOTS - left } else { 0 };
+        if self.fruitless_slots >= SAMPLE_SLOTS {
+            self.fruitless_slots = 0;
+            self.pause = now..now.plus(MIN_EVICTION_PAUSE_MS.max(keys / KEYS_PER_PAUSE_MS));
+        }
+        let mut chosen = best_quarter(found);
+        if replication.is_partitioned() {
+            postpone_final_evictions(&mut chosen, transaction, replication);
+        }
+        self.chosen = chosen.into_iter();
+        SAMPLE_SLOTS - left
+    }
+
+    /// Returns the level of use that a key has after a visit.
+    fn aged(&self, policy: Evict, usage: UsageLevel) -> UsageLevel {
+        let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
+        match goes_by_number {
+            true if self.halves => usage.halved(),
+            true => usage,
+            false => usage.aged(),
+        }
+    }
+
+    /// Moves the hand. LFU forgets by time, so that no flood of writes displaces the popular keys.
+    fn advance(&mut self, slot: u64, now: Millis) {
+        self.hand = slot % SAMPLE_SLOTS;
+        let halved = self.halved.get_or_insert(now);
+        if self.hand == 0 {
+            self.halves = now >= halved.plus(LFU_HALF_LIFE_MS) || halved.is_far_after(now);
+            if self.halves {
+                *halved = now;
+            }
+        }
+    }
+}
+
+/// The result of one step of evicting.
+#[derive(Default)]
+pub(crate) struct EvictionProgress {
+    /// Number of keys that the transaction deletes.
+    pub(crate) keys: u64,
+    /// Bytes of the victims in other tables.
+    pub(crate) displaced: usize,
+    /// Number of places that were searched.
+    pub(crate) searched: u64,
+}
+
+struct Candidate {
+    /// The neighbour that has the key. `None` for the written table.
+    table: Option<TableId>,
+    policy: Evict,
+    /// Rank among the candidates of one policy: the lowest is evicted first.
+    rank: (UsageLevel, Millis),
+    victim: Victim,
+}
+
+/// A function that is passed a table: a neighbour's id, the policy, and the records.
+type TableVisitor<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
+
+/// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
+    if policy.only_expiring() && key.expires.is_none() {
+        return None;
+    }
+    match policy {
+        Evict::NoEviction => None,
+        Evict::AllKeysLru | Evict::VolatileLru | Evict::AllKeysLfu | Evict::VolatileLfu => {
+            Some((key.usage, key.written))
+        }
+        // The hand goes by the hashes of the keys, so the sample is random.
+        Evict::AllKeysRandom | Evict::VolatileRandom => Some((UsageLevel::NEW, Millis(0))),
+        Evict::VolatileTtl => Some((UsageLevel::NEW, key.expires?)),
+        _ => unreachable!("clippy refuses an eviction policy without an arm"),
+    }
+}
+
+/// Returns the lowest quarter of the candidates of each policy. Ranks of different policies cannot
+/// be compared.
+fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
+    let mut chosen = Vec::new();
+    while let Some(policy) = found.first().map(|first| first.policy) {
+        let mut rivals: Vec<_> = found.extract_if(.., |it| it.policy == policy).collect();
+        // Among equals the hash of the key decides, so that no table is preferred.
+        rivals.sort_by_cached_key(|it| (it.rank, xxh3_64(&it.victim.key)));
+        rivals.truncate(rivals.len().div_ceil(4));
+        chosen.append(&mut rivals);
+    }
+    chosen
 }
 
 /// A key that was chosen for eviction.
@@ -231,222 +443,4 @@ fn postpone_final_evictions(
     if 3 * chosen.len() < postponed.len() {
         chosen.append(&mut postponed);
     }
-}
-
-/// A function that is passed a table: a neighbour's id, the policy, and the records.
-type TableVisitor<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
-
-struct Candidate {
-    /// The neighbour that has the key. `None` for the written table.
-    table: Option<TableId>,
-    policy: Evict,
-    /// Rank among the candidates of one policy: the lowest is evicted first.
-    rank: (UsageLevel, Millis),
-    victim: Victim,
-}
-
-/// The keys that are to be evicted next.
-#[derive(Default)]
-pub(crate) struct Evictor {
-    chosen: IntoIter<Candidate>,
-    /// Victims in other tables, which the caller evicts once it has released this table's lock.
-    pub(crate) displaced: Vec<(TableId, Victim)>,
-    /// Place at which the next search begins. It goes round all tables at once.
-    hand: u64,
-    /// True if LFU halves the uses in this round of the hand.
-    halves: bool,
-    /// Beginning of the last such round, or of the first round.
-    halved: Option<Millis>,
-    /// Number of places that the hand has passed since the last candidate.
-    fruitless_slots: u64,
-    /// The time in which no search begins.
-    pause: Range<Millis>,
-}
-
-/// The result of one step of evicting.
-#[derive(Default)]
-pub(crate) struct EvictionProgress {
-    /// Number of keys that the transaction deletes.
-    pub(crate) keys: u64,
-    /// Bytes of the victims in other tables.
-    pub(crate) displaced: usize,
-    /// Number of places that were searched.
-    pub(crate) searched: u64,
-}
-
-impl Evictor {
-    /// Evicts keys of about `bytes` bytes, none of which `is_protected`. Without `neighbours`, all are
-    /// of the transaction's table.
-    pub(crate) fn evict(
-        &mut self,
-        transaction: &mut Transaction<'_>,
-        replication: &dyn ReplicationState,
-        neighbours: Option<&dyn NeighbourTables>,
-        bytes: usize,
-        is_protected: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<EvictionProgress, TransactionError> {
-        if !transaction.stage() {
-            return Err(TransactionError::Halted);
-        }
-        let mut evicted = EvictionProgress::default();
-        let mut freed = 0;
-        // The table does not change before the commit, so a second search could find the same keys.
-        let mut may_search = true;
-        for _ in 0..MAX_CANDIDATES_PER_TRANSACTION {
-            if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
-                evicted.searched = self.search(transaction, replication, neighbours.unwrap_or(&()));
-            }
-            let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
-            match table {
-                None if !is_protected(&victim.key) && victim.evict(transaction, replication)? => {
-                    debug_assert!(!transaction.exists(&victim.key), "a key is evicted as a whole");
-                    evicted.keys += 1;
-                    freed += victim.bytes;
-                }
-                Some(table) if neighbours.is_some() && !self.has_displaced(table, &victim) => {
-                    evicted.displaced += victim.bytes;
-                    self.displaced.push((table, victim));
-                }
-                _ => {}
-            }
-            if freed + evicted.displaced >= bytes {
-                break;
-            }
-        }
-        Ok(evicted)
-    }
-
-    /// Returns true if a victim was chosen before. That happens once the hand has gone round.
-    fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
-        let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
-        latest.any(|(other, known)| *other == table && known.key == victim.key)
-    }
-
-    /// Returns true if there are candidates, or a search at `now` may find some.
-    pub(crate) fn may_find(&self, now: Millis) -> bool {
-        self.chosen.len() > 0 || !self.pause.contains(&now)
-    }
-
-    /// Ends the pause of the searches, because a key gets an expiry.
-    pub(crate) fn wake(&mut self) {
-        self.fruitless_slots = 0;
-        self.pause = Range::default();
-    }
-
-    /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
-    /// key is visited once in a round of the hand, so levels of different tables can be compared.
-    /// Returns the number of places that it has searched.
-    fn search(
-        &mut self,
-        transaction: &Transaction<'_>,
-        replication: &dyn ReplicationState,
-        neighbours: &dyn NeighbourTables,
-    ) -> u64 {
-        let now = transaction.start.now;
-        let tables = |visit: &mut TableVisitor<'_>| {
-            let policy = transaction.start.rules.evict;
-            if policy != Evict::NoEviction {
-                visit(None, policy, transaction.records);
-            }
-            neighbours.for_each(&mut |table, policy, records| visit(Some(table), policy, records));
-        };
-        let mut keys = 0;
-        tables(&mut |_, _, records| keys += records.keys() as u64);
-        let width = (SAMPLE_SLOTS * SAMPLE_KEYS as u64 / keys.max(1)).max(1);
-        let mut found = Vec::new();
-        let mut left = if keys > 0 { SAMPLE_SLOTS } else { 0 };
-        for taken in 0..MAX_SAMPLES {
-            if left == 0
-                || found.len()
-                    >= if taken < USUAL_SAMPLES { SAMPLE_KEYS / 2 } else { MIN_CANDIDATES }
-            {
-                break;
-            }
-            let mut slots = self.hand..SAMPLE_SLOTS.min(self.hand + width.min(left));
-            tables(&mut |table, policy, records| {
-                let age = |usage| self.aged(policy, usage);
-                slots.end = records.sample(slots.clone(), now, &age, &mut |sampled| {
-                    let is_complete =
-                        |_: &_| table.is_some() || !replication.is_cut_by_sync(sampled.key);
-                    let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
-                    let SampledKey { key, usage, bytes, expires, .. } = sampled;
-                    let victim = Victim {
-                        key: key.into(),
-                        usage: age(usage),
-                        expires: expires.is_some(),
-                        bytes,
-                    };
-                    found.push(Candidate { table, policy, rank, victim });
-                });
-            });
-            left -= slots.end - slots.start;
-            self.advance(slots.end, now);
-        }
-        self.fruitless_slots =
-            if found.is_empty() { self.fruitless_slots + SAMPLE_SLOTS - left } else { 0 };
-        if self.fruitless_slots >= SAMPLE_SLOTS {
-            self.fruitless_slots = 0;
-            self.pause = now..now.plus(MIN_EVICTION_PAUSE_MS.max(keys / KEYS_PER_PAUSE_MS));
-        }
-        let mut chosen = best_quarter(found);
-        if replication.is_partitioned() {
-            postpone_final_evictions(&mut chosen, transaction, replication);
-        }
-        self.chosen = chosen.into_iter();
-        SAMPLE_SLOTS - left
-    }
-
-    /// Returns the level of use that a key has after a visit.
-    fn aged(&self, policy: Evict, usage: UsageLevel) -> UsageLevel {
-        let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
-        match goes_by_number {
-            true if self.halves => usage.halved(),
-            true => usage,
-            false => usage.aged(),
-        }
-    }
-
-    /// Moves the hand. LFU forgets by time, so that no flood of writes displaces the popular keys.
-    fn advance(&mut self, slot: u64, now: Millis) {
-        self.hand = slot % SAMPLE_SLOTS;
-        let halved = self.halved.get_or_insert(now);
-        if self.hand == 0 {
-            self.halves = now >= halved.plus(LFU_HALF_LIFE_MS) || halved.is_far_after(now);
-            if self.halves {
-                *halved = now;
-            }
-        }
-    }
-}
-
-/// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
-#[deny(clippy::wildcard_enum_match_arm)]
-fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
-    if policy.only_expiring() && key.expires.is_none() {
-        return None;
-    }
-    match policy {
-        Evict::NoEviction => None,
-        Evict::AllKeysLru | Evict::VolatileLru | Evict::AllKeysLfu | Evict::VolatileLfu => {
-            Some((key.usage, key.written))
-        }
-        // The hand goes by the hashes of the keys, so the sample is random.
-        Evict::AllKeysRandom | Evict::VolatileRandom => Some((UsageLevel::NEW, Millis(0))),
-        Evict::VolatileTtl => Some((UsageLevel::NEW, key.expires?)),
-        _ => unreachable!("clippy refuses an eviction policy without an arm"),
-    }
-}
-
-/// Returns the lowest quarter of the candidates of each policy. Ranks of different policies cannot
-/// be compared.
-fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
-    let mut chosen = Vec::new();
-    while let Some(policy) = found.first().map(|first| first.policy) {
-        let mut rivals: Vec<_> = found.extract_if(.., |it| it.policy == policy).collect();
-        // Among equals the hash of the key decides, so that no table is preferred.
-        rivals.sort_by_cached_key(|it| (it.rank, xxh3_64(&it.victim.key)));
-        rivals.truncate(rivals.len().div_ceil(4));
-        chosen.append(&mut rivals);
-    }
-    chosen
 }

@@ -1,13 +1,11 @@
 //! Operations as data, so that a program can send them to the leader.
 
-use crate::bytes;
-use crate::encoding::Bytes;
-use crate::encoding::StreamId;
+use crate::encoding::{Bytes, StreamId, bytes};
 use crate::error::TransactionError;
-use crate::list::End;
-use crate::stream::{GroupMut, Keep, NewId, StreamEntry};
 use crate::transaction::Transaction;
-use crate::value::Value;
+use crate::types::Value;
+use crate::types::list::End;
+use crate::types::stream::{GroupMut, Keep, NewId, StreamEntry};
 use serde::{Deserialize, Serialize};
 use std::iter::once;
 use std::time::{Duration, SystemTime};

@@ -6,10 +6,12 @@ use crate::encoding::{
 };
 use crate::error::TransactionError;
 use crate::time::ClockOffset;
-use crate::usage::UsageLevel;
+use std::any::Any;
+use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow, Range};
-use std::{any::Any, borrow::Cow, sync::Arc, time::SystemTime};
-use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, VisibleOwners};
+use std::sync::Arc;
+use std::time::SystemTime;
+use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, Store, VisibleOwners};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
@@ -62,8 +64,8 @@ pub trait Records {
     /// Calls `visit` with the entry that the record `key` shows at `now`, if it shows one.
     fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Calls `visit` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
-    /// Needs only one lookup for both.
+    /// Calls `visit` once, with what [`Records::read`] and [`Records::collection`] find under
+    /// `key`. Needs only one lookup for both.
     fn key(&self, key: &[u8], now: Millis, visit: &mut KeyVisitor<'_>);
 
     /// The siblings of `key`, newest last, if only a function of the program can tell what they
@@ -96,12 +98,12 @@ pub trait Records {
     /// Returns a snapshot of the index of a bag, or `None` in another table.
     ///
     /// If owners were just hidden or shown, their records may have to be indexed again first. That
-    /// is done in steps, and `may_continue` gets the number of records of each. If it returns false,
-    /// the result is `None`, and a later call continues the work.
+    /// is done in steps, and `may_continue` gets the number of records of each. If it returns
+    /// false, the result is `None`, and a later call continues the work.
     fn bag(&self, may_continue: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
-    /// Passes the visible records between two bounds to `visit`, in the order of their keys, until it
-    /// breaks. Does nothing in a table without that order.
+    /// Passes the visible records between two bounds to `visit`, in the order of their keys, until
+    /// it breaks. Does nothing in a table without that order.
     fn ascend(
         &self,
         bounds: [Bound<&[u8]>; 2],
@@ -138,8 +140,8 @@ pub trait Records {
     /// Hints that these keys are about to be read, so that the waits for memory can overlap.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
-    /// Passes about `count` collections to `visit`, which may have expired. Returns the next cursor.
-    /// Among very many strings it passes fewer collections, or none.
+    /// Passes about `count` collections to `visit`, which may have expired. Returns the next
+    /// cursor. Among very many strings it passes fewer collections, or none.
     fn scan_collections(
         &self,
         cursor: u64,
@@ -158,8 +160,8 @@ pub trait Records {
     fn usage(&self, key: &[u8]) -> Option<UsageLevel>;
 
     /// Passes the keys at these `slots` to `visit`, and changes their levels of use by `age`. The
-    /// keys are spread evenly over the places below [`SAMPLE_SLOTS`], whatever they hold. Returns the end
-    /// of the places that were visited: an earlier one if they have very many deleted keys.
+    /// keys are spread evenly over the places below [`SAMPLE_SLOTS`], whatever they hold. Returns
+    /// the end of the places that were visited: an earlier one if they have very many deleted keys.
     fn sample(
         &self,
         slots: Range<u64>,
@@ -170,8 +172,8 @@ pub trait Records {
 
     /// A key that `random` selects, if there is any. It may be a collection's that has expired.
     ///
-    /// The search passes over hidden records in steps, and `may_continue` gets the number of records
-    /// of each step. If it returns false, the result is `None`.
+    /// The search passes over hidden records in steps, and `may_continue` gets the number of
+    /// records of each step. If it returns false, the result is `None`.
     fn any_key(
         &self,
         random: u64,
@@ -581,5 +583,103 @@ impl<'a> Member<'a> {
     pub(crate) fn with_offset(mut self, offset: ClockOffset) -> Member<'a> {
         self.offset = offset;
         self
+    }
+}
+
+// MERGED: The interface by which the writer of a table reads the keys that it is editing.
+//
+// Other readers use [`Records`](crate::Records), and see a key only after the commit. The writer
+// must see its own edits, and must not wait for them. So it reads through [`OpenKeys`], which the
+// store implements.
+
+/// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
+pub trait OpenKeys: Store {
+    /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
+    /// commit. Asking for the same key again needs no lookup.
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+
+    /// Returns only the collection of [`OpenKeys::open`].
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
+
+    /// Notes that a client has read the string under `key`, for eviction.
+    fn note_use_of_string(&mut self, key: &[u8]);
+}
+
+/// The content of a key that the writer has opened.
+#[derive(Clone, Copy)]
+pub struct KeyView<'a> {
+    /// The string, unless it has expired or has siblings.
+    pub string: Option<EntryRef<'a>>,
+    /// True if the string has siblings. Only the table's policy can tell what they show.
+    pub has_siblings: bool,
+    /// The collection. `None` if the key has neither members nor a lifetime.
+    pub collection: Option<&'a dyn Collection>,
+}
+
+// MERGED: The level of use of a key, by which LRU and LFU choose what to evict.
+
+/// The level of use of a key, in four bits. Uses raise it, and searches for victims lower it.
+///
+/// Above [`UsageLevel::ONCE`], each level stands for twice as many uses as the one below. Below
+/// [`UsageLevel::NEW`], each stands for one more search that has found the key unused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct UsageLevel(u8);
+
+impl UsageLevel {
+    /// Number of bits of a level.
+    pub const BITS: u32 = 4;
+    /// The level of a key that was just created.
+    pub const NEW: UsageLevel = UsageLevel(5);
+    /// The level of a key that was just used for the first time.
+    pub const ONCE: UsageLevel = UsageLevel(6);
+    const MAX: u8 = (1 << UsageLevel::BITS) - 1;
+
+    /// The level in the lowest bits of `bits`.
+    #[inline]
+    pub fn from_bits(bits: u8) -> UsageLevel {
+        UsageLevel(bits & UsageLevel::MAX)
+    }
+
+    /// The level as a number.
+    #[inline]
+    pub const fn bits(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the level that stands for the uses of both. The result is rounded up or down by
+    /// `random`, a random number. So the level of a key that is read all the time seldom changes.
+    #[inline]
+    #[must_use]
+    pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {
+        let high = self.max(other).0;
+        let low = self.min(other);
+        let rises = low >= UsageLevel::ONCE && random.trailing_zeros() >= u32::from(high - low.0);
+        UsageLevel((high + u8::from(rises)).min(UsageLevel::MAX))
+    }
+
+    /// Returns the next lower level, which stands for half the uses.
+    pub(crate) fn halved(self) -> UsageLevel {
+        UsageLevel(self.0.saturating_sub(1))
+    }
+
+    /// Returns a lower level that tells only how long ago the key was used, not how often.
+    pub(crate) fn aged(self) -> UsageLevel {
+        self.halved().min(UsageLevel::ONCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_doubling_of_the_uses_adds_a_level() {
+        // Counting upwards has as many trailing zeros as random numbers have.
+        let after = |uses: u32| {
+            (1..=uses).fold(UsageLevel(0), |it, random| it.plus(UsageLevel::ONCE, random))
+        };
+        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(UsageLevel));
+        assert_eq!(UsageLevel(9).plus(UsageLevel(9), 1), UsageLevel(10));
+        assert_eq!(UsageLevel::NEW.plus(UsageLevel(12), 0), UsageLevel(12));
     }
 }

@@ -3,18 +3,15 @@
 //! A key is saved in pieces. A string or a small collection is one piece; a large collection is
 //! several, in the order of its members. All times in a piece are cluster times.
 
-use crate::editor::Editor;
-use crate::encoding::Bytes;
-use crate::encoding::CollectionType;
-use crate::encoding::stream::is_name;
-use crate::encoding::stream::{RunId, copied, with_times};
+use crate::encoding::stream::{RunId, copied, is_name, with_times};
+use crate::encoding::{Bytes, CollectionType};
 use crate::error::TransactionError;
-use crate::list::End;
-use crate::members::Members;
 use crate::records::Member;
 use crate::time::{millis_at, moment};
 use crate::transaction::Transaction;
-use crate::value::Value;
+use crate::types::editor::Editor;
+use crate::types::list::End;
+use crate::types::{Members, Value};
 use serde::{Deserialize, Serialize, Serializer};
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -66,9 +63,9 @@ enum SavedType {
 /// A field with its value and expiry, a member with its score, or an element, which has no name.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct SavedElement<'a> {
-    #[serde(borrow, with = "crate::bytes")]
+    #[serde(borrow, with = "crate::encoding::bytes")]
     name: Bytes<'a>,
-    #[serde(borrow, with = "crate::bytes")]
+    #[serde(borrow, with = "crate::encoding::bytes")]
     value: Bytes<'a>,
     expires: Option<u64>,
 }

@@ -1,18 +1,17 @@
 //! Records as they are stored, for the tools that copy them: scans, dumps, captures and the ledger.
 
-use crate::changes::ChangeKind;
 use crate::encoding::{CollectionType, PartKey, RecordRole};
 use crate::error::TransactionError;
-use crate::records::CollectionRef;
-use crate::records::{Collection, Records};
+use crate::records::{Collection, CollectionRef, Records};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
-use crate::value::{Value, show};
+use crate::transaction::change_list::ChangeKind;
+use crate::types::{Value, show};
 use std::sync::Arc;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
 
-/// Passes a scanned record to `visit` with a counter's increments folded in: its records together are
-/// passed once, as a string. All other records are passed as they are.
+/// Passes a scanned record to `visit` with a counter's increments folded in: its records together
+/// are passed once, as a string. All other records are passed as they are.
 pub fn visit_merging_counters(
     records: &dyn Records,
     record: &[u8],

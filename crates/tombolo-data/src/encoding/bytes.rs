@@ -1,5 +1,6 @@
 //! Byte strings that a store lends if it holds them as they are, and unpacks otherwise.
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
@@ -275,6 +276,71 @@ impl Hash for Bytes<'_> {
 impl fmt::Debug for Bytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
+    }
+}
+
+// MERGED: Numbers in groups of seven bits, the lowest first (LEB128), as postcard encodes them.
+//
+// Every `XADD` decodes and encodes the record of its run, which has 17 numbers. Going through
+// serde takes twice as long for that, so runs and links are written with these functions.
+
+/// Appends `number` to `bytes`.
+#[inline(always)]
+pub(super) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+/// Takes a number from the front of `bytes`. Returns `None` if the number is cut off or too long.
+#[inline(always)]
+pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    let mut shift = 0;
+    loop {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7f).checked_shl(shift)?;
+        if byte < 0x80 {
+            return Some(number);
+        }
+        shift += 7;
+    }
+}
+
+// MERGED: Bytes for `#[serde(with)]`: one copy, where serde would visit each byte.
+
+pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+pub(crate) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    T: From<&'de [u8]>,
+    D: Deserializer<'de>,
+{
+    <&[u8]>::deserialize(deserializer).map(T::from)
+}
+
+/// The same for bytes that may be missing.
+pub(crate) mod optional {
+    use super::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    struct Bytes<'a>(#[serde(with = "super")] &'a [u8]);
+
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &Option<Box<[u8]>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        bytes.as_deref().map(Bytes).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Box<[u8]>>, D::Error> {
+        Ok(Option::<Bytes<'_>>::deserialize(deserializer)?.map(|bytes| bytes.0.into()))
     }
 }
 

@@ -6,33 +6,23 @@
 //! list's elements. All of these are pure functions of the records, so every node shows the same
 //! collection.
 
-pub(crate) mod batch;
-mod bytes;
+pub(crate) mod bytes;
 pub mod composite;
-mod decimal;
-mod extents;
-mod id;
-mod lifetime;
-mod objects;
-mod place;
-mod position;
-mod reach;
-mod record_key;
+mod counter_shard;
+mod list_position;
+mod range_tombstone;
 pub(crate) mod stream;
-mod sum;
-mod varint;
+mod ttl_record;
 
 pub use bytes::{Bytes, as_integer, at_distance, distance, take_number, try_take_number};
-pub use decimal::Decimal;
-pub use extents::RunExtents;
-pub use id::StreamId;
-pub use lifetime::TtlRecord;
-pub use objects::{BagFormat, SecondKey};
-pub use place::ListPosition;
-pub use reach::{OriginTally, TallySavepoint, TombstoneRange};
-pub use stream::{STREAM_ENTRY, stream_index_key};
-pub use sum::{CounterShard, CounterTotal, SHARD_ID_BYTES};
+pub use composite::{BagFormat, SecondKey};
+pub use counter_shard::{CounterShard, CounterTotal, Decimal, SHARD_ID_BYTES};
+pub use list_position::ListPosition;
+pub use range_tombstone::{OriginTally, TallySavepoint, TombstoneRange};
+pub use stream::{RunExtents, STREAM_ENTRY, StreamId, stream_index_key};
+pub use ttl_record::TtlRecord;
 
+use tombolo_core::RecordKey;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
@@ -60,6 +50,12 @@ pub enum CollectionType {
     Stream,
 }
 
+// MERGED: Positions: the order in which small hashes and sets are listed, which is that of Redis.
+//
+// The value of a member's record begins with the member's position, mostly in one byte. A new
+// member gets the next position, and later writes repeat it. So the order travels with the
+// records, and is the same on every node.
+
 impl CollectionType {
     /// Returns the number by which pages sort the member `name`. Members with the same number are
     /// sorted by their names. It is 0 in the types whose names have a meaningful order.
@@ -68,6 +64,42 @@ impl CollectionType {
         use CollectionType::{Hash, Set, SortedSet};
         if matches!(self, Hash | Set | SortedSet) { xxh3_64(name) } else { 0 }
     }
+
+    /// Returns true if the members of this type have positions.
+    #[inline]
+    pub fn has_positions(self) -> bool {
+        matches!(self, CollectionType::Hash | CollectionType::Set)
+    }
+
+    /// Encodes the position and the value of a member as the value of its record.
+    #[inline]
+    pub fn stored(self, position: u64, value: &[u8]) -> Bytes<'_> {
+        if !self.has_positions() {
+            return value.into();
+        }
+        match position {
+            0 if value.is_empty() => [0].as_slice().into(),
+            ..0x80 => Bytes::joined(&[position as u8], value),
+            _ => Bytes::joined(&Bytes::of_numbers([position]), value),
+        }
+    }
+
+    /// Splits the value of a member's record into the member's position and its value.
+    #[inline(always)]
+    pub fn split(self, stored: &[u8]) -> (u64, &[u8]) {
+        if !self.has_positions() {
+            return (0, stored);
+        }
+        match stored {
+            [position @ ..0x80, value @ ..] => (u64::from(*position), value),
+            _ => split_long_position(stored),
+        }
+    }
+}
+
+#[inline(never)]
+fn split_long_position(stored: &[u8]) -> (u64, &[u8]) {
+    postcard::take_from_bytes(stored).unwrap_or((0, stored))
 }
 
 /// Role of a record in its collection.
@@ -79,28 +111,9 @@ pub enum RecordRole {
     RangeTombstone,
     /// A member of the collection.
     Element(CollectionType),
-    /// Increments of a member. The record's name is the member's name plus [`SHARD_ID_BYTES`] more bytes.
+    /// Increments of a member. The record's name is the member's name plus [`SHARD_ID_BYTES`] more
+    /// bytes.
     Increments(CollectionType),
-}
-
-/// Result of concurrent writes of one record.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MergedSiblings {
-    /// The sibling with this index wins.
-    Keep(usize),
-    /// A merged value, which replaces all siblings.
-    Value(Vec<u8>),
-}
-
-/// The key of a record that belongs to a collection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PartKey<'a> {
-    /// The role of the record in its collection.
-    pub role: RecordRole,
-    /// The key of the collection, as users know it.
-    pub key: &'a [u8],
-    /// The name of the member: its field, its bytes or its [`ListPosition`]. Empty for a lifetime.
-    pub name: &'a [u8],
 }
 
 impl RecordRole {
@@ -183,6 +196,28 @@ const ROLE_BY_TAG: [Option<RecordRole>; 32] = {
     }
     roles
 };
+
+/// Result of concurrent writes of one record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MergedSiblings {
+    /// The sibling with this index wins.
+    Keep(usize),
+    /// A merged value, which replaces all siblings.
+    Value(Vec<u8>),
+}
+
+/// The key of a record that belongs to a collection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PartKey<'a> {
+    /// The role of the record in its collection.
+    pub role: RecordRole,
+    /// The key of the collection, as users know it.
+    pub key: &'a [u8],
+    /// The name of the member: its field, its bytes or its [`ListPosition`]. Empty for a lifetime.
+    pub name: &'a [u8],
+}
+
+// MERGED: Conversions between a [`PartKey`] and the form in which the core passes it to the store.
 
 impl<'a> PartKey<'a> {
     /// Builds the key of a member's record.
@@ -271,6 +306,33 @@ impl<'a> PartKey<'a> {
         }
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(name);
+    }
+
+    /// Splits the encoded key of any record into its parts.
+    #[inline]
+    pub fn locate(encoded: &'a [u8]) -> RecordKey<'a> {
+        PartKey::parse(encoded)
+            .map_or(RecordKey::string(encoded), |part| part.with_encoded(encoded))
+    }
+
+    /// Returns the key of the record for the core. `buffer` takes its encoded form.
+    #[inline]
+    pub fn to_record(self, buffer: &'a mut Vec<u8>) -> RecordKey<'a> {
+        self.encode(buffer);
+        self.with_encoded(buffer)
+    }
+
+    /// Returns the parts of `record`, or `None` for a string.
+    #[inline]
+    pub fn of_record(record: &RecordKey<'a>) -> Option<PartKey<'a>> {
+        let (tag, name) = record.part?;
+        let role = ROLE_BY_TAG[usize::from(tag)].expect("the tag was made from a role");
+        Some(PartKey { role, key: record.key, name })
+    }
+
+    #[inline]
+    fn with_encoded(self, encoded: &'a [u8]) -> RecordKey<'a> {
+        RecordKey { encoded, key: self.key, part: Some((self.role.tag(), self.name)) }
     }
 }
 

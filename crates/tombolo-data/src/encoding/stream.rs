@@ -13,15 +13,86 @@
 //! The values are in the format of postcard. Runs and entries have their own code for that format,
 //! because every `XADD` writes one of each.
 
-use super::batch::TrimBatch;
-use super::bytes::Bytes;
-use super::id::StreamId;
-use super::varint::{push_varint, take_varint};
+use super::bytes::{Bytes, push_varint, take_varint};
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::fmt;
+use std::ops::RangeInclusive;
 use tombolo_core::Millis;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+// MERGED: The ids of a stream's entries.
+
+/// The id of an entry of a stream. It is written as `1700000000000-0`.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct StreamId {
+    /// For a generated id, the time in milliseconds since the Unix epoch.
+    pub ms: u64,
+    /// The order among the ids with the same `ms`.
+    pub seq: u64,
+}
+
+impl StreamId {
+    /// The lowest id, which no entry has.
+    pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
+    /// The highest id.
+    pub const MAX: StreamId = StreamId { ms: u64::MAX, seq: u64::MAX };
+
+    /// Returns the next higher id, unless this is the highest.
+    pub fn next(self) -> Option<StreamId> {
+        self.number().checked_add(1).map(StreamId::from_number)
+    }
+
+    /// Returns the next lower id, unless this is the lowest.
+    pub fn previous(self) -> Option<StreamId> {
+        self.number().checked_sub(1).map(StreamId::from_number)
+    }
+
+    fn number(self) -> u128 {
+        u128::from(self.ms) << 64 | u128::from(self.seq)
+    }
+
+    fn from_number(number: u128) -> StreamId {
+        StreamId { ms: (number >> 64) as u64, seq: number as u64 }
+    }
+
+    /// Returns the id with which the name of a record ends.
+    pub(crate) fn ending(name: &[u8]) -> StreamId {
+        StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
+    }
+
+    /// Returns `other` with its `ms` counted back from this id's, which makes a recent id short.
+    /// A second call undoes that.
+    pub(crate) fn back_to(self, other: StreamId) -> StreamId {
+        StreamId { ms: self.ms.saturating_sub(other.ms), ..other }
+    }
+
+    /// Appends the id to the value of a record.
+    #[inline]
+    pub(super) fn append_to(self, bytes: &mut Vec<u8>) {
+        push_varint(bytes, self.ms);
+        push_varint(bytes, self.seq);
+    }
+
+    /// Takes what [`StreamId::append_to`] has written from the front of `bytes`.
+    #[inline(always)]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<StreamId> {
+        Some(StreamId { ms: take_varint(bytes)?, seq: take_varint(bytes)? })
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        self.number().to_be_bytes()
+    }
+}
+
+impl fmt::Display for StreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.seq)
+    }
+}
 
 /// The kinds of a stream's records, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -322,7 +393,7 @@ impl ConsumerTimes {
 /// The last delivery of an entry that was not acknowledged.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Delivery<'a> {
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "crate::encoding::bytes")]
     pub(crate) consumer: &'a [u8],
     pub(crate) time: u64,
     pub(crate) count: u64,
@@ -380,6 +451,178 @@ impl Flavor for Appender {
 /// Decodes the value of a record. Only a forged backup has malformed ones, which read as defaults.
 pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
     postcard::from_bytes(value).unwrap_or_default()
+}
+
+// MERGED: The entries of a stream that an approximate trim removes together.
+//
+// Redis removes whole nodes of its tree, so their size decides how long a capped stream gets.
+// A batch ends where such a node does with Redis's default settings.
+
+/// Redis's `stream-node-max-entries`.
+const MAX_BATCH_ENTRIES: u8 = 100;
+/// Redis's `stream-node-max-bytes`.
+const MAX_BATCH_BYTES: usize = 4_096;
+/// Bytes of a node besides its entries and the names of their fields.
+const BATCH_HEADER_BYTES: usize = 13;
+
+/// The batch that a writer is filling.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) struct TrimBatch {
+    /// The id of the first entry, which may have been removed.
+    pub(crate) first: StreamId,
+    entries: u8,
+    /// The size that Redis's node would have.
+    bytes: usize,
+    /// A hash of the names of the first entry's fields. An entry with the same names omits them.
+    names: u16,
+}
+
+impl TrimBatch {
+    /// Appends the batch to the value of its run.
+    #[inline]
+    pub(super) fn append_to(&self, bytes: &mut Vec<u8>) {
+        self.first.append_to(bytes);
+        bytes.push(self.entries);
+        push_varint(bytes, self.bytes as u64);
+        push_varint(bytes, self.names.into());
+    }
+
+    /// Takes what [`TrimBatch::append_to`] has written from the front of `bytes`.
+    #[inline]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<TrimBatch> {
+        Some(TrimBatch {
+            first: StreamId::take(bytes)?,
+            entries: *bytes.split_off_first()?,
+            bytes: take_varint(bytes)?.try_into().ok()?,
+            names: take_varint(bytes)?.try_into().ok()?,
+        })
+    }
+
+    /// Returns the batch of the next entry: this one with the entry, or a new one. `fields` are
+    /// names and values, alternating.
+    pub(crate) fn with<'f>(
+        self,
+        id: StreamId,
+        fields: impl Iterator<Item = &'f [u8]>,
+    ) -> TrimBatch {
+        let [mut items, mut length, mut of_names, mut of_values] = [0; 4];
+        let mut names = 0;
+        for item in fields {
+            if items % 2 == 0 {
+                names = xxh3_64_with_seed(item, names);
+                of_names += size_of_item(item);
+            } else {
+                of_values += size_of_item(item);
+            }
+            items += 1;
+            length += item.len();
+        }
+        let names = names as u16;
+        let count = items as i64 / 2;
+        of_names += size_of_number(count);
+        let fits =
+            (1..MAX_BATCH_ENTRIES).contains(&self.entries) && self.bytes + length < MAX_BATCH_BYTES;
+        let new = TrimBatch { first: id, entries: 0, bytes: BATCH_HEADER_BYTES + of_names, names };
+        // The id is lower than the first if that entry was removed, and the last id set back.
+        let batch = if fits && self.first < id { self } else { new };
+        let (own, elements) = if names == batch.names { (0, 3) } else { (of_names, count + 4) };
+        let StreamId { ms, seq } = batch.first;
+        let [ms, seq] = [id.ms.wrapping_sub(ms), id.seq.wrapping_sub(seq)].map(u64::cast_signed);
+        let frame: usize = [0, ms, seq, count + elements].map(size_of_number).iter().sum();
+        TrimBatch {
+            entries: batch.entries + 1,
+            bytes: batch.bytes + frame + own + of_values,
+            ..batch
+        }
+    }
+}
+
+/// Returns the bytes that a word takes in a listpack. Exact up to the size of a node.
+fn size_of_item(item: &[u8]) -> usize {
+    let may_be_number = matches!(item, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let number = || str::from_utf8(item.get(..21).unwrap_or(item)).ok()?.parse().ok();
+    match (may_be_number.then(number).flatten(), item.len()) {
+        (Some(number), _) => size_of_number(number),
+        (None, length @ ..64) => length + 2,
+        (None, length @ ..126) => length + 3,
+        (None, length) => length + 4,
+    }
+}
+
+fn size_of_number(number: i64) -> usize {
+    let magnitude = if number < 0 { !number } else { number };
+    match i64::BITS - magnitude.leading_zeros() {
+        ..=7 if number >= 0 => 2,
+        ..=12 => 3,
+        13..=15 => 4,
+        16..=23 => 5,
+        24..=31 => 6,
+        _ => 10,
+    }
+}
+
+// MERGED: The runs of a stream, as its entries name them.
+//
+// A sync that breaks off may bring entries without the record of their run, and a delete amid a
+// sync may remove only that record. So the records of the runs do not lead to every entry.
+
+/// For each run that has entries, the ids between which they lie. A store keeps this while the
+/// records of a stream change. Removals do not narrow the ids.
+#[derive(Clone, Debug, Default)]
+pub struct RunExtents(Vec<Extent>);
+
+#[derive(Clone, Copy, Debug)]
+struct Extent {
+    run: RunId,
+    entries: usize,
+    first: StreamId,
+    last: StreamId,
+}
+
+/// Returns the run of a record that is an entry.
+fn run_of(name: &[u8], value: &[u8]) -> Option<RunId> {
+    value.first_chunk().copied().filter(|_| Section::Entries.has(name))
+}
+
+impl RunExtents {
+    /// Counts a record that the stream has gained.
+    pub fn add(&mut self, name: &[u8], value: &[u8]) {
+        let Some(run) = run_of(name, value) else { return };
+        let id = StreamId::ending(name);
+        let at = self.find(run).unwrap_or_else(|at| {
+            self.0.insert(at, Extent { run, entries: 0, first: id, last: id });
+            at
+        });
+        let extent = &mut self.0[at];
+        extent.entries += 1;
+        extent.first = extent.first.min(id);
+        extent.last = extent.last.max(id);
+    }
+
+    /// Stops counting a record that the stream has lost.
+    pub fn remove(&mut self, name: &[u8], value: &[u8]) {
+        let Some(run) = run_of(name, value) else { return };
+        let at = self.find(run).expect("a lost entry was counted");
+        self.0[at].entries -= 1;
+        if self.0[at].entries == 0 {
+            self.0.remove(at);
+        }
+    }
+
+    /// Returns ids that include those of all entries of `run`. `None` if it has no entries.
+    pub(crate) fn of(&self, run: RunId) -> Option<RangeInclusive<StreamId>> {
+        self.find(run).ok().map(|at| self.0[at].first..=self.0[at].last)
+    }
+
+    /// Returns the runs that have entries, each with the result of [`RunExtents::of`].
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (RunId, RangeInclusive<StreamId>)> {
+        self.0.iter().map(|extent| (extent.run, extent.first..=extent.last))
+    }
+
+    fn find(&self, run: RunId) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&run, |extent| extent.run)
+    }
 }
 
 #[cfg(test)]

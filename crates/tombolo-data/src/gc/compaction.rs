@@ -1,0 +1,203 @@
+//! Folding: the sums that ended processes have left of a number become one.
+//!
+//! The leader first *seals* these sums. Once every member has the seals, it moves their totals into
+//! the newest sealed sum and deletes the others. Two leaders that do so at once write the same. A
+//! concurrent delete has seen all these sums, so its reset of the newest cancels the whole fold
+//! (`docs/internals/decisions/shards-are-frozen-then-compacted.md`).
+
+use super::ClusterView;
+use crate::encoding::{CollectionType, CounterShard, CounterTotal, PartKey};
+use crate::error::TxResult;
+use crate::records::Collection;
+use crate::transaction::change_list::ChangeKind;
+use crate::transaction::{Transaction, TransactionContext};
+use std::cmp::Reverse;
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Incarnation, Roster, VersionVector};
+
+/// Progress of a table's folding. A pass over all sums follows each change of the members, and each
+/// sync that has brought writes.
+#[derive(Default)]
+pub(crate) struct ShardCompactor {
+    /// The members and the number of claims for which the latest pass was planned.
+    planned_for: (Arc<Roster>, u64),
+    /// True if another pass must follow.
+    is_due: bool,
+    pass: Option<CompactionPass>,
+}
+
+struct CompactionPass {
+    /// The writes that must be stable before the pass begins. So an absent member stops folding.
+    after: Arc<VersionVector>,
+    /// The cursor of the scan of collections. `None` at its end.
+    cursor: Option<u64>,
+    /// The collections with sums that the scan has found, of which the last is being visited.
+    keys: Vec<Box<[u8]>>,
+    /// The cursor among the members of that collection.
+    element: u64,
+}
+
+/// One of the sums of a number.
+struct StoredShard<'c> {
+    part: PartKey<'c>,
+    entry: EntryRef<'c>,
+    shard: CounterShard,
+}
+
+impl ShardCompactor {
+    /// Plans a pass if the cluster has changed. Returns true unless all is folded.
+    pub(crate) fn plan(&mut self, roster: &Arc<Roster>, claims: u64) -> bool {
+        if (roster, claims) != (&self.planned_for.0, self.planned_for.1) {
+            self.planned_for = (Arc::clone(roster), claims);
+            self.is_due = true;
+        }
+        self.is_due || self.pass.is_some()
+    }
+
+    /// Seals or folds the next sums in `transaction`. Returns true if another step can follow at
+    /// once. A node that does not lead stays at the first sum that needs a write.
+    pub(crate) fn step(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        cluster: &ClusterView<'_>,
+        leads: bool,
+    ) -> TxResult<bool> {
+        let ShardCompactor { planned_for: (roster, _), is_due, pass } = self;
+        let pass = pass.get_or_insert_with(|| {
+            *is_due = false;
+            let after = Arc::clone(&cluster.seen);
+            CompactionPass { after, cursor: Some(0), keys: Vec::new(), element: 0 }
+        });
+        if !cluster.stable.includes(&pass.after) {
+            return Ok(false);
+        }
+        let mut left = cluster.limits.step;
+        if pass.keys.is_empty() {
+            let Some(cursor) = pass.cursor else {
+                self.pass = None;
+                return Ok(self.is_due);
+            };
+            let next = transaction.records.scan_collections(cursor, left, &mut |found| {
+                pass.keys.extend(found.has_shards().then(|| found.key().into()));
+            });
+            pass.cursor = Some(next).filter(|next| *next > 0);
+        }
+        while let Some(key) = pass.keys.last().filter(|_| left > 0) {
+            let found = transaction.records.collection(key, transaction.start.now);
+            let (names, next) = counter_names(found.as_deref(), pass.element, left);
+            for (found, name) in
+                found.iter().flat_map(|it| names.iter().map(move |name| (it, name)))
+            {
+                *is_due |= freeze_or_compact(transaction, &**found, name, roster, cluster)?;
+            }
+            if !leads && transaction.written() > 0 {
+                return Ok(false);
+            }
+            left = left.saturating_sub(names.len().max(1));
+            pass.element = next;
+            pass.keys.pop_if(|_| next == 0);
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the names of about `count` numbers from `cursor` on, and the next cursor.
+fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
+    let Some(found) = found.filter(|found| found.has_shards()) else { return (Vec::new(), 0) };
+    if found.of() == Some(CollectionType::Counter) {
+        return (vec![Vec::new()], 0);
+    }
+    let mut names = Vec::new();
+    let next = found.scan(cursor, count, &mut |element| names.push(element.name().to_vec()));
+    (names, next)
+}
+
+/// Seals or folds the sums of the number `name`. Returns true if a later pass has more to do.
+fn freeze_or_compact(
+    transaction: &mut Transaction<'_>,
+    found: &dyn Collection,
+    name: &[u8],
+    roster: &Roster,
+    cluster: &ClusterView<'_>,
+) -> TxResult<bool> {
+    let TransactionContext { writer: me, now, max_single_deletes, .. } = transaction.start;
+    let mut stored = Vec::new();
+    found.shards(name, &mut |shard| stored.push(shard.clone()));
+    let parsed = stored
+        .iter()
+        .map(|it| (it.key(), it.entry(), it.entry().value.and_then(CounterShard::parse)));
+    let shards: Vec<_> = parsed
+        .filter_map(|(part, entry, shard)| Some(StoredShard { part, entry, shard: shard? }))
+        .collect();
+    let is_frozen = |it: &StoredShard<'_>| it.entry.value.is_some_and(CounterShard::is_frozen);
+    let may_run = |writer: Incarnation| writer == me || roster.may_run.contains(&writer);
+    let is_final = |it: &&StoredShard<'_>| {
+        // The sums of a process's proposals have its inverted id.
+        let writer = CounterShard::writer(it.part.name);
+        let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
+        // If the cluster was larger, a node that stability does not wait for may have this sum.
+        let is_accounted = it.shard.cluster_size() <= roster.accounted;
+        // The pass has not waited for a sum behind a gap. An absent node may have deleted it.
+        let is_seen = cluster.covers(&cluster.seen, &it.part.to_bytes());
+        has_ended && is_accounted && is_seen && it.entry.is_visible(now)
+    };
+    let ended: Vec<&StoredShard<'_>> = shards.iter().filter(is_final).collect();
+    let has_several = ended.len() > 1;
+    // A seal also spares the delete of a large collection its resets.
+    if !has_several && found.count() <= max_single_deletes {
+        return Ok(false);
+    }
+    // Another node may replace siblings by an outcome, which would escape the fold's delete.
+    let is_open =
+        |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.part.to_bytes());
+    for it in ended.iter().filter(is_open) {
+        rewrite(transaction, it, it.shard.frozen(roster.members))?;
+    }
+    if !has_several || ended.iter().any(|it| is_open(&it)) {
+        return Ok(has_several);
+    }
+    if !ended.iter().all(|it| cluster.is_stable(&it.part.to_bytes())) {
+        return Ok(true);
+    }
+    compact(transaction, &shards, &ended).map(|()| false)
+}
+
+/// Folds the sums `ended`, which are among `all` sums of a number, if readers see no change.
+fn compact(
+    transaction: &mut Transaction<'_>,
+    all: &[StoredShard<'_>],
+    ended: &[&StoredShard<'_>],
+) -> TxResult {
+    // The newest is the most likely to meet a later version of itself, which then still adds up.
+    // The lowest position is that of the field.
+    let rank = |it: &&&StoredShard<'_>| {
+        (Reverse(CounterShard::position(it.part.name)), it.entry.original())
+    };
+    let target = ended.iter().max_by_key(rank).expect("there are several");
+    let others = || ended.iter().filter(|it| it.part != target.part);
+    let compacted = target.shard.compacted(total(others().map(|it| it.shard)));
+    let kept = all.iter().filter(|it| others().all(|other| other.part != it.part));
+    let after = total(kept.map(|it| if it.part == target.part { compacted } else { it.shard }));
+    // The last digit of a float depends on the order in which the sums are added.
+    let is_same = after == total(all.iter().map(|it| it.shard));
+    if !is_same || others().any(|it| it.entry.expires != target.entry.expires) {
+        return Ok(());
+    }
+    rewrite(transaction, target, compacted)?;
+    others().try_for_each(|it| transaction.delete_part(it.part))
+}
+
+fn total(shards: impl Iterator<Item = CounterShard>) -> CounterTotal {
+    shards.filter_map(CounterShard::total).fold(CounterTotal::default(), |total, next| total + next)
+}
+
+/// Writes a sum as a renewal, so that a deadline that this node does not know of still covers it.
+fn rewrite(
+    transaction: &mut Transaction<'_>,
+    found: &StoredShard<'_>,
+    shard: CounterShard,
+) -> TxResult {
+    let StoredShard { part, entry, .. } = found;
+    let kind = ChangeKind::UpdateTtl(entry.owner(), entry.original());
+    transaction.write(&part.to_bytes(), kind, &shard.to_bytes(), entry.expires)
+}

@@ -1,0 +1,1000 @@
+//! The change list of a staged transaction: an op without dots.
+//!
+//! A staged transaction cannot edit the table, because it lacks the table's lock or the right to
+//! assign dots. It appends each change to this list instead. The commit replays the list, a
+//! proposal sends it to the leader, and a strict table puts it into the Raft log.
+//!
+//! For example, `HSET h f 1`, `SET s x` and `HDEL h f` append "put `h.f`", "put `s`" and "delete
+//! `h.f`". Each change links to the previous change of its record and of its collection, so the
+//! last state of a record takes one lookup. A rollback truncates the list.
+//!
+//! A script that increments one key a million times would make a million changes. So the list is
+//! *compacted* like a log: a change is dropped if a later change of the same record
+//! [supersedes](ChangeList::supersedes) it. That happens whenever the list has doubled, or reads
+//! have passed over as many changes as it has.
+//!
+//! A transaction that runs without the lock does not index a put of a member at once. It collects
+//! consecutive puts in a [`PutRun`], which is the end of the list. Any other change, a savepoint or
+//! a read of that collection first moves them to the indexed changes ([`ChangeList::index_run`]).
+//!
+//! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
+//! need a change that was dropped.
+
+use crate::encoding::{Bytes, CollectionType, CounterShard, PartKey, RecordRole};
+use crate::records::{NewRows, Records};
+use foldhash::fast::FixedState;
+use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::iter::successors;
+use std::ops::Range;
+use tombolo_core::{
+    Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, PrebuiltPages, Stamp,
+};
+
+/// Memory in bytes that a change takes beside its key and value.
+pub(crate) const CHANGE_OVERHEAD: usize = 128;
+
+/// Bytes that a list must have gained since its savepoint before it is compacted.
+const MIN_COMPACTED_BYTES: usize = 64 << 10;
+
+/// Number of changes for which a list keeps its memory after a transaction.
+const KEPT_CHANGES: usize = 64;
+
+/// The origin in the dot of a staged change, whose real dot is not known before the commit.
+const STAGED: Incarnation = Incarnation(0);
+
+const UNINDEXED: &str = "the run is indexed before its changes are read";
+
+// MERGED: The latest changes of a change list, while they only put members into one collection.
+//
+// `RESTORE` of a list with a million elements makes a million changes, and reads none of them
+// back. Indexing each change would take longer than all other work. So a [`PutRun`] only copies
+// such changes into one buffer. If the transaction does anything else afterwards, the change list
+// indexes them like any others.
+//
+// If the transaction ends with a long run, the store packs the run into pages, still without the
+// table's lock ([`PutRun::build_pages`]). The commit then offers the pages to the core, in place
+// of replaying those changes.
+//
+// Invariant: the run has all its changes, even after their pages were built. So the pages can be
+// dropped at any time, and the commit can always replay the run.
+
+/// Number of members from which on pages are built. So many never fit into a small collection.
+const MIN_PAGED_ELEMENTS: usize = 2_048;
+
+/// Length of the longest value in a run, in bytes. Copying a longer value twice costs more than
+/// the run saves.
+const MAX_VALUE_BYTES: usize = 16 << 10;
+
+/// Bytes for which an empty run keeps its memory.
+const KEPT_BYTES: usize = 4_096;
+
+/// A map by record or key. Its seed is not known to clients, so they cannot choose collisions.
+pub(crate) type KeyMap<T> = IndexMap<Bytes<'static>, T, FixedState>;
+
+/// What a transaction does to a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ChangeKind {
+    /// Removes the value. With an expiry, it frees a record of a collection that expired then.
+    Delete,
+    /// Removes only the copy that this owner has of an object in a bag.
+    Withdraw(Incarnation),
+    /// A new value, with its owner if that is not the process which asked for the write.
+    Put(Option<Incarnation>),
+    /// A new expiry for the value that has this owner, and was made by this original write.
+    UpdateTtl(Incarnation, Original),
+}
+
+impl ChangeKind {
+    /// Returns true if the change leaves a value.
+    #[inline]
+    pub(crate) fn has_value(self) -> bool {
+        matches!(self, ChangeKind::Put(_) | ChangeKind::UpdateTtl(..))
+    }
+
+    /// Returns true for a new expiry of a value that the same staged transaction has put.
+    pub(crate) fn updates_staged_put(self) -> bool {
+        matches!(self, ChangeKind::UpdateTtl(_, original) if original.origin == STAGED)
+    }
+
+    /// Returns the owner of the value, unless that is the process which asked for the write.
+    pub(crate) fn owner(self) -> Option<Incarnation> {
+        match self {
+            ChangeKind::Delete | ChangeKind::Withdraw(_) | ChangeKind::Put(None) => None,
+            ChangeKind::Put(Some(owner)) | ChangeKind::UpdateTtl(owner, _) => {
+                (owner != STAGED).then_some(owner)
+            }
+        }
+    }
+
+    /// Returns the change for the core. The `role` of a string is `None`. `requester` is the
+    /// process that asked for the write.
+    #[inline]
+    pub(crate) fn change<'c>(
+        self,
+        role: Option<RecordRole>,
+        value: &'c [u8],
+        expires: Option<Millis>,
+        requester: Incarnation,
+    ) -> Change<'c> {
+        match self {
+            ChangeKind::Delete => {
+                expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
+            }
+            ChangeKind::Withdraw(owner) => Change::Withdraw { owner },
+            ChangeKind::Put(_) => {
+                Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
+            }
+            ChangeKind::UpdateTtl(_, original) => {
+                // By default the core renews the newest sibling. For a counter shard that may be a
+                // reset from after the deadline of its key.
+                let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
+                let owner = self.owner().unwrap_or(requester);
+                Change::Renew { value, expires, owner, original: is_given.then_some(original) }
+            }
+        }
+    }
+}
+
+/// One change of one record.
+pub(crate) struct StagedChange {
+    pub(crate) kind: ChangeKind,
+    pub(crate) value: Vec<u8>,
+    pub(crate) expires: Option<Millis>,
+    /// Number of changes that the transaction had made before, including those that were dropped.
+    serial: u64,
+    /// The index of the record in [`ChangeList::records`].
+    record: u32,
+    /// The index of the record's collection in [`ChangeList::collections`]. `None` for a string.
+    collection: Option<u32>,
+    previous_of_record: Option<u32>,
+    previous_of_collection: Option<u32>,
+}
+
+impl StagedChange {
+    /// Returns the index of the previous change of the record, unless it is below `first`.
+    fn previous_from(&self, first: usize) -> Option<usize> {
+        self.previous_of_record.map(|index| index as usize).filter(|index| *index >= first)
+    }
+}
+
+/// The bytes that [`ChangeList::patch`] has overwritten in a change from before the savepoint.
+struct Patch {
+    /// The index of the change.
+    change: usize,
+    /// Length of the value before.
+    length: usize,
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+/// A state of a [`ChangeList`] to roll back to. The default is the empty list.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ListSavepoint {
+    changes: usize,
+    records: usize,
+    collections: usize,
+    patches: usize,
+    bytes: usize,
+    serial: u64,
+    /// Size of the changes after this savepoint when they were last compacted, in bytes.
+    compacted_size: usize,
+    /// [`ChangeList::visited`] at that time.
+    compacted_visits: usize,
+}
+
+/// The changes of a staged transaction, in the order in which they were made.
+#[derive(Default)]
+pub(crate) struct ChangeList {
+    changes: Vec<StagedChange>,
+    /// The changes after `changes`, which are not indexed yet.
+    ///
+    /// Invariant: they are after the `savepoint`, and `collections` has their key.
+    pub(crate) run: PutRun,
+    /// True if puts may join the `run`.
+    collects_runs: bool,
+    /// The changed records, each with the index of its last change.
+    records: KeyMap<Option<u32>>,
+    /// The keys of the changed collections, each with the index of its last change.
+    collections: KeyMap<Option<u32>>,
+    patches: Vec<Patch>,
+    /// The beginning of the innermost attempt.
+    savepoint: ListSavepoint,
+    /// Number of changes that must stay as they are: see [`ChangeList::mark_final`].
+    final_changes: usize,
+    /// Memory of the changes that have a value, in bytes. Deletes are not counted, so that a full
+    /// node can always be emptied.
+    bytes: usize,
+    next_serial: u64,
+    /// Number of changes that [`ChangeList::of_record`] has returned.
+    visited: Cell<usize>,
+    /// The HLC timestamp that the first change would get.
+    first_stamp: Stamp,
+    /// True in a bag where each owner has its own copy of an object.
+    keeps_copies: bool,
+}
+
+impl ChangeList {
+    /// Prepares an empty list for a transaction. `seed` must not be known to clients.
+    #[inline]
+    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Stamp, keeps_copies: bool) {
+        debug_assert!(self.is_empty(), "a transaction begins without changes");
+        if self.records.capacity() == 0 {
+            self.records = KeyMap::with_hasher(FixedState::with_seed(seed));
+            self.collections = KeyMap::with_hasher(FixedState::with_seed(seed));
+        }
+        self.first_stamp = first_stamp;
+        self.keeps_copies = keeps_copies;
+    }
+
+    /// Lets puts wait in the [run](PutRun). The list must not be encoded afterwards.
+    pub(crate) fn collect_runs(&mut self) {
+        self.collects_runs = true;
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty() && self.run.is_empty()
+    }
+
+    /// Returns the number of changes.
+    pub(crate) fn len(&self) -> usize {
+        self.changes.len() + self.run.len()
+    }
+
+    /// Returns the memory of the changes that have a value, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes + self.run.bytes() + CHANGE_OVERHEAD * self.run.len()
+    }
+
+    /// Returns a number that is greater than the serial numbers of all changes so far.
+    pub(crate) fn next_serial(&self) -> u64 {
+        self.next_serial
+    }
+
+    /// Returns the serial number of the first change after the savepoint.
+    pub(crate) fn savepoint_serial(&self) -> u64 {
+        self.savepoint.serial
+    }
+
+    fn with_record<'l>(&'l self, change: &'l StagedChange) -> (&'l [u8], &'l StagedChange) {
+        let (record, _) = self.records.get_index(change.record as usize).expect("it was added");
+        (record, change)
+    }
+
+    /// Returns the changes from the serial number `first` on, each with the key of its record.
+    pub(crate) fn since(&self, first: u64) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
+        debug_assert!(self.run.is_empty(), "{UNINDEXED}");
+        let start = self.changes.partition_point(|change| change.serial < first);
+        self.changes[start..].iter().map(|change| self.with_record(change))
+    }
+
+    /// Returns all changes before the run, each with the key of its record.
+    #[inline]
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
+        self.changes.iter().map(|change| self.with_record(change))
+    }
+
+    /// Returns the keys of the records that were changed before the run, each once.
+    pub(crate) fn records(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.records.keys().map(|record| &record[..])
+    }
+
+    /// Returns the keys of the changed collections, each once.
+    #[inline]
+    pub(crate) fn collections(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.collections.keys().map(|key| &key[..])
+    }
+
+    /// Returns the changes of `record`, the last one first.
+    #[inline]
+    pub(crate) fn of_record(&self, record: &[u8]) -> impl Iterator<Item = &StagedChange> {
+        debug_assert!(!self.run.may_have(record), "{UNINDEXED}");
+        let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
+        let last = self.records.get(record).and_then(|last| at(*last));
+        let chain = successors(last, move |change| at(change.previous_of_record));
+        chain.inspect(|_| self.visited.update(|visited| visited + 1))
+    }
+
+    /// Returns the last change of `record`.
+    #[inline]
+    pub(crate) fn last(&self, record: &[u8]) -> Option<&StagedChange> {
+        debug_assert!(!self.run.may_have(record), "{UNINDEXED}");
+        Some(&self.changes[(*self.records.get(record)?)? as usize])
+    }
+
+    /// Returns the changes of the collection under `key` from the serial number `first` on, the
+    /// last one first.
+    pub(crate) fn of_collection(
+        &self,
+        key: &[u8],
+        first: u64,
+    ) -> impl Iterator<Item = (PartKey<'_>, &StagedChange)> {
+        debug_assert!(self.run.collection().is_none_or(|(of_run, _)| of_run != key), "{UNINDEXED}");
+        let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
+        let last = self.collections.get(key).and_then(|last| at(*last));
+        let chain = successors(last, move |change| at(change.previous_of_collection));
+        chain.take_while(move |change| change.serial >= first).map(|change| {
+            (PartKey::parse(self.with_record(change).0).expect("it was parsed before"), change)
+        })
+    }
+
+    /// Returns true if the collection under `key` was changed.
+    #[inline]
+    pub(crate) fn has_collection(&self, key: &[u8]) -> bool {
+        self.collections.contains_key(key)
+    }
+
+    /// Returns true if the string or the collection under `key` was changed.
+    #[inline]
+    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
+        self.records.contains_key(key) || self.has_collection(key)
+    }
+
+    /// Returns the version that `change` will store, with a placeholder for its dot. `None` for a
+    /// removal.
+    pub(crate) fn version<'c>(&self, change: &'c StagedChange) -> Option<EntryRef<'c>> {
+        let original = match change.kind {
+            ChangeKind::Delete | ChangeKind::Withdraw(_) => return None,
+            ChangeKind::Put(_) => None,
+            ChangeKind::UpdateTtl(_, original) => Some(original),
+        };
+        // A TTL record hides elements by their timestamps, which must therefore stay within the
+        // millisecond of the transaction.
+        let Stamp(first) = self.first_stamp;
+        Some(EntryRef {
+            dot: Dot { origin: STAGED, seq: 0 },
+            stamp: Stamp(first.saturating_add(change.serial).min(first | 0xffff)),
+            mark: Mark { original, owner: change.kind.owner(), ..Mark::default() },
+            expires: change.expires,
+            value: Some(&change.value),
+        })
+    }
+
+    /// Returns the version that `record` will have, if it was changed: `Some(None)` after a delete.
+    #[inline]
+    pub(crate) fn last_version(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
+        self.last(record).map(|change| self.version(change))
+    }
+
+    /// Appends a change of `record`, which belongs to the `collection` with that key, if any.
+    pub(crate) fn push(
+        &mut self,
+        record: &[u8],
+        collection: Option<&[u8]>,
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) {
+        let may_wait = self.collects_runs && kind == ChangeKind::Put(None) && expires.is_none();
+        if !(may_wait && self.run.may_have(record)) {
+            self.index_run();
+        }
+        if let Some(key) = collection.filter(|_| may_wait)
+            && self.run.try_push(record, value)
+        {
+            if self.run.len() == 1 {
+                index_in(&mut self.collections, key);
+            }
+            return;
+        }
+        self.index_run();
+        self.push_indexed(record, collection, kind, value, expires);
+    }
+
+    /// Moves the puts of the run to the indexed changes, and drops their pages.
+    #[inline]
+    pub(crate) fn index_run(&mut self) {
+        if !self.run.is_empty() {
+            self.index_puts();
+        }
+    }
+
+    #[inline(never)]
+    fn index_puts(&mut self) {
+        let mut run = std::mem::take(&mut self.run);
+        let key = run.collection().map(|(key, _)| key);
+        for (record, value) in run.iter() {
+            self.push_indexed(record, key, ChangeKind::Put(None), value, None);
+        }
+        run.clear();
+        self.run = run;
+    }
+
+    fn push_indexed(
+        &mut self,
+        record: &[u8],
+        collection: Option<&[u8]>,
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) {
+        let change = StagedChange {
+            kind,
+            value: value.to_vec(),
+            expires,
+            serial: self.next_serial,
+            record: index_in(&mut self.records, record),
+            collection: collection.map(|key| index_in(&mut self.collections, key)),
+            previous_of_record: None,
+            previous_of_collection: None,
+        };
+        self.next_serial += 1;
+        self.link(change);
+        self.compact_if_due();
+    }
+
+    /// Makes `change` the last one of the list, of its record and of its collection.
+    #[inline]
+    fn link(&mut self, mut change: StagedChange) {
+        let index = u32::try_from(self.changes.len()).expect("so many changes fit into no memory");
+        change.previous_of_record = self.records[change.record as usize].replace(index);
+        change.previous_of_collection =
+            change.collection.and_then(|number| self.collections[number as usize].replace(index));
+        self.bytes += self.size_of(&change);
+        self.changes.push(change);
+    }
+
+    /// Undoes [`ChangeList::link`] for all changes but the first `count`, and returns them.
+    fn unlink_after(&mut self, count: usize) -> Vec<StagedChange> {
+        let removed = self.changes.split_off(count);
+        for change in removed.iter().rev() {
+            self.records[change.record as usize] = change.previous_of_record;
+            if let Some(number) = change.collection {
+                self.collections[number as usize] = change.previous_of_collection;
+            }
+            self.bytes -= self.size_of(change);
+        }
+        removed
+    }
+
+    /// Returns the share of `change` in [`ChangeList::bytes`].
+    #[inline]
+    fn size_of(&self, change: &StagedChange) -> usize {
+        let size = CHANGE_OVERHEAD + self.with_record(change).0.len() + change.value.len();
+        if change.kind.has_value() { size } else { 0 }
+    }
+
+    /// Returns the string that the last change of `record` has put, so that the caller can change
+    /// the bytes `part` in place. The string is filled with zeros up to the end of `part`.
+    ///
+    /// Without this, each `SETBIT` of a script would copy the entire string.
+    pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
+        let index = (*self.records.get(record)?)? as usize;
+        let StagedChange { kind, value, .. } = &mut self.changes[index];
+        if *kind != ChangeKind::Put(None) || index < self.final_changes {
+            return None;
+        }
+        let length = value.len();
+        if index < self.savepoint.changes {
+            let start = part.start.min(length);
+            let bytes = value[start..part.end.min(length)].to_vec();
+            self.patches.push(Patch { change: index, length, start, bytes });
+        }
+        value.resize(length.max(part.end), 0);
+        self.bytes += value.len() - length;
+        Some(value)
+    }
+
+    /// Returns the memory that the list has gained since the savepoint, in bytes.
+    #[inline]
+    fn size_since_savepoint(&self) -> usize {
+        let ListSavepoint { changes, bytes, .. } = self.savepoint;
+        self.bytes - bytes + CHANGE_OVERHEAD * (self.changes.len() - changes)
+    }
+
+    #[inline]
+    fn compact_if_due(&mut self) {
+        let ListSavepoint { changes, compacted_size, compacted_visits, .. } = self.savepoint;
+        let has_doubled =
+            self.size_since_savepoint() >= MIN_COMPACTED_BYTES.max(2 * compacted_size);
+        let visits = self.visited.get() - compacted_visits;
+        if has_doubled || visits > KEPT_CHANGES + self.changes.len() - changes {
+            self.compact();
+        }
+    }
+
+    /// Drops each change after the savepoint that a later one supersedes.
+    pub(crate) fn compact(&mut self) {
+        let first = self.savepoint.changes.max(self.final_changes);
+        if self.changes[first..].iter().any(|change| change.previous_from(first).is_some()) {
+            let is_kept = self.needed_changes(first);
+            let changes = self.unlink_after(first).into_iter().zip(is_kept);
+            changes.filter(|(_, is_kept)| *is_kept).for_each(|(change, _)| self.link(change));
+        }
+        self.savepoint.compacted_size = self.size_since_savepoint();
+        self.savepoint.compacted_visits = self.visited.get();
+    }
+
+    /// Returns false for each change from the index `first` on that a later one supersedes.
+    fn needed_changes(&self, first: usize) -> Vec<bool> {
+        let mut is_needed = vec![true; self.changes.len() - first];
+        // The collections that a later range tombstone deletes.
+        let mut deleted = BTreeSet::new();
+        for (offset, later) in self.changes[first..].iter().enumerate().rev() {
+            if self.role_of(later) == Some(RecordRole::RangeTombstone) {
+                deleted.insert(later.collection);
+            }
+            if !is_needed[offset] {
+                continue;
+            }
+            // A tombstone does not cover the dot of an element that its own transaction has put.
+            // After such a put, every node would have to search the collection for survivors.
+            let supersedes_all =
+                later.kind == ChangeKind::Delete && deleted.contains(&later.collection);
+            let previous = |index: &usize| self.changes[*index].previous_from(first);
+            for index in successors(later.previous_from(first), previous) {
+                if supersedes_all || self.supersedes(later, &self.changes[index]) {
+                    is_needed[index - first] = false;
+                }
+            }
+        }
+        is_needed
+    }
+
+    fn role_of(&self, change: &StagedChange) -> Option<RecordRole> {
+        change.collection?;
+        PartKey::parse(self.with_record(change).0).map(|part| part.role)
+    }
+
+    fn is_reset(&self, change: &StagedChange) -> bool {
+        self.role_of(change)
+            .is_some_and(|role| role.is_shard() && CounterShard::is_reset(&change.value))
+    }
+
+    /// Returns true if the change `later` makes an `earlier` change of the same record needless.
+    ///
+    /// A delete does not supersede a put: `WATCH` and notifications on every node must see that the
+    /// key came and went. Nor does the reset of a counter shard supersede an increment.
+    fn supersedes(&self, later: &StagedChange, earlier: &StagedChange) -> bool {
+        match (later.kind, earlier.kind) {
+            (ChangeKind::Put(_), ChangeKind::Put(_))
+                if self.is_reset(later) && !self.is_reset(earlier) =>
+            {
+                false
+            }
+            (ChangeKind::UpdateTtl(owner, _), ChangeKind::UpdateTtl(earlier_owner, _)) => {
+                owner == earlier_owner
+            }
+            (kind, _) if kind == earlier.kind => true,
+            // A put leaves the copies of other owners.
+            (ChangeKind::Put(_), _) if self.keeps_copies => false,
+            // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).
+            (ChangeKind::Put(_), ChangeKind::Delete) => {
+                self.role_of(later) != Some(RecordRole::Element(CollectionType::Stream))
+            }
+            (kind, _) => matches!(kind, ChangeKind::Put(_)),
+        }
+    }
+
+    /// Notes that the changes so far are never rolled back or altered, because they are in a Raft
+    /// entry already, or belong to an earlier part of a [`SharedCall`](crate::SharedCall).
+    pub(crate) fn mark_final(&mut self) {
+        self.index_run();
+        self.final_changes = self.changes.len();
+    }
+
+    /// Sets a savepoint, and returns the previous one for [`ChangeList::end_attempt`].
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> ListSavepoint {
+        self.index_run();
+        let savepoint = ListSavepoint {
+            changes: self.changes.len(),
+            records: self.records.len(),
+            collections: self.collections.len(),
+            patches: self.patches.len(),
+            bytes: self.bytes,
+            serial: self.next_serial,
+            compacted_size: 0,
+            compacted_visits: self.visited.get(),
+        };
+        std::mem::replace(&mut self.savepoint, savepoint)
+    }
+
+    /// Makes `outer` the savepoint again, and drops what only the inner savepoint has needed.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, outer: ListSavepoint) {
+        let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
+        self.patches.extract_if(self.savepoint.patches.., is_needless).for_each(drop);
+        self.savepoint = outer;
+        self.compact_if_due();
+    }
+
+    /// Drops the changes since the savepoint. Returns false if there were none.
+    pub(crate) fn roll_back(&mut self) -> bool {
+        let savepoint = self.savepoint;
+        debug_assert!(
+            self.final_changes <= savepoint.changes,
+            "a final change is never rolled back"
+        );
+        if self.len() == savepoint.changes && self.patches.len() == savepoint.patches {
+            return false;
+        }
+        self.run.clear();
+        self.unlink_after(savepoint.changes);
+        self.records.truncate(savepoint.records);
+        self.collections.truncate(savepoint.collections);
+        for Patch { change, length, start, bytes } in self.patches.drain(savepoint.patches..).rev()
+        {
+            let value = &mut self.changes[change].value;
+            value.truncate(length);
+            value[start..][..bytes.len()].copy_from_slice(&bytes);
+        }
+        self.bytes = savepoint.bytes;
+        true
+    }
+
+    /// Drops all changes, and keeps a little memory for the next transaction.
+    pub(crate) fn clear(&mut self) {
+        let capacities =
+            [self.changes.capacity(), self.records.capacity(), self.patches.capacity()];
+        if capacities.into_iter().any(|capacity| capacity > KEPT_CHANGES) {
+            *self = ChangeList::default();
+            return;
+        }
+        self.changes.clear();
+        self.run.clear();
+        self.collects_runs = false;
+        self.records.clear();
+        self.collections.clear();
+        self.patches.clear();
+        self.savepoint = ListSavepoint::default();
+        self.final_changes = 0;
+        self.bytes = 0;
+        self.next_serial = 0;
+        self.visited.set(0);
+    }
+}
+
+/// Returns the index of `key` in `map`, and adds the key if it is new.
+#[inline]
+fn index_in(map: &mut KeyMap<Option<u32>>, key: &[u8]) -> u32 {
+    let known = map.get_index_of(key);
+    known.unwrap_or_else(|| map.insert_full(Bytes::copied(key), None).0) as u32
+}
+
+/// Consecutive puts without an expiry, of members of one collection.
+#[derive(Default)]
+pub(crate) struct PutRun {
+    /// The key of each record, followed by its value.
+    bytes: Vec<u8>,
+    puts: Vec<RunPut>,
+    /// The length of a record's key before the member's name. All records share these bytes.
+    prefix_length: usize,
+    pages: Option<RunPages>,
+}
+
+/// The place of one put in [`PutRun::bytes`].
+#[derive(Clone, Copy)]
+struct RunPut {
+    /// The member's [`CollectionType::page_order`], once the run is sorted.
+    order: u64,
+    start: usize,
+    value_start: usize,
+    end: usize,
+}
+
+/// The pages with some consecutive puts of a run.
+pub(crate) struct RunPages {
+    /// The indexes of those puts in the run.
+    pub(crate) puts: Range<usize>,
+    pub(crate) built: PrebuiltPages,
+}
+
+impl PutRun {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.puts.is_empty()
+    }
+
+    /// Returns the number of puts.
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.puts.len()
+    }
+
+    /// Returns the bytes of all keys of records and of all values.
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns true if the run may have a put of `record`.
+    #[inline]
+    pub(crate) fn may_have(&self, record: &[u8]) -> bool {
+        !self.is_empty() && record.starts_with(&self.bytes[..self.prefix_length])
+    }
+
+    /// Returns the key and the type of the collection, unless the run is empty.
+    #[inline]
+    pub(crate) fn collection(&self) -> Option<(&[u8], CollectionType)> {
+        let part = PartKey::parse(self.bytes.get(..self.prefix_length)?)?;
+        Some((part.key, part.role.of()?))
+    }
+
+    /// Appends a put. Returns false if it can neither continue the run nor begin it.
+    #[inline]
+    fn try_push(&mut self, record: &[u8], value: &[u8]) -> bool {
+        if value.len() > MAX_VALUE_BYTES {
+            return false;
+        }
+        if self.is_empty() {
+            let is_element = |part: &PartKey<'_>| {
+                matches!(part.role, RecordRole::Element(_)) && !part.role.is_shard()
+            };
+            let Some(part) = PartKey::parse(record).filter(is_element) else { return false };
+            self.prefix_length = record.len() - part.name.len();
+        } else if !self.may_have(record) {
+            return false;
+        }
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(record);
+        self.bytes.extend_from_slice(value);
+        let value_start = start + record.len();
+        self.puts.push(RunPut { order: 0, start, value_start, end: self.bytes.len() });
+        true
+    }
+
+    /// Returns the key of the record and the value of each put with one of these indexes.
+    #[inline]
+    pub(crate) fn puts(
+        &self,
+        indexes: Range<usize>,
+    ) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
+        self.puts[indexes].iter().map(|put| {
+            (&self.bytes[put.start..put.value_start], &self.bytes[put.value_start..put.end])
+        })
+    }
+
+    /// Does [`PutRun::puts`] for the entire run.
+    #[inline]
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
+        self.puts(0..self.len())
+    }
+
+    fn name_of(&self, put: &RunPut) -> &[u8] {
+        &self.bytes[put.start + self.prefix_length..put.value_start]
+    }
+
+    /// Packs a long run into pages, whose rows `origin` will write with this `mark`.
+    ///
+    /// The rows of a page have consecutive dots, so the puts of a hash, a set or a sorted set are
+    /// sorted first. Two puts of the same record keep their order. Returns the number of rows.
+    pub(crate) fn build_pages(
+        &mut self,
+        records: &dyn Records,
+        origin: Incarnation,
+        mark: Mark,
+    ) -> usize {
+        let is_long = self.len() >= MIN_PAGED_ELEMENTS;
+        let Some((key, of)) = self.collection().filter(|_| is_long) else { return 0 };
+        let key = &key.to_vec();
+        for at in 0..self.len() {
+            self.puts[at].order = of.page_order(self.name_of(&self.puts[at]));
+        }
+        self.puts.sort_by_key(|put| put.order);
+        let puts = self.longest_ascending();
+        if puts.len() < MIN_PAGED_ELEMENTS {
+            return 0;
+        }
+        let element = |put: &RunPut| (self.name_of(put), &self.bytes[put.value_start..put.end]);
+        let elements = &mut self.puts[puts.clone()].iter().map(element);
+        let pages = records.build_pages(NewRows { key, of, origin, mark, elements });
+        self.pages
+            .insert(RunPages { puts, built: PrebuiltPages { origin, mark, pages } })
+            .puts
+            .len()
+    }
+
+    /// Returns the indexes of the most consecutive puts that are in the order of a page. For
+    /// example, these are the entries of a stream, without the record that counts them.
+    fn longest_ascending(&self) -> Range<usize> {
+        let sort_key = |put: &RunPut| (put.order, self.name_of(put));
+        let mut longest = 0..0;
+        let mut start = 0;
+        for ascending in self.puts.chunk_by(|one, next| sort_key(one) < sort_key(next)) {
+            if ascending.len() > longest.len() {
+                longest = start..start + ascending.len();
+            }
+            start += ascending.len();
+        }
+        longest
+    }
+
+    pub(crate) fn has_pages(&self) -> bool {
+        self.pages.is_some()
+    }
+
+    /// Takes the result of [`PutRun::build_pages`].
+    #[inline]
+    pub(crate) fn take_pages(&mut self) -> Option<RunPages> {
+        self.pages.take()
+    }
+
+    /// Drops all puts, and keeps a little memory.
+    #[inline]
+    fn clear(&mut self) {
+        if self.bytes.capacity() > KEPT_BYTES {
+            *self = PutRun::default();
+        }
+        self.bytes.clear();
+        self.puts.clear();
+        self.pages = None;
+    }
+}
+
+// MERGED: Changes as bytes: the form in which a proposal and a Raft entry carry a change list.
+
+/// One change of a change list, as it is sent to another node.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EncodedChange<'a> {
+    #[serde(with = "crate::encoding::bytes")]
+    pub(crate) record: &'a [u8],
+    #[serde(with = "crate::encoding::bytes")]
+    pub(crate) value: &'a [u8],
+    expires: Option<u64>,
+    pub(crate) effect: EncodedKind,
+}
+
+/// A [`ChangeKind`] as it is sent. A TTL update does not name its original write, because the node
+/// that replays the change finds that in its table. A number is the incarnation of an owner.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum EncodedKind {
+    Put,
+    UpdateTtl,
+    Delete,
+    PutFor(u64),
+    UpdateCopyTtl(u64),
+    Withdraw(u64),
+}
+
+impl<'a> EncodedChange<'a> {
+    /// Returns a change without an expiry.
+    pub(crate) fn new(record: &'a [u8], value: &'a [u8], effect: EncodedKind) -> EncodedChange<'a> {
+        EncodedChange { record, value, expires: None, effect }
+    }
+
+    /// Encodes `change` of `record`. With `keeps_copies`, a TTL update names the owner of its copy.
+    pub(crate) fn of(
+        (record, change): (&'a [u8], &'a StagedChange),
+        keeps_copies: bool,
+    ) -> EncodedChange<'a> {
+        let effect = match (change.kind, change.kind.owner()) {
+            (ChangeKind::Put(_), None) => EncodedKind::Put,
+            (ChangeKind::Put(_), Some(owner)) => EncodedKind::PutFor(owner.0),
+            (ChangeKind::UpdateTtl(..), Some(owner)) if keeps_copies => {
+                EncodedKind::UpdateCopyTtl(owner.0)
+            }
+            (ChangeKind::UpdateTtl(..), _) => EncodedKind::UpdateTtl,
+            (ChangeKind::Delete, _) => EncodedKind::Delete,
+            (ChangeKind::Withdraw(owner), _) => EncodedKind::Withdraw(owner.0),
+        };
+        let expires = change.expires.map(|at| at.0);
+        EncodedChange { record, value: &change.value, expires, effect }
+    }
+
+    pub(crate) fn expires(&self) -> Option<Millis> {
+        self.expires.map(Millis)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ChangeKind, ChangeList, MIN_COMPACTED_BYTES};
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    fn put(list: &mut ChangeList, record: &[u8], value: &[u8]) {
+        list.push(record, None, ChangeKind::Put(None), value, None);
+    }
+
+    #[test]
+    fn a_script_that_rewrites_one_key_keeps_few_changes() {
+        let mut list = ChangeList::default();
+        put(&mut list, b"k", b"before");
+        let outer = list.begin_attempt();
+        for number in 0..100_000_u32 {
+            let script = list.begin_attempt();
+            put(&mut list, b"k", &number.to_be_bytes());
+            list.push(b"k", None, ChangeKind::Delete, &[], None);
+            list.end_attempt(script);
+            assert!(list.bytes() < 2 * MIN_COMPACTED_BYTES);
+        }
+        list.compact();
+        assert_eq!(list.len(), 3, "the last put and the last delete stay");
+        list.roll_back();
+        list.end_attempt(outer);
+        assert_eq!(list.last(b"k").unwrap().value, b"before");
+    }
+
+    #[test]
+    fn reading_all_changes_of_a_record_stays_cheap_in_a_long_list() {
+        let mut list = ChangeList::default();
+        (0..10_000_u32).for_each(|number| put(&mut list, &number.to_be_bytes(), b""));
+        for _ in 0..2_000 {
+            put(&mut list, b"k", b"");
+            assert!(list.of_record(b"k").count() < 200);
+        }
+    }
+
+    #[test]
+    fn a_logged_change_is_neither_patched_nor_dropped() {
+        let mut list = ChangeList::default();
+        put(&mut list, b"k", b"logged");
+        list.mark_final();
+        assert!(list.patch(b"k", 0..1).is_none());
+        put(&mut list, b"k", b"next");
+        list.compact();
+        assert_eq!(list.len(), 2);
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Put(u8, Vec<u8>),
+        Delete(u8),
+        Patch(u8, usize),
+        Begin,
+        End,
+        RollBack,
+        Compact,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            3 => (0..3_u8, prop::collection::vec(any::<u8>(), 0..4))
+                .prop_map(|(k, v)| Step::Put(k, v)),
+            2 => (0..3_u8).prop_map(Step::Delete),
+            3 => (0..3_u8, 0..6_usize).prop_map(|(key, at)| Step::Patch(key, at)),
+            2 => Just(Step::Begin),
+            2 => Just(Step::End),
+            1 => Just(Step::RollBack),
+            1 => Just(Step::Compact),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn replaying_the_list_gives_what_the_transaction_has_written(
+            steps in prop::collection::vec(step(), 0..60),
+        ) {
+            let mut list = ChangeList::default();
+            let mut model: BTreeMap<u8, Option<Vec<u8>>> = BTreeMap::new();
+            let mut attempts = Vec::new();
+            for step in steps {
+                match step {
+                    Step::Put(key, value) => {
+                        put(&mut list, &[key], &value);
+                        model.insert(key, Some(value));
+                    }
+                    Step::Delete(key) => {
+                        list.push(&[key], None, ChangeKind::Delete, &[], None);
+                        model.insert(key, None);
+                    }
+                    Step::Patch(key, at) => {
+                        if let Some(value) = list.patch(&[key], at..at + 1) {
+                            value[at] ^= 0xff;
+                            model.insert(key, Some(value.to_vec()));
+                        }
+                    }
+                    Step::Begin => attempts.push((list.begin_attempt(), model.clone())),
+                    Step::End => attempts.pop().into_iter().for_each(|it| list.end_attempt(it.0)),
+                    Step::RollBack => {
+                        list.roll_back();
+                        model = attempts.last().map(|it| it.1.clone()).unwrap_or_default();
+                    }
+                    Step::Compact => list.compact(),
+                }
+                let value =
+                    |change| list.version(change).and_then(|it| it.value.map(<[u8]>::to_vec));
+                let replayed = list.iter().map(|(key, change)| (key[0], value(change)));
+                prop_assert_eq!(&replayed.collect::<BTreeMap<_, _>>(), &model);
+                let last = list.records().map(|key| (key[0], value(list.last(key).unwrap())));
+                prop_assert_eq!(&last.collect::<BTreeMap<_, _>>(), &model);
+                let bytes: usize = list.iter().map(|it| list.size_of(it.1)).sum();
+                prop_assert_eq!(list.bytes(), bytes);
+            }
+        }
+    }
+}

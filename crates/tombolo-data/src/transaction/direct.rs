@@ -1,0 +1,291 @@
+//! Direct transactions, which edit the table's keys in place.
+//!
+//! A transaction must be able to fail without a trace, and readers must see all of its writes or
+//! none. There are two ways to get that:
+//!
+//! - A **direct** transaction holds the table's lock from its first read to its commit. So it can
+//!   give each write its dot at once, and store it in the key's entry. Readers of that key wait for
+//!   the commit, and an undo journal serves a rollback.
+//! - A **staged** transaction edits clones of the keys, and lists its changes (`staged.rs`). Its
+//!   commit replays the list. Long commands, proposals and strict tables are staged, because they
+//!   lack the lock or the dots. A script is direct until it turns out to be long.
+//!
+//! The code of the data types is the same for both. For example, `INCR hits` reads the key through
+//! `Transaction::read_key`, and writes its counter shard through `Transaction::put_part`.
+//! These two pass the call on to [`Direct`] or to [`Staged`]. Either way, the write reaches the
+//! core through a [`TableWriter`].
+//!
+//! `transact.rs` begins and commits direct transactions, and falls back to staging.
+//!
+//! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
+//! wait for its own commit there.
+
+use super::change_list::{CHANGE_OVERHEAD, ChangeKind};
+use super::staged::Staged;
+use super::table_writer::TableWriter;
+use crate::encoding::PartKey;
+use crate::records::{Collection, KeyView, OpenKeys};
+use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store};
+
+type DirectResult = Result<(), NeedsStaging>;
+
+/// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
+/// and it keeps every version of a record, where a staged one compacts them.
+const MAX_DIRECT_BYTES: usize = 1 << 20;
+
+/// A table during a direct transaction, without the type of its store.
+trait DirectTable {
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
+    fn note_use_of_string(&mut self, key: &[u8]);
+    fn store(&self) -> &dyn Store;
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult;
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult;
+    fn savepoint(&self) -> Savepoint;
+    fn roll_back(&mut self, savepoint: Savepoint);
+    /// Undoes all writes, and ends the direct transaction.
+    fn abort(&mut self);
+}
+
+/// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
+/// in a command does not leave readers waiting for ever.
+pub(crate) struct OpenTable<'t, S: OpenKeys> {
+    pub(crate) writer: TableWriter<'t, S>,
+    pub(crate) is_open: bool,
+}
+
+impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        self.writer.table.store_mut().open(key, now)
+    }
+
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        self.writer.table.store_mut().open_collection(key, now)
+    }
+
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        self.writer.table.store_mut().note_use_of_string(key);
+    }
+
+    fn store(&self) -> &dyn Store {
+        self.writer.table.store()
+    }
+
+    fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult {
+        self.writer.write_string(key, change)
+    }
+
+    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
+        self.writer.write_part(part, change)
+    }
+
+    fn savepoint(&self) -> Savepoint {
+        self.writer.table.savepoint()
+    }
+
+    fn roll_back(&mut self, savepoint: Savepoint) {
+        self.writer.table.roll_back(savepoint);
+    }
+
+    #[cold]
+    fn abort(&mut self) {
+        self.is_open = false;
+        self.writer.table.roll_back(Savepoint::default());
+        self.writer.table.commit(|_| ());
+    }
+}
+
+impl<S: OpenKeys> Drop for OpenTable<'_, S> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.is_open {
+            self.abort();
+        }
+    }
+}
+
+/// The state of a direct transaction.
+pub(crate) struct Direct<'a> {
+    table: &'a mut dyn DirectTable,
+    /// The memory of the table's last staged transaction, in case this one becomes staged.
+    reusable: &'a mut Option<Box<Staged>>,
+    /// The process that asked for the writes, and owns the new values.
+    requester: Incarnation,
+    /// The beginning of the innermost attempt.
+    savepoint: Savepoint,
+    /// Bytes that the transaction may still write.
+    free_bytes: usize,
+    /// True once a key was opened.
+    has_opened: bool,
+    /// Set once the transaction has to run again. It is the work that the meter had counted then.
+    restart: Option<u64>,
+}
+
+impl<'a> Direct<'a> {
+    /// Returns the state of a transaction for `requester`, which may write `free_bytes`.
+    #[inline]
+    pub(crate) fn new<S: OpenKeys>(
+        table: &'a mut OpenTable<'_, S>,
+        reusable: &'a mut Option<Box<Staged>>,
+        requester: Incarnation,
+        free_bytes: usize,
+    ) -> Self {
+        Direct {
+            table,
+            reusable,
+            requester,
+            savepoint: Savepoint::default(),
+            free_bytes: free_bytes.min(MAX_DIRECT_BYTES),
+            has_opened: false,
+            restart: None,
+        }
+    }
+
+    /// Returns what `key` holds at `now`, the time of the transaction.
+    #[inline]
+    pub(crate) fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        self.has_opened = true;
+        self.table.open(key, now)
+    }
+
+    /// Returns only the collection of [`Direct::open`].
+    #[inline]
+    pub(crate) fn collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        self.has_opened = true;
+        self.table.open_collection(key, now)
+    }
+
+    /// Notes that a client has read the string under `key`, for eviction.
+    pub(crate) fn note_use_of_string(&mut self, key: &[u8]) {
+        self.table.note_use_of_string(key);
+    }
+
+    /// Returns true once a key is open, so that reading it as other readers do would wait.
+    pub(crate) fn has_opened(&self) -> bool {
+        self.has_opened
+    }
+
+    /// Passes the one version of `record` to `visit`, if it has any.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`] if the record has siblings, or if a range tombstone has deleted it.
+    pub(crate) fn read(
+        &mut self,
+        record: &[u8],
+        now: Millis,
+        visit: &mut dyn FnMut(EntryRef<'_>),
+    ) -> Result<(), NeedsStaging> {
+        let Some(part) = PartKey::parse(record) else {
+            let view = self.open(record, now);
+            view.string.into_iter().for_each(visit);
+            return if view.has_siblings { Err(NeedsStaging) } else { Ok(()) };
+        };
+        self.collection(part.key, now);
+        let store = self.table.store();
+        let has_range_tombstones = !store.clear_markers().is_empty();
+        let mut versions = 0;
+        store.entries(record, &mut |entry| {
+            versions += 1 + usize::from(has_range_tombstones && store.is_cleared(record, &entry));
+        });
+        if versions > 1 {
+            return Err(NeedsStaging);
+        }
+        store.entries(record, visit);
+        Ok(())
+    }
+
+    /// Writes the string under `key`.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`]. The caller must stage the transaction.
+    #[inline]
+    pub(crate) fn write_string(
+        &mut self,
+        key: &[u8],
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> DirectResult {
+        self.admit(key.len() + value.len())?;
+        self.table.write_string(key, kind.change(None, value, expires, self.requester))
+    }
+
+    /// Writes a record of a collection.
+    ///
+    /// # Errors
+    ///
+    /// [`NeedsStaging`]. The caller must stage the transaction.
+    #[inline]
+    pub(crate) fn write_part(
+        &mut self,
+        part: PartKey<'_>,
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> DirectResult {
+        self.admit(part.encoded_length() + value.len())?;
+        self.table.write_part(part, kind.change(Some(part.role), value, expires, self.requester))
+    }
+
+    /// Checks that the transaction may write a record of `size` bytes.
+    #[inline]
+    fn admit(&mut self, size: usize) -> DirectResult {
+        if self.must_restart() {
+            return Err(NeedsStaging);
+        }
+        self.free_bytes =
+            self.free_bytes.checked_sub(CHANGE_OVERHEAD + size).ok_or(NeedsStaging)?;
+        self.has_opened = true;
+        Ok(())
+    }
+
+    /// Returns the number of writes so far.
+    pub(crate) fn written(&self) -> usize {
+        self.table.savepoint().writes()
+    }
+
+    /// Returns true if the transaction has to run again, so that its further writes are useless.
+    #[inline]
+    pub(crate) fn must_restart(&self) -> bool {
+        self.restart.is_some()
+    }
+
+    /// Begins an attempt, and returns the savepoint of the one around it.
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> Savepoint {
+        std::mem::replace(&mut self.savepoint, self.table.savepoint())
+    }
+
+    /// Ends an attempt.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, outer: Savepoint) {
+        self.savepoint = outer;
+    }
+
+    /// Undoes the writes of the innermost attempt.
+    pub(crate) fn roll_back(&mut self) {
+        self.table.roll_back(self.savepoint);
+    }
+
+    /// Ends the direct transaction, and returns the memory for a staged one.
+    ///
+    /// Returns `None` if that is too late, because the transaction has written. It must then run
+    /// again, and its meter has counted the work `spent`.
+    #[cold]
+    pub(crate) fn leave(&mut self, spent: u64) -> Option<Box<Staged>> {
+        if self.written() > 0 || self.must_restart() {
+            self.restart.get_or_insert(spent);
+            return None;
+        }
+        self.table.abort();
+        Some(self.reusable.take().unwrap_or_default())
+    }
+
+    /// Returns the work that the meter had counted when the transaction found that it must restart.
+    #[inline]
+    pub(crate) fn work_before_restart(&self) -> Option<u64> {
+        self.restart
+    }
+}

@@ -1,0 +1,1400 @@
+//! The transaction: reads of a table at one time, and writes that take effect together.
+//!
+//! This file reads and writes records, and the files of the types add the operations on values.
+//! They need not know whether the transaction is direct or staged (see `direct.rs`).
+
+pub(crate) mod change_list;
+pub(crate) mod direct;
+pub(crate) mod read_set;
+pub(crate) mod staged;
+pub(crate) mod table_writer;
+
+use crate::encoding::{CollectionType, PartKey, RESERVED_PREFIX, TtlRecord};
+use crate::error::TransactionError;
+use crate::meter::{LOOKUP, Meter, VISIT, WRITE};
+use crate::records::{BagSnapshot, Collection, CollectionRef, Records};
+use crate::rules::TableRules;
+use crate::subject::{Aspect, Subject};
+use crate::time::ClockOffset;
+use change_list::{ChangeKind, ChangeList};
+use direct::Direct;
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry::Vacant;
+use read_set::ReadSet;
+use serde::{Deserialize, Serialize};
+use staged::{ClonedKey, Staged};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::SystemTime;
+use std::{fmt, mem};
+use tombolo_core::{
+    Change, Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Mark, Millis, Stamp,
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+// MERGED: Reads of keys whose siblings a function of the program decides (rule 8).
+//
+// Without a decision the newest sibling stands in, as it does for readers. A write that built on
+// it would replace the other siblings unseen. So the transaction notes that it must not commit.
+
+/// Units of work that a scan is charged for one call of the table's function. This is less than a
+/// scan earns for each key, so a scan of many conflicts becomes a long transaction but never fails.
+const FUNCTION_CALL: u64 = 256;
+
+// MERGED: Announcements: what a transaction says about itself to the watchers on every node.
+//
+// The records that a transaction writes do not tell which commands have made them. So it can add
+// announcements, which travel as a record of their own. That record is put before the other writes
+// and deleted after them, in one batch. No table ever holds it, and a watcher can tell which
+// changes the announcements stand for. A node that gets the writes by a sync gets none.
+
+/// Size of the pieces in which long announcements are put, in bytes.
+const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
+
+/// Reads and writes of several keys of one table that take effect together, or not at all.
+///
+/// Reads see the writes that the same transaction made before. Other readers see these writes only
+/// after the commit. Time stands still during a transaction, so no key expires in the middle of
+/// one. A transaction has no limit but memory.
+pub struct Transaction<'a> {
+    pub(crate) records: &'a dyn Records,
+    pub(crate) start: TransactionContext,
+    /// The reads so far. `None` if they need no validation.
+    pub(crate) reads: Option<ReadSet>,
+    /// The version of the table at every read that was noted. `None` if it has changed between two.
+    pub(crate) version: Option<u64>,
+    /// See [`Transaction::check_decided`].
+    pub(crate) is_unresolved: bool,
+    /// The state of a staged transaction. Boxed, because every command moves its transaction.
+    pub(crate) staged: Option<Box<Staged>>,
+    /// The state of a direct transaction. With neither this nor `staged`, it may only read.
+    pub(crate) direct: Option<Direct<'a>>,
+    /// The meter of the work. `None` if the work has no limit.
+    pub(crate) meter: Option<Meter>,
+    /// The snapshot of a bag's index, once a read has needed it.
+    pub(crate) bag: Option<Box<TransactionBag>>,
+    /// The stored collection that was found last. Most commands ask for theirs more than once.
+    last_collection: Option<Arc<dyn Collection>>,
+    /// Hashes of the keys for which the meter has earned.
+    earned_for: HashTable<u64>,
+    /// Number of keys that were looked up, or more.
+    lookups: usize,
+    /// Number of times that a value was asked for and found.
+    pub(crate) hits: u64,
+    /// Number of times that a value was asked for and missing.
+    pub(crate) misses: u64,
+}
+
+impl fmt::Debug for Transaction<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction").field("writes", &self.written()).finish_non_exhaustive()
+    }
+}
+
+/// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
+#[derive(Clone, Copy, Debug)]
+pub struct TransactionContext {
+    pub(crate) rules: TableRules,
+    /// The time of the transaction. No write of the table has a later stamp.
+    pub(crate) now: Millis,
+    /// The stamp that the table's next write would get.
+    pub(crate) stamp: Stamp,
+    /// The configuration version that the table's next write would get.
+    pub(crate) config_version: u8,
+    /// The id under which increments are summed and elements are placed.
+    pub(crate) writer: Incarnation,
+    /// The leader, for all this node knows. In a strict table it equals `writer`.
+    pub(crate) leader: Incarnation,
+    /// True if `leader` is to make the writes.
+    pub(crate) is_proposal: bool,
+    /// True if reads may call the table's function.
+    pub(crate) may_call_function: bool,
+    /// Number of members of the cluster, which sums record.
+    pub(crate) cluster_size: u16,
+    /// True if no other node can be writing as the leader, for all this node knows.
+    pub(crate) leads_all: bool,
+    /// True if a former member may be writing as a leader, because it was forgotten.
+    pub(crate) has_forgotten: bool,
+    /// True if the keys of a bag are shown as sets.
+    pub(crate) has_sets: bool,
+    /// The lease that new values belong to.
+    pub(crate) lease: Option<LeaseId>,
+    /// The last number that `writer` has used for a sum or a place in this table.
+    pub(crate) unique: u64,
+    /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
+    pub(crate) memory_limit: Option<usize>,
+    /// Number of members up to which a collection is deleted member by member.
+    pub(crate) max_single_deletes: usize,
+    /// The state from which the next random number follows.
+    pub(crate) seed: u64,
+}
+
+impl TransactionContext {
+    /// The conditions of a transaction that only reads, at the time `now`. Its random numbers
+    /// follow from `seed`.
+    #[inline]
+    pub fn read_only(rules: TableRules, now: Millis, seed: u64) -> TransactionContext {
+        let writer = Incarnation(0);
+        TransactionContext {
+            rules,
+            now,
+            stamp: Stamp(0),
+            config_version: 0,
+            writer,
+            leader: writer,
+            is_proposal: false,
+            may_call_function: true,
+            cluster_size: 0,
+            leads_all: false,
+            has_forgotten: false,
+            has_sets: false,
+            lease: None,
+            unique: 0,
+            memory_limit: None,
+            max_single_deletes: 0,
+            seed,
+        }
+    }
+
+    /// The same conditions for a transaction whose writes the leader will make. It gets sums of its
+    /// own: this process extends its usual ones meanwhile, which would lose an increment.
+    #[must_use]
+    pub fn proposing(self) -> TransactionContext {
+        TransactionContext {
+            writer: Incarnation(!self.writer.0),
+            is_proposal: true,
+            may_call_function: true,
+            ..self
+        }
+    }
+
+    /// The same conditions, with or without calls of the table's function. Such a call may take any
+    /// time, so a transaction that others wait for must make none.
+    #[must_use]
+    pub fn with_function_calls(self, may_call_function: bool) -> TransactionContext {
+        TransactionContext { may_call_function, ..self }
+    }
+
+    /// Returns the writer that commits the transaction.
+    pub(crate) fn committer(&self) -> Incarnation {
+        if self.is_proposal { self.leader } else { self.writer }
+    }
+}
+
+/// A transaction that has ended, and waits for its commit.
+pub struct ReadWriteSet {
+    pub(crate) start: TransactionContext,
+    pub(crate) reads: Option<ReadSet>,
+    pub(crate) staged: Box<Staged>,
+    /// The meter, whose overseer holds the memory of the writes until they are made.
+    pub(crate) meter: Option<Meter>,
+}
+
+impl ReadWriteSet {
+    /// Returns the memory of the written values, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.staged.changes.bytes()
+    }
+
+    /// Returns true if every key still holds what the transaction read. Keys are read at the
+    /// transaction's time, so one that has expired since has not changed.
+    pub fn is_valid(&self, records: &dyn Records) -> bool {
+        self.reads.as_ref().is_none_or(|reads| reads.is_valid(records, self.start.now))
+    }
+}
+
+/// The snapshot of a bag's index that a transaction reads.
+pub(crate) struct TransactionBag {
+    pub(crate) snapshot: Box<dyn BagSnapshot>,
+    /// The records that the transaction has written, and that `snapshot` does not reflect yet.
+    pub(crate) changed: BTreeSet<Vec<u8>>,
+    /// Number of the transaction's revocations whose records were added to `changed`.
+    pub(crate) revocations: usize,
+}
+
+// MERGED: Hides the records of a lease from the transaction that has revoked the lease.
+//
+// A revocation writes only the lease's grant and term, and the store hides the lease's records at
+// the commit. But the commands of a `MULTI`, a script or a pipeline share one transaction. After
+// `TOMBOLO LEASE REVOKE id`, a `GET` of that lease's key would still find it in the store.
+//
+// So the transaction lists the leases that it has revoked, and each read leaves out their
+// values: a read of one record by [`Transaction::read_after_revocation`], a scan by
+// [`Transaction::siblings_after_revocation`], and a bag by indexing their objects again.
+//
+// Invariant: after a revocation, a transaction reads what others will read after its commit.
+
+impl<'a> Transaction<'a> {
+    // ---- Beginning and ending ----
+
+    /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
+    pub fn optimistic(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
+        let mut transaction = Transaction::new(records, start);
+        transaction.reads = Some(ReadSet::default());
+        transaction.version = records.version();
+        // The changes of a proposal and of a strict table are sent to other nodes as they are.
+        let commits_here = !start.is_proposal && !start.rules.is_strict;
+        if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
+            staged.changes.collect_runs();
+        }
+        transaction
+    }
+
+    /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
+    /// changes meanwhile.
+    #[inline]
+    pub fn new(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
+        Transaction::reusing(records, start, None)
+    }
+
+    /// Does [`Transaction::new`] with the memory of an earlier staged transaction.
+    #[inline]
+    pub(crate) fn reusing(
+        records: &'a dyn Records,
+        start: TransactionContext,
+        reusable: Option<Box<Staged>>,
+    ) -> Self {
+        let mut transaction = Transaction::without_writes(records, start);
+        if start.memory_limit.is_some() {
+            transaction.begin_staging(reusable.unwrap_or_default());
+        }
+        transaction
+    }
+
+    #[inline]
+    fn begin_staging(&mut self, mut staged: Box<Staged>) {
+        staged.begin(self.start.writer.0, self.start.stamp, self.start.rules.keeps_copies);
+        self.staged = Some(staged);
+    }
+
+    #[inline(always)]
+    pub(crate) fn direct(
+        records: &'a dyn Records,
+        start: TransactionContext,
+        direct: Direct<'a>,
+    ) -> Self {
+        Transaction { direct: Some(direct), ..Transaction::without_writes(records, start) }
+    }
+
+    #[inline(always)]
+    fn without_writes(records: &'a dyn Records, start: TransactionContext) -> Self {
+        Transaction {
+            records,
+            start,
+            reads: None,
+            version: None,
+            is_unresolved: false,
+            staged: None,
+            direct: None,
+            meter: None,
+            bag: None,
+            last_collection: None,
+            earned_for: HashTable::new(),
+            lookups: 0,
+            hits: 0,
+            misses: 0,
+        }
+    }
+
+    /// Makes the transaction fit for the next request of a Raft entry, under the conditions that it
+    /// began with. Its changes stay, and so do the numbers that it has used.
+    pub(crate) fn restart(&mut self, start: TransactionContext) {
+        self.start =
+            TransactionContext { unique: self.start.unique, seed: self.start.seed, ..start };
+        self.meter = None;
+        self.earned_for.clear();
+        if let Some(staged) = &mut self.staged {
+            staged.is_protected = None;
+            staged.announced = None;
+            staged.changes.mark_final();
+        }
+    }
+
+    /// Prepares the commit of an [optimistic](Self::optimistic) transaction whose last writes have
+    /// added thousands of members to one collection. Builds their pages now, so that the commit
+    /// holds the table's lock only to link them in. Does nothing for any other transaction.
+    ///
+    /// `requester` is the process that has asked for the writes. Call this right before
+    /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
+    /// of members in the pages.
+    pub fn build_pages(&mut self, requester: Incarnation) -> usize {
+        let TransactionContext { writer, config_version, .. } = self.start;
+        let owner = (requester != writer).then_some(requester);
+        let mark = Mark { epoch: config_version, owner, ..Mark::default() };
+        let staged = self.staged.as_mut().filter(|staged| staged.is_protected.is_none());
+        staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
+    }
+
+    /// Ends the transaction.
+    #[inline]
+    pub fn finish(self) -> ReadWriteSet {
+        let mut staged = self.staged.unwrap_or_default();
+        staged.finish();
+        ReadWriteSet { start: self.start, reads: self.reads, staged, meter: self.meter }
+    }
+
+    /// Does [`Transaction::finish`] without moving the transaction.
+    #[cold]
+    pub(crate) fn take_read_write_set(&mut self) -> Box<ReadWriteSet> {
+        let spent =
+            Transaction::new(self.records, TransactionContext { memory_limit: None, ..self.start });
+        Box::new(mem::replace(self, spent).finish())
+    }
+
+    // ---- Direct or staged ----
+
+    /// Returns true while the transaction edits its keys in place, and false if it is staged.
+    pub fn is_direct(&self) -> bool {
+        self.direct.is_some()
+    }
+
+    /// Makes the transaction a staged one, if it is direct. Returns false if that is too late,
+    /// because it has written. All its further writes then fail with
+    /// [`Halted`](TransactionError::Halted), and it will run again.
+    #[inline]
+    pub(crate) fn stage(&mut self) -> bool {
+        self.direct.is_none() || self.leave_direct()
+    }
+
+    #[cold]
+    fn leave_direct(&mut self) -> bool {
+        let spent = self.meter.as_ref().map_or(0, Meter::spent);
+        let Some(staged) = self.direct.as_mut().and_then(|direct| direct.leave(spent)) else {
+            // A script ignores errors if it likes, but not the end of its allowance.
+            self.meter.iter().for_each(Meter::exhaust);
+            return false;
+        };
+        self.direct = None;
+        self.begin_staging(staged);
+        true
+    }
+
+    /// Returns the change list, if the transaction is staged.
+    #[inline]
+    pub(crate) fn changes(&self) -> Option<&ChangeList> {
+        self.staged.as_ref().map(|staged| &staged.changes)
+    }
+
+    /// Returns the number of records that were written.
+    pub fn written(&self) -> usize {
+        let staged = || self.changes().map_or(0, |it| it.records().len() + it.run.len());
+        self.direct.as_ref().map_or_else(staged, Direct::written)
+    }
+
+    /// Keeps later writes from replacing the changes so far, so that watchers see each of them.
+    /// Returns the number of those changes. They must not be rolled back afterwards.
+    pub(crate) fn mark_changes_final(&mut self) -> usize {
+        let Some(staged) = &mut self.staged else { return self.written() };
+        staged.changes.mark_final();
+        staged.changes.len()
+    }
+
+    // ---- Savepoints ----
+
+    /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
+    #[inline]
+    pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
+        let outer = self.staged.as_deref_mut().map(Staged::begin_attempt);
+        let outer_direct = self.direct.as_mut().map(Direct::begin_attempt);
+        let result = run(self);
+        if result.is_err() {
+            self.roll_back();
+        }
+        if let Some((staged, outer)) = self.staged.as_mut().zip(outer) {
+            staged.end_attempt(outer);
+        }
+        if let Some((direct, outer)) = self.direct.as_mut().zip(outer_direct) {
+            direct.end_attempt(outer);
+        }
+        result
+    }
+
+    /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
+    pub fn roll_back(&mut self) {
+        self.direct.iter_mut().for_each(Direct::roll_back);
+        if self.staged.as_deref_mut().is_some_and(Staged::roll_back) {
+            // The changes that are left are applied to their clones, or their bag, once more.
+            self.bag = None;
+            let _ = self.charge(WRITE * self.written() as u64, 0);
+        }
+    }
+
+    // ---- Time, settings and random numbers ----
+
+    /// Returns the time of the transaction as a cluster time, in whole milliseconds.
+    #[inline]
+    pub fn now(&self) -> SystemTime {
+        self.offset().shown(self.start.now)
+    }
+
+    /// Returns the offset between the times of users and those of the records.
+    #[inline]
+    pub(crate) fn offset(&self) -> ClockOffset {
+        self.start.rules.clock_offset
+    }
+
+    /// Returns [`Transaction::now`] in milliseconds.
+    #[inline]
+    pub(crate) fn cluster_millis(&self) -> Millis {
+        self.offset().to_cluster(self.start.now)
+    }
+
+    /// Converts an expiry that a user gives to the time of the table.
+    #[inline]
+    pub(crate) fn stored_expiry(&self, expires: Option<SystemTime>) -> Option<Millis> {
+        expires.map(|at| self.offset().stored(at))
+    }
+
+    /// Returns true if the table can have hashes, sets, sorted sets, lists and streams.
+    pub fn takes_collections(&self) -> bool {
+        self.start.rules.has_collections
+    }
+
+    /// Returns true if the table is strict.
+    pub fn is_strict(&self) -> bool {
+        self.start.rules.is_strict
+    }
+
+    /// Returns true if `key` cannot be a user's key, because it looks like a collection's record.
+    #[inline]
+    pub fn is_reserved(&self, key: &[u8]) -> bool {
+        key.starts_with(&RESERVED_PREFIX) && self.takes_collections()
+    }
+
+    /// Returns a random number, which is not fit for secrets (SplitMix64: Steele, Lea and Flood).
+    pub fn random(&mut self) -> u64 {
+        self.start.seed = self.start.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.start.seed;
+        mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ mixed >> 31
+    }
+
+    /// Returns a number that is greater than `floor`, and than all that this writer has used.
+    pub(crate) fn unique_above(&mut self, floor: u64) -> u64 {
+        unique_above(&mut self.start.unique, floor)
+    }
+
+    /// Returns bytes that no writer has got before, except by a collision of 64-bit hashes.
+    pub(crate) fn new_name(&mut self) -> [u8; 8] {
+        xxh3_64_with_seed(&self.unique_above(0).to_be_bytes(), self.start.writer.0).to_be_bytes()
+    }
+
+    // ---- Metering ----
+
+    /// Charges all further work of the transaction to `meter`.
+    #[inline]
+    pub fn set_meter(&mut self, meter: Meter) {
+        self.meter = Some(meter);
+    }
+
+    /// Removes the meter, so that the caller can pass it to its next transaction.
+    #[inline]
+    pub fn take_meter(&mut self) -> Option<Meter> {
+        self.rewind_meter();
+        self.meter.take()
+    }
+
+    /// The meter of the transaction's work, if it has one.
+    #[inline]
+    pub fn meter(&self) -> Option<&Meter> {
+        self.meter.as_ref()
+    }
+
+    /// Takes back the exhaustion with which [`Transaction::stage`] has stopped a transaction that
+    /// has to run again. So the meter counts only the work that was done.
+    #[inline]
+    pub(crate) fn rewind_meter(&self) {
+        if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
+            self.meter.iter().for_each(|meter| meter.rewind(spent));
+        }
+    }
+
+    /// Charges `units` of work that allocates or copies `bytes` bytes. The transaction charges its
+    /// own operations; this is for the work that a caller does with their results.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::Halted`] if the work must not be done.
+    #[inline]
+    pub fn charge(&self, units: u64, bytes: usize) -> Result<(), TransactionError> {
+        let goes_on = self.meter.as_ref().is_none_or(|meter| meter.take(units, bytes));
+        if goes_on { Ok(()) } else { Err(TransactionError::Halted) }
+    }
+
+    /// Charges the lookup of `key`.
+    #[inline]
+    pub(crate) fn charge_lookup(&mut self, key: &[u8]) -> Result<(), TransactionError> {
+        // Readers must not wait for a long transaction.
+        if self.meter.as_ref().is_some_and(Meter::is_proportional) && !self.stage() {
+            return Err(TransactionError::Halted);
+        }
+        self.charge(LOOKUP, key.len())
+    }
+
+    /// Begins a long allowance anew if half of its fixed part is spent, for a caller that limits
+    /// the whole work in another way. A meter that has halted, or is short, stays as it is.
+    pub fn renew_allowance(&mut self) {
+        if self.meter.as_ref().is_some_and(Meter::renew) {
+            self.earned_for.clear();
+        }
+    }
+
+    /// Raises the allowance for the items and bytes under `key`, unless that was done before.
+    pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
+        let Some(meter) = self.meter.as_ref().filter(|it| it.is_proportional()) else { return };
+        let hash = xxh3_64_with_seed(key, self.start.writer.0);
+        if let Vacant(slot) = self.earned_for.entry(hash, |known| *known == hash, |known| *known) {
+            slot.insert(hash);
+            let (items, bytes) = size();
+            meter.earn(items, bytes);
+        }
+    }
+
+    /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
+    /// index and for the peers. The meter halts if they are not granted.
+    pub fn charge_commit(&self) {
+        let Some((meter, changes)) = self.meter.as_ref().zip(self.changes()) else { return };
+        let copies = |of_deletes: bool| -> usize {
+            let some = changes.iter().filter(|(_, it)| it.kind.has_value() != of_deletes);
+            some.map(|(record, change)| 2 * (record.len() + change.value.len())).sum()
+        };
+        meter.supervisor().inspect(|supervisor| supervisor.begin_removal());
+        meter.check(copies(true));
+        meter.supervisor().inspect(|supervisor| supervisor.end_removal(0));
+        meter.check(copies(false) + 2 * changes.run.bytes());
+    }
+
+    // ---- Validation and statistics of reads ----
+
+    /// Returns true if `condition` holds, also after the writes of earlier requests in this
+    /// transaction. It must then also hold at the commit.
+    pub(crate) fn requires(&mut self, condition: &ReadSet) -> bool {
+        let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
+        if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
+            return false;
+        }
+        self.staged.iter_mut().for_each(|staged| staged.changes.index_run());
+        // The groups of a stream do not count for a key that is only watched.
+        let is_written = |key| {
+            let counts = |part: PartKey<'_>| {
+                condition.has_read_elements(key) || !Subject::of(&part.to_bytes()).is_of_group()
+            };
+            self.changes().is_some_and(|changes| {
+                changes.last(key).is_some()
+                    || changes.of_collection(key, 0).any(|(part, _)| counts(part))
+            })
+        };
+        let is_valid =
+            !condition.keys().any(is_written) && condition.is_valid(self.records, self.start.now);
+        if let Some(reads) = self.reads.as_mut().filter(|_| is_valid) {
+            reads.note_all(condition);
+        }
+        is_valid
+    }
+
+    /// Returns true if the transaction has looked up one key at most.
+    #[inline]
+    pub fn is_single_read(&self) -> bool {
+        self.lookups <= 1
+    }
+
+    /// Counts a read that no commit validates, so that the transaction can still tell if all its
+    /// reads show one state of the table.
+    pub(crate) fn note_unvalidated_read(&mut self) {
+        self.lookups += 1;
+        self.version.take_if(|first| Some(*first) != self.records.version());
+    }
+
+    /// Returns true if an [optimistic](Self::optimistic) transaction has made all its reads before
+    /// the table changed. They then show one state of it, however long the transaction took after.
+    pub fn saw_one_moment(&self) -> bool {
+        self.version.is_some()
+    }
+
+    /// Returns the numbers of keys whose values were found, and of those that were missing.
+    #[inline]
+    pub fn hits_and_misses(&self) -> (u64, u64) {
+        (self.hits, self.misses)
+    }
+
+    // ---- Reading records ----
+
+    /// Hints that these keys are about to be used. For some dozens that takes little longer than
+    /// the lookup of one.
+    pub fn prefetch<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
+        self.records.prefetch(&mut keys);
+    }
+
+    /// Calls `inspect` with the string and the collection under `key`, with the transaction's own
+    /// writes, and with the meter. It earns the allowance for the key.
+    #[inline]
+    pub(crate) fn read_key<R>(
+        &mut self,
+        key: &[u8],
+        inspect: impl FnOnce(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) -> R,
+    ) -> R {
+        let now = self.start.now;
+        if let Some(direct) = &mut self.direct {
+            let notes_use = self.start.rules.evict.goes_by_use();
+            if notes_use {
+                direct.note_use_of_string(key);
+            }
+            let view = direct.open(key, now);
+            if !view.has_siblings {
+                view.collection.filter(|_| notes_use).inspect(|it| self.records.note_use(*it));
+                let found = view.collection.map(CollectionRef::Open);
+                return inspect(view.string.as_ref(), found, self.meter.as_ref());
+            }
+            if !self.stage() {
+                return inspect(None, None, self.meter.as_ref());
+            }
+        }
+        let mut inspect = Some(inspect);
+        let mut result = None;
+        self.read_stored_key(key, &mut |string, found, meter| {
+            result = inspect.take().map(|inspect| inspect(string, found, meter));
+        });
+        result.expect("the key is passed once")
+    }
+
+    /// Does [`Transaction::read_key`] for a transaction that is not direct.
+    #[inline]
+    fn read_stored_key(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
+        let is_unchanged = |staged: &Staged| {
+            staged.revoked.is_empty() && !staged.is_open(key) && !staged.changes.has_key(key)
+        };
+        let is_as_stored = self.staged.as_deref().is_none_or(is_unchanged)
+            && self
+                .last_collection
+                .as_ref()
+                .is_none_or(|last_collection| last_collection.key() != key)
+            && !self.start.rules.has_function
+            && !self.meter.as_ref().is_some_and(Meter::is_proportional);
+        if !is_as_stored {
+            return self.read_key_in_parts(key, visit);
+        }
+        self.lookups += 1;
+        let records = self.records;
+        records.key(key, self.start.now, &mut |string, found| {
+            if let Some(reads) = &mut self.reads {
+                reads.note_record(key, string.as_ref());
+            }
+            let Transaction { start, reads, version, last_collection, .. } = self;
+            let found = found.map(Collection::snapshot);
+            let found = note_found((records, start), (reads, version), last_collection, key, found);
+            visit(string.as_ref(), found.map(CollectionRef::Shared), self.meter.as_ref());
+        });
+    }
+
+    /// Does [`Transaction::read_stored_key`] with separate reads of collection and string.
+    #[inline(never)]
+    fn read_key_in_parts(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
+        // The read of the string borrows the entire transaction, so the clone is taken out of it.
+        let is_open = self.is_open(key) && self.open_clone(key).is_some();
+        let mut taken = self.staged.as_mut().filter(|_| is_open).and_then(|it| it.take(key));
+        let found = match &mut taken {
+            Some((_, cloned)) => cloned.collection(self.start.now).map(CollectionRef::Open),
+            None => self.stored_snapshot(key).map(CollectionRef::Shared),
+        };
+        self.earn_for(key, found.as_ref().map(CollectionRef::get));
+        let meter = self.meter.take();
+        self.record(key, |string| visit(string.as_ref(), found, meter.as_ref()));
+        self.meter = meter;
+        if let Some((staged, taken)) = self.staged.as_mut().zip(taken) {
+            staged.put_back(taken);
+        }
+    }
+
+    /// Calls `inspect` with the entry that a record shows.
+    #[inline]
+    pub(crate) fn record<R>(
+        &mut self,
+        record: &[u8],
+        inspect: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
+        let now = self.start.now;
+        self.lookups += 1;
+        let mut inspect = Some(inspect);
+        let mut result = None;
+        if let Some(direct) = &mut self.direct {
+            let read = direct.read(record, now, &mut |entry| {
+                result = inspect
+                    .take()
+                    .map(|inspect| inspect(Some(entry).filter(|it| it.is_visible(now))));
+            });
+            if read.is_ok() || !self.stage() {
+                return result
+                    .or_else(|| inspect.map(|inspect| inspect(None)))
+                    .expect("one of them is left");
+            }
+        }
+        let inspect = inspect.expect("a read that needs staging passes nothing");
+        if let Some(staged) = self.staged.as_mut().filter(|it| it.changes.run.may_have(record)) {
+            staged.changes.index_run();
+        }
+        if !self.revoked_leases().is_empty()
+            && let Some(shown) = self.read_after_revocation(record)
+        {
+            return inspect(shown.as_ref().map(Entry::as_ref));
+        }
+        if let Some(written) = self.changes().and_then(|changes| changes.last_version(record)) {
+            return inspect(written.filter(|entry| entry.is_visible(now)));
+        }
+        if let Some(siblings) = self.conflict(record) {
+            return inspect(self.read_conflict(record, siblings).as_ref().map(Entry::as_ref));
+        }
+        let mut inspect = Some(inspect);
+        let mut show = |entry: Option<EntryRef<'_>>| {
+            let Some(inspect) = inspect.take() else { return };
+            if let Some(reads) = &mut self.reads {
+                reads.note_record(record, entry.as_ref());
+                self.version.take_if(|first| Some(*first) != self.records.version());
+            }
+            result = Some(inspect(entry));
+        };
+        self.records.read(record, now, &mut |entry| show(Some(entry)));
+        show(None);
+        result.expect("the first call of `show` sets the result")
+    }
+
+    /// Returns true if the transaction is staged, and has a clone of `key` or has changed it.
+    #[inline]
+    fn is_open(&self, key: &[u8]) -> bool {
+        self.staged.as_ref().is_some_and(|staged| staged.is_open(key))
+    }
+
+    /// Opens the collection under `key` for edits, and returns it with the edits so far. A direct
+    /// transaction gets the table's own collection, and a staged one gets its clone. `None` if no
+    /// record of a collection is left. Also returns the meter.
+    #[inline]
+    pub(crate) fn open_collection(
+        &mut self,
+        key: &[u8],
+    ) -> (Option<&dyn Collection>, Option<&Meter>) {
+        if self.direct.is_none() {
+            return self.open_staged_collection(key);
+        }
+        let Transaction { direct, start, meter, .. } = self;
+        (direct.as_mut().and_then(|direct| direct.collection(key, start.now)), meter.as_ref())
+    }
+
+    #[inline(never)]
+    fn open_staged_collection(&mut self, key: &[u8]) -> (Option<&dyn Collection>, Option<&Meter>) {
+        let now = self.start.now;
+        if self.staged.is_none() {
+            // The transaction may only read, so its first edit will fail.
+            self.last_collection = self.stored_snapshot(key);
+            return (self.last_collection.as_deref(), self.meter.as_ref());
+        }
+        let (cloned, meter) = self.open_clone(key).unzip();
+        (cloned.and_then(|cloned| cloned.collection(now)), meter.flatten())
+    }
+
+    /// Returns the clone of `key` and the meter, if the transaction is staged.
+    #[inline]
+    fn open_clone(&mut self, key: &[u8]) -> Option<(&mut ClonedKey, Option<&Meter>)> {
+        let Transaction { records, start, reads, version, staged, last_collection, meter, .. } =
+            self;
+        let cloned = staged.as_mut()?.open(key, || {
+            let stored = find_stored((*records, start), (reads, version), last_collection, key);
+            records.clone_of(stored.as_deref())
+        });
+        Some((cloned, meter.as_ref()))
+    }
+
+    /// Calls `inspect` with the collection under `key`, with the transaction's own edits. Unlike
+    /// [`Transaction::collection`], this takes no snapshot of an open key.
+    #[inline]
+    pub(crate) fn read_collection<R>(
+        &mut self,
+        key: &[u8],
+        inspect: impl FnOnce(Option<&dyn Collection>) -> R,
+    ) -> R {
+        if self.direct.is_some() || self.is_open(key) {
+            return inspect(self.open_collection(key).0);
+        }
+        inspect(self.stored_snapshot(key).as_deref())
+    }
+
+    /// Returns a snapshot of the collection under `key`, with the transaction's own edits. `None`
+    /// if no record of one is left.
+    #[inline]
+    pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        if self.direct.is_some() || self.is_open(key) {
+            return self.open_collection(key).0.map(Collection::snapshot);
+        }
+        self.stored_snapshot(key)
+    }
+
+    /// Returns the collection that the table has under `key`, and notes the read.
+    #[inline]
+    fn stored_snapshot(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
+        let Transaction { records, start, reads, version, last_collection, .. } = self;
+        find_stored((*records, start), (reads, version), last_collection, key)
+    }
+
+    // ---- Writing records ----
+
+    /// Writes a record. In a table with collections, its key tells if it belongs to one.
+    pub(crate) fn write(
+        &mut self,
+        record: &[u8],
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        if record.starts_with(&LeaseId::RECORDS) {
+            return Err(TransactionError::Reserved);
+        }
+        if let Some(part) = PartKey::parse(record).filter(|_| self.takes_collections()) {
+            return self.write_part(part, kind, value, expires);
+        }
+        let expires = self.prepare_write(record.len() + value.len(), kind, expires)?;
+        if let Some(direct) = &mut self.direct
+            && direct.write_string(record, kind, value, expires).is_ok()
+        {
+            return Ok(());
+        }
+        self.write_staged(record, None, kind, value, expires)
+    }
+
+    /// Does [`Transaction::write`] for a record of a collection.
+    #[inline(never)]
+    fn write_part(
+        &mut self,
+        part: PartKey<'_>,
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let expires = self.prepare_write(part.encoded_length() + value.len(), kind, expires)?;
+        if let Some(direct) = &mut self.direct
+            && direct.write_part(part, kind, value, expires).is_ok()
+        {
+            return Ok(());
+        }
+        self.with_record(part, |this, record| {
+            this.write_staged(record, Some(part.key), kind, value, expires)
+        })
+    }
+
+    /// Checks and charges the write of a record with `size` bytes. Returns its expiry, which is
+    /// `expires` unless the table's time to live applies.
+    #[inline]
+    fn prepare_write(
+        &self,
+        size: usize,
+        kind: ChangeKind,
+        expires: Option<Millis>,
+    ) -> Result<Option<Millis>, TransactionError> {
+        if size > MAX_RECORD {
+            return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
+        }
+        self.charge(WRITE, size)?;
+        Ok(if kind.has_value() {
+            self.start.rules.expiry(expires, self.start.now)
+        } else {
+            expires
+        })
+    }
+
+    /// Appends a change of `record` to the change list. `collection` is the key of the record's
+    /// collection, if it has one. A direct transaction becomes a staged one first.
+    #[inline(never)]
+    fn write_staged(
+        &mut self,
+        record: &[u8],
+        collection: Option<&[u8]>,
+        kind: ChangeKind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        if !self.stage() {
+            return Err(TransactionError::Halted);
+        }
+        if self.is_protecting() && !self.may_write(record, kind, value)? {
+            return Ok(());
+        }
+        let (staged, memory_limit) =
+            self.staged.as_mut().zip(self.start.memory_limit).ok_or(TransactionError::ReadOnly)?;
+        if kind.has_value() && staged.changes.bytes() > memory_limit {
+            return Err(TransactionError::MemoryFull);
+        }
+        staged.changes.push(record, collection, kind, value, expires);
+        if self.bag.is_some() {
+            self.note_bag_write(record);
+        }
+        Ok(())
+    }
+
+    /// Calls `then` with the key of the record `part`, which is built in a buffer that is reused.
+    #[inline(never)]
+    pub(crate) fn with_record<R>(
+        &mut self,
+        part: PartKey<'_>,
+        then: impl FnOnce(&mut Self, &[u8]) -> R,
+    ) -> R {
+        let buffer = self.staged.as_mut().map(|staged| mem::take(&mut staged.record_buffer));
+        let mut record = buffer.unwrap_or_default();
+        part.encode(&mut record);
+        let result = then(self, &record);
+        if let Some(staged) = &mut self.staged {
+            staged.record_buffer = record;
+        }
+        result
+    }
+
+    /// Writes a record of a collection.
+    #[inline]
+    pub(crate) fn put_part(
+        &mut self,
+        part: PartKey<'_>,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        match self.start.rules.strings_only {
+            None => {}
+            Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
+            Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
+        }
+        self.write_part(part, ChangeKind::Put(None), value, expires)
+    }
+
+    /// Deletes a record of a collection.
+    #[inline]
+    pub(crate) fn delete_part(&mut self, part: PartKey<'_>) -> Result<(), TransactionError> {
+        self.free_part(part, None)
+    }
+
+    /// Reclaims a record of a collection that `expired` then (rule 18), or else deletes it.
+    #[inline]
+    pub(crate) fn free_part(
+        &mut self,
+        part: PartKey<'_>,
+        expired: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        self.write_part(part, ChangeKind::Delete, &[], expired)
+    }
+
+    /// Counts gaps of a stream that did not fit into the mark of a group.
+    pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
+        if gaps > 0 && self.stage() {
+            self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);
+        }
+    }
+
+    // ---- Keys in conflict ----
+
+    /// Returns true if the transaction may call the table's function.
+    #[inline]
+    pub fn may_call_function(&self) -> bool {
+        self.start.may_call_function
+    }
+
+    /// Checks the reads since the last call. Call it before the commit.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::Unresolved`] if one has shown a stand-in. Drop the writes since then.
+    #[inline]
+    pub fn check_decided(&mut self) -> Result<(), TransactionError> {
+        if std::mem::take(&mut self.is_unresolved) {
+            Err(TransactionError::Unresolved)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reads a record for a write that replaces it, whatever its value. Returns true if it has one.
+    /// Never waits for the function.
+    pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
+        let before = self.is_unresolved;
+        let may_call_function = std::mem::replace(&mut self.start.may_call_function, false);
+        let has_value = self.record(record, |entry| entry.is_some());
+        self.start.may_call_function = may_call_function;
+        self.is_unresolved = before;
+        has_value
+    }
+
+    /// See [`Records::conflict`](crate::Records::conflict).
+    #[inline]
+    pub(crate) fn conflict(&self, record: &[u8]) -> Option<Vec<Entry>> {
+        self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
+    }
+
+    /// Returns true if only the table's function can tell what these siblings show.
+    pub(crate) fn needs_function(&self, siblings: &[Entry]) -> bool {
+        self.start.rules.has_function
+            && siblings.windows(2).any(|two| two[0].as_ref().value != two[1].as_ref().value)
+    }
+
+    /// Returns false if no stored key can be one that [the function has deleted].
+    ///
+    /// [the function has deleted]: Transaction::is_missing_although_stored
+    pub(crate) fn function_may_have_deleted(&self) -> bool {
+        self.start.rules.function_may_delete && self.records.has_siblings()
+    }
+
+    /// Returns true if a key still has its siblings in the store, but is missing for readers.
+    ///
+    /// For example, nodes A and B write `seat` during a partition, and the table's function answers
+    /// `DELETE`. That result is written only once all members have both values, which takes long if
+    /// a member is down. Until then each read calls the function. The key is also missing if this
+    /// transaction has revoked the leases of all its values.
+    ///
+    /// Unlike a read, this call is not validated by the commit, and an unresolved key is no error.
+    pub(crate) fn is_missing_although_stored(&self, key: &[u8]) -> bool {
+        let siblings = self.siblings_after_revocation(key).or_else(|| self.conflict(key));
+        let Some(siblings) = siblings else { return false };
+        if !self.needs_function(&siblings) {
+            return siblings.is_empty();
+        }
+        self.may_call_function()
+            && self.charge(FUNCTION_CALL, 0).is_ok()
+            && matches!(self.records.decide(key, &siblings), Ok(None))
+    }
+
+    /// Returns the entry that the siblings of a conflict show.
+    #[cold]
+    pub(crate) fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
+        if let Some(reads) = &mut self.reads {
+            reads.note_conflict(record, &siblings);
+            self.version = None;
+        }
+        self.decide_conflict(record, siblings)
+    }
+
+    /// Does [`Transaction::read_conflict`] for a caller that has noted the read.
+    pub(crate) fn decide_conflict(
+        &mut self,
+        record: &[u8],
+        mut siblings: Vec<Entry>,
+    ) -> Option<Entry> {
+        if self.may_call_function()
+            && let Ok(decided) = self.records.decide(record, &siblings)
+        {
+            return decided.filter(|entry| entry.as_ref().is_visible(self.start.now));
+        }
+        self.is_unresolved = self.staged.is_some();
+        siblings.pop()
+    }
+
+    // ---- Reads after the revocation of a lease ----
+
+    /// Returns the leases that the transaction has revoked, the latest last.
+    #[inline]
+    pub(crate) fn revoked_leases(&self) -> &[LeaseId] {
+        self.staged.as_ref().map_or(&[], |staged| staged.revoked.as_slice())
+    }
+
+    /// Returns true if `owner` is a lease that the transaction has revoked.
+    pub(crate) fn has_revoked(&self, owner: Incarnation) -> bool {
+        let Some((id, changes)) = LeaseId::of_owner(owner).zip(self.changes()) else {
+            return false;
+        };
+        matches!(changes.last_version(&id.records()[0]), Some(None))
+    }
+
+    /// Returns the stored values of `record` that readers will see after the commit, the newest
+    /// last. Returns `None` if no revocation of this transaction hides a value of the record.
+    pub(crate) fn siblings_after_revocation(&self, record: &[u8]) -> Option<Vec<Entry>> {
+        if self.revoked_leases().is_empty() {
+            return None;
+        }
+        let mut is_affected = false;
+        self.records.entries(record, &mut |entry| is_affected |= self.has_revoked(entry.owner()));
+        let owners = self.records.owners().filter(|_| is_affected)?;
+        let mut siblings = Vec::new();
+        self.records.entries(record, &mut |entry: EntryRef<'_>| {
+            let _ = self.charge(VISIT, entry.value.map_or(0, <[u8]>::len));
+            let is_shown = owners.contains(entry.owner()) && !self.has_revoked(entry.owner());
+            if is_shown && entry.is_visible(self.start.now) {
+                siblings.push(entry.to_entry());
+            }
+        });
+        siblings.sort_unstable_by_key(|entry| entry.as_ref().recency());
+        Some(siblings)
+    }
+
+    /// Returns the entry that `record` shows, if a revocation of this transaction hides one of its
+    /// values. `Some(None)` means that no value is left.
+    #[cold]
+    pub(crate) fn read_after_revocation(&mut self, record: &[u8]) -> Option<Option<Entry>> {
+        if let Some(change) = self.changes()?.last(record) {
+            return self.has_revoked(change.kind.owner()?).then_some(None);
+        }
+        // The read is noted first, so that the commit notices a change between the two lookups.
+        if let Some(reads) = &mut self.reads {
+            reads.note_stored(self.records, record, self.start.now);
+        }
+        let siblings = self.siblings_after_revocation(record)?;
+        self.note_unvalidated_read();
+        if self.needs_function(&siblings) {
+            return Some(self.decide_conflict(record, siblings));
+        }
+        Some(self.records.choose(record, &siblings, self.start.now))
+    }
+
+    // ---- Protected records ----
+
+    /// Protects the records for whose keys `is_protected` returns true. Deletes leave them in
+    /// place. A write of another value or expiry fails with [`TransactionError::Spared`].
+    ///
+    /// The other deletes and values rank below every concurrent write that replaced the value.
+    pub fn protect(&mut self, is_protected: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+        // A clear marker would delete all members of a collection.
+        self.start.max_single_deletes = usize::MAX;
+        self.stage();
+        if let Some(staged) = &mut self.staged {
+            staged.is_protected = Some(Box::new(is_protected));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_protecting(&self) -> bool {
+        self.staged.as_ref().is_some_and(|staged| staged.is_protected.is_some())
+    }
+
+    fn is_protected(&self, record: &[u8]) -> bool {
+        self.staged
+            .iter()
+            .flat_map(|staged| &staged.is_protected)
+            .any(|is_protected| is_protected(record))
+    }
+
+    /// Checks a write. Returns false for a removal that must be left out.
+    #[cold]
+    pub(crate) fn may_write(
+        &mut self,
+        record: &[u8],
+        kind: ChangeKind,
+        value: &[u8],
+    ) -> Result<bool, TransactionError> {
+        let part = PartKey::parse(record).filter(|_| self.takes_collections());
+        if part.is_none() {
+            // The commit must notice a record that the node writes meanwhile.
+            self.read_to_replace(record);
+        }
+        if !self.is_protected(record) {
+            return Ok(true);
+        }
+        if !kind.has_value() || part.is_some_and(|part| part.is_reset(value)) {
+            self.staged.iter_mut().for_each(|staged| staged.skipped_deletes += 1);
+            return Ok(false);
+        }
+        // All writers extend these records, which takes nothing away from the last one.
+        let is_shared = matches!(
+            Subject::of(record).aspect,
+            Aspect::Ttl | Aspect::Increments(..) | Aspect::Element(CollectionType::Stream, _)
+        );
+        let extends = part.is_some() && is_shared && matches!(kind, ChangeKind::Put(_));
+        if extends { Ok(true) } else { Err(TransactionError::Spared) }
+    }
+
+    /// Checks a write that concerns all members under `key`: an expiry, or a string in their place.
+    #[inline]
+    pub(crate) fn check_unprotected(&mut self, key: &[u8]) -> Result<(), TransactionError> {
+        if !self.is_protecting() {
+            return Ok(());
+        }
+        let Some(found) = self.collection(key).filter(|it| it.of().is_some()) else {
+            return Ok(());
+        };
+        let mut parts = found.entries().map(|part| part.key().to_bytes());
+        if parts.any(|record| self.is_protected(&record))
+            || self.is_protected(&PartKey::ttl(key).to_bytes())
+        {
+            Err(TransactionError::Spared)
+        } else {
+            Ok(())
+        }
+    }
+
+    // ---- Announcements ----
+
+    /// Makes the transaction keep its announcements, which then stand for all its writes. Does
+    /// nothing if it only reads, or in a table without collections.
+    pub fn begin_announcing(&mut self) {
+        let may = self.takes_collections() && !self.start.is_proposal && self.stage();
+        if let Some(staged) = self.staged.as_mut().filter(|_| may) {
+            staged.announced.get_or_insert_default();
+        }
+    }
+
+    /// Returns true if the transaction keeps its announcements.
+    #[inline]
+    pub fn is_announcing(&self) -> bool {
+        self.staged.as_ref().is_some_and(|staged| staged.announced.is_some())
+    }
+
+    /// Adds an announcement, if the transaction keeps them. A rollback takes it back.
+    #[inline]
+    pub fn announce(&mut self, class: u8, name: &str, key: &[u8]) {
+        if self.is_announcing() {
+            self.keep(&Announcement { class, name, key });
+        }
+    }
+
+    #[cold]
+    fn keep(&mut self, announcement: &Announcement<'_>) {
+        // A meter that halts fails the whole command.
+        let _ = self.charge(1, 2 * (announcement.name.len() + announcement.key.len()));
+        if let Some(all) = self.staged.as_mut().and_then(|staged| staged.announced.as_mut()) {
+            announcement.append_to(all);
+        }
+    }
+
+    /// Takes back the announcements of the present [attempt](Transaction::attempt), and returns
+    /// them for [`Announcement::all_in`].
+    pub fn take_announcements(&mut self) -> Vec<u8> {
+        self.staged.as_mut().map(|staged| staged.take_announced()).unwrap_or_default()
+    }
+}
+
+/// A function that gets the string and the collection of a key, and the meter.
+type OpenKeyVisitor<'s> =
+    dyn FnMut(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) + 's;
+
+/// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
+#[inline]
+pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
+    *last = (*last).max(floor).saturating_add(1);
+    *last
+}
+
+/// Returns the stored collection under `key`: the `last_collection` one, or else that of a new
+/// lookup.
+#[inline]
+fn find_stored(
+    (records, start): (&dyn Records, &TransactionContext),
+    validation: (&mut Option<ReadSet>, &mut Option<u64>),
+    last_collection: &mut Option<Arc<dyn Collection>>,
+    key: &[u8],
+) -> Option<Arc<dyn Collection>> {
+    if let Some(found) = last_collection.as_ref().filter(|found| found.key() == key) {
+        return Some(Arc::clone(found));
+    }
+    note_found(
+        (records, start),
+        validation,
+        last_collection,
+        key,
+        records.collection(key, start.now),
+    )
+}
+
+/// Notes that a transaction has found this stored collection under `key`: for eviction, for the
+/// validation of its reads, and as the `last_collection` one. Returns the collection, if the table
+/// has any.
+#[inline(always)]
+fn note_found(
+    (records, start): (&dyn Records, &TransactionContext),
+    (reads, version): (&mut Option<ReadSet>, &mut Option<u64>),
+    last_collection: &mut Option<Arc<dyn Collection>>,
+    key: &[u8],
+    found: Option<Arc<dyn Collection>>,
+) -> Option<Arc<dyn Collection>> {
+    if start.rules.evict.goes_by_use() {
+        found.iter().for_each(|found| records.note_use(&**found));
+    }
+    if let Some(reads) = reads {
+        reads.note_collection(key, found.as_deref());
+        version.take_if(|first| Some(*first) != records.version());
+    }
+    let found = found.filter(|_| start.rules.has_collections);
+    // A transaction that only reads has no second use for it.
+    if start.memory_limit.is_some() {
+        last_collection.clone_from(&found);
+    }
+    found
+}
+
+// MERGED: Transactions that clean up after a node, and must not harm what it wrote after its
+// return.
+
+/// Returns the records whose new values keep the rank of their old ones, and so lose against a
+/// write that has not arrived yet. `None` unless the transaction spares records.
+#[inline]
+pub(crate) fn low_ranked_records<'w>(
+    staged: &'w Staged,
+    records: &dyn Records,
+    now: Millis,
+) -> Option<BTreeSet<&'w [u8]>> {
+    staged.is_protected.as_ref()?;
+    let yields = |record: &&[u8]| match Subject::of(record) {
+        Subject { aspect: Aspect::String, .. } => true,
+        // The rank has the time of the old value, so a lifetime that hides one hides both.
+        Subject { key, aspect: Aspect::Element(of, name) } if of != CollectionType::Stream => {
+            let found = records.collection(key, now).filter(|found| found.of() == Some(of));
+            let ttl_record = staged.changes.last(&PartKey::ttl(key).to_bytes());
+            let ttl_record = ttl_record.and_then(|written| TtlRecord::parse(&written.value));
+            let floor = |ttl_record: Option<TtlRecord>| ttl_record.unwrap_or_default().floor;
+            found.is_some_and(|found| {
+                found.base(name).is_some() && floor(ttl_record) <= floor(found.ttl_record())
+            })
+        }
+        _ => false,
+    };
+    Some(staged.changes.records().filter(yields).collect())
+}
+
+/// One event of a transaction, as the keyspace notifications of Redis have them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Announcement<'a> {
+    /// The letter by which subscribers choose events.
+    pub class: u8,
+    /// The name of the event.
+    pub name: &'a str,
+    /// The key that it concerns.
+    #[serde(with = "crate::encoding::bytes")]
+    pub key: &'a [u8],
+}
+
+impl<'a> Announcement<'a> {
+    /// The key of the record. The values that it gets before its delete are, together, the
+    /// announcements of one transaction.
+    pub const RECORD: &'static [u8] =
+        &[RESERVED_PREFIX[0], RESERVED_PREFIX[1], RESERVED_PREFIX[2], 8];
+
+    /// Encodes the announcements that fields of the hash `key` have expired, and that this has
+    /// deleted the key if it `is_emptied`. Each node makes them for its own watchers.
+    pub fn of_expired_fields(key: &[u8], is_emptied: bool) -> Vec<u8> {
+        let mut all = Vec::new();
+        Announcement { class: b'h', name: "hexpired", key }.append_to(&mut all);
+        if is_emptied {
+            Announcement { class: b'g', name: "del", key }.append_to(&mut all);
+        }
+        all
+    }
+
+    fn append_to(&self, all: &mut Vec<u8>) {
+        *all = postcard::to_extend(self, std::mem::take(all)).expect("a vector takes any size");
+    }
+
+    /// Decodes announcements, up to the first that is malformed.
+    pub fn all_in(mut bytes: &'a [u8]) -> impl Iterator<Item = Announcement<'a>> {
+        std::iter::from_fn(move || {
+            let first;
+            (first, bytes) = postcard::take_from_bytes(bytes).ok()?;
+            Some(first)
+        })
+    }
+}
+
+/// Returns the values that the record of these announcements gets. There is at least one.
+pub(crate) fn announcement_pieces(announced: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
+    announced.chunks(ANNOUNCEMENT_PIECE_BYTES).chain(announced.is_empty().then_some(announced))
+}
+
+/// Returns `changes` between the puts and the delete of the record with their announcements.
+pub(crate) fn with_announcements<'c>(
+    announced: &'c [u8],
+    changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,
+) -> impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone {
+    let put = |value| (Announcement::RECORD, Change::Put { value, expires: None, owner: None });
+    announcement_pieces(announced)
+        .map(put)
+        .chain(changes)
+        .chain([(Announcement::RECORD, Change::Delete)])
+}

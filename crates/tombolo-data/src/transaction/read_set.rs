@@ -1,0 +1,259 @@
+//! The one validation of reads: for transactions that ran without the table's lock, for those that
+//! ran on another node, and for watched keys (Kung and Robinson, 1981).
+
+use crate::encoding::CollectionType;
+use crate::encoding::stream::Section;
+use crate::records::{Collection, Records, each_object};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct ReadSet {
+    keys: BTreeMap<Box<[u8]>, KeyFingerprints>,
+    /// True if two reads of one key differed. Such reads never hold.
+    is_torn: bool,
+    /// For watched keys: for each origin, the last write that the watcher's node has checked.
+    checked: Option<BTreeMap<u64, u64>>,
+    /// For a proposal that writes in the name of its leader: that leader.
+    leader: Option<u64>,
+}
+
+/// The fingerprints of one key. `None` for what was not read, 0 for what was missing.
+#[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
+struct KeyFingerprints {
+    record: Option<u64>,
+    elements: Option<u64>,
+    ttl_record: Option<u64>,
+    /// The members as far as a watch covers them.
+    watched: Option<u64>,
+}
+
+impl ReadSet {
+    /// Adds a key that must keep the value that it has at `now`.
+    ///
+    /// The lifetime of a collection is left out, because upkeep changes it. A client that changes
+    /// it causes an [arrival](crate::Subject::arrival).
+    pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
+        let record = Some(stored_record(records, key, now));
+        let watched = Some(watched(records, key, now));
+        self.keys.entry(key.into()).or_insert(KeyFingerprints {
+            record,
+            watched,
+            ..KeyFingerprints::default()
+        });
+    }
+
+    /// Requires also that nothing has arrived under the keys by a write that `checked` lacks.
+    pub(crate) fn checked_up_to(self, checked: &VersionVector) -> ReadSet {
+        ReadSet {
+            checked: Some(checked.iter().map(|(origin, seq)| (origin.0, seq)).collect()),
+            ..self
+        }
+    }
+
+    /// Returns the condition that both these reads and `other` hold.
+    #[must_use]
+    pub fn and(mut self, other: ReadSet) -> ReadSet {
+        self.note_all(&other);
+        self
+    }
+
+    /// The last write of `origin` that was checked for arrivals. `None` if arrivals do not matter.
+    pub(crate) fn checked(&self, origin: Incarnation) -> Option<u64> {
+        Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
+    }
+
+    /// Returns true if arrivals matter.
+    pub(crate) fn is_watch(&self) -> bool {
+        self.checked.is_some()
+    }
+
+    /// Requires also that `leader` makes the writes.
+    pub(crate) fn note_leader(&mut self, leader: Incarnation) {
+        self.leader = Some(leader.0);
+    }
+
+    /// Returns true if `leader` may make the writes.
+    pub(crate) fn allows(&self, leader: Incarnation) -> bool {
+        self.leader.is_none_or(|required| required == leader.0)
+    }
+
+    /// Returns true if no key was read.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.keys().map(|key| &key[..])
+    }
+
+    /// Returns true if the members under `key` were read, and not only watched.
+    pub(crate) fn has_read_elements(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|seen| seen.elements.is_some())
+    }
+
+    pub(crate) fn note_record(&mut self, key: &[u8], entry: Option<&EntryRef<'_>>) {
+        let record = Some(entry.map_or(0, |entry| record_fingerprint(key, entry)));
+        self.note(key, KeyFingerprints { record, ..KeyFingerprints::default() });
+    }
+
+    /// Notes what the record `key` shows at `now`, without a call of the table's function.
+    pub(crate) fn note_stored(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
+        self.note(
+            key,
+            KeyFingerprints {
+                record: Some(stored_record(records, key, now)),
+                ..KeyFingerprints::default()
+            },
+        );
+    }
+
+    pub(crate) fn note_conflict(&mut self, key: &[u8], siblings: &[Entry]) {
+        self.note(
+            key,
+            KeyFingerprints {
+                record: Some(conflict_fingerprint(key, siblings)),
+                ..KeyFingerprints::default()
+            },
+        );
+    }
+
+    pub(crate) fn note_collection(&mut self, key: &[u8], found: Option<&dyn Collection>) {
+        let elements = Some(elements_fingerprint(found));
+        self.note(
+            key,
+            KeyFingerprints {
+                elements,
+                ttl_record: Some(ttl_fingerprint(found)),
+                ..KeyFingerprints::default()
+            },
+        );
+    }
+
+    /// Adds reads that were validated when a transaction began, and must hold at its commit too.
+    pub(crate) fn note_all(&mut self, other: &ReadSet) {
+        other.keys.iter().for_each(|(key, seen)| self.note(key, *seen));
+        self.leader = self.leader.or(other.leader);
+        let Some(theirs) = &other.checked else { return };
+        for (origin, seq) in self.checked.get_or_insert_with(|| theirs.clone()) {
+            *seq = theirs.get(origin).map_or(0, |their| (*seq).min(*their));
+        }
+    }
+
+    fn note(&mut self, key: &[u8], new: KeyFingerprints) {
+        let Some(seen) = self.keys.get_mut(key) else {
+            self.keys.insert(key.into(), new);
+            return;
+        };
+        let pairs = [
+            (&mut seen.record, new.record),
+            (&mut seen.elements, new.elements),
+            (&mut seen.ttl_record, new.ttl_record),
+            (&mut seen.watched, new.watched),
+        ];
+        for (first, again) in pairs {
+            self.is_torn |= again.is_some_and(|again| *first.get_or_insert(again) != again);
+        }
+    }
+
+    /// Returns true if a member of a key that was read expires between two times. Fingerprints miss
+    /// that: they count a field until it is removed, and an expired collection looks like one whose
+    /// members had not reached the reader.
+    pub(crate) fn has_expiring_element(
+        &self,
+        records: &dyn Records,
+        [one, two]: [Millis; 2],
+    ) -> bool {
+        let expires = |key: &[u8]| {
+            let Some(found) = records.collection(key, one.min(two)) else { return false };
+            let ends = found.ttl_record().is_some_and(|it| it.cutoff(one) != it.cutoff(two));
+            let later = || elements_fingerprint(records.collection(key, one.max(two)).as_deref());
+            found.expired(one) != found.expired(two) || ends && found.fingerprint() != later()
+        };
+        one != two && self.keys().filter(|key| self.has_read_elements(key)).any(expires)
+    }
+
+    /// Returns true if every key holds at `now` what was read.
+    pub(crate) fn is_valid(&self, records: &dyn Records, now: Millis) -> bool {
+        let is_same = |key: &[u8], seen: &KeyFingerprints| {
+            let found = seen.elements.and_then(|_| records.collection(key, now));
+            seen.record.is_none_or(|record| record == stored_record(records, key, now))
+                && seen
+                    .elements
+                    .is_none_or(|elements| elements == elements_fingerprint(found.as_deref()))
+                && seen
+                    .ttl_record
+                    .is_none_or(|ttl_record| ttl_record == ttl_fingerprint(found.as_deref()))
+                && seen.watched.is_none_or(|before| before == watched(records, key, now))
+        };
+        !self.is_torn && self.keys.iter().all(|(key, seen)| is_same(key, seen))
+    }
+}
+
+fn watched(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    watched_fingerprint(records.collection(key, now).as_deref())
+        ^ objects_fingerprint(records, key, now)
+}
+
+/// Returns a hash of the objects of a key. It is 0 without any, and in a table that is no bag.
+fn objects_fingerprint(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    let mut hash = 0_u64;
+    if records.objects().is_some() {
+        each_object(records, key, now, &mut |record, entry| {
+            let value = entry.value.unwrap_or_default();
+            hash = hash.wrapping_add(xxh3_64_with_seed(
+                value,
+                xxh3_64(record) ^ entry.expires.map_or(0, |at| at.0),
+            ));
+            ControlFlow::Continue(())
+        });
+    }
+    hash
+}
+
+fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    if let Some(siblings) = records.conflict(key, now) {
+        return conflict_fingerprint(key, &siblings);
+    }
+    let mut found = 0;
+    records.read(key, now, &mut |entry| found = record_fingerprint(key, &entry));
+    found
+}
+
+/// Hashes the dot, which stands for the value, so that the time does not grow with a string. Only
+/// an outcome's value is hashed too: one that a policy merges from siblings has the dot of the
+/// newest one, whichever older siblings a node has.
+fn record_fingerprint(key: &[u8], entry: &EntryRef<'_>) -> u64 {
+    let value = entry.value.map(|value| if entry.mark.outcome { value } else { &[] });
+    fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
+}
+
+/// Hashes the siblings instead of what they show, so that a node without the function can validate.
+fn conflict_fingerprint(key: &[u8], siblings: &[Entry]) -> u64 {
+    siblings.iter().map(|entry| record_fingerprint(key, &entry.as_ref())).fold(0, u64::wrapping_add)
+}
+
+fn elements_fingerprint(found: Option<&dyn Collection>) -> u64 {
+    found.map_or(0, Collection::fingerprint)
+}
+
+/// As [`elements_fingerprint`], but without the groups of a stream, which Redis does not count for
+/// WATCH. Each new entry changes a run, and each removal the number of entries.
+fn watched_fingerprint(found: Option<&dyn Collection>) -> u64 {
+    let Some(stream) = found.filter(|it| it.of() == Some(CollectionType::Stream)) else {
+        return elements_fingerprint(found);
+    };
+    let [groups, entries] =
+        [Section::Groups, Section::Entries].map(|it| stream.count_below(&[it as u8]));
+    let runs = stream.range(0..groups).flat_map(|run| [run.stored_name(), run.stored_value()]);
+    // Never 0, as for a missing key: after a split a stream may have nothing but groups.
+    runs.fold(1 + (stream.count() - entries) as u64, |hash, bytes| xxh3_64_with_seed(bytes, hash))
+}
+
+fn ttl_fingerprint(found: Option<&dyn Collection>) -> u64 {
+    found.and_then(Collection::ttl_record).map_or(0, |ttl_record| xxh3_64(&ttl_record.to_bytes()))
+}

@@ -1,0 +1,243 @@
+//! Staged transactions, which edit clones of their keys.
+//!
+//! Long commands, proposals and strict tables cannot edit the table: they lack its lock, or the
+//! right to assign dots. Such a transaction *opens* a collection by cloning it into a private map.
+//! A clone shares all pages with the table until it is edited. The code of the data types then
+//! reads and edits the clone as it would the table's own key. Each change is also appended to the
+//! [`ChangeList`], which the commit replays (`commit.rs`). The clones serve only the transaction's
+//! own reads: they are dropped before the replay, and never become part of the table.
+//!
+//! For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
+//! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
+//! never applied to the clone. A string needs no clone, because its last change is its state.
+//!
+//! Invariant: a clone is the stored collection, with all changes before its
+//! [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that it would invalidate.
+
+use super::change_list::{ChangeList, KeyMap, ListSavepoint};
+use crate::encoding::Bytes;
+use crate::records::{Collection, KeyClone};
+use foldhash::fast::FixedState;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{LeaseId, Millis, Stamp};
+
+/// Number of clones for which the map keeps its memory after a transaction.
+const KEPT_CLONES: usize = 64;
+
+/// Length of the longest record key whose memory is kept after a transaction.
+const KEPT_RECORD_BYTES: usize = 4_096;
+
+/// A test for the records that a transaction must leave in place.
+type ProtectedRecords = dyn Fn(&[u8]) -> bool + Send + Sync;
+
+/// The state of a staged transaction.
+#[derive(Default)]
+pub(crate) struct Staged {
+    pub(crate) changes: ChangeList,
+    clones: KeyMap<ClonedKey>,
+    /// The lengths of `revoked` and `announced` at the beginning of the innermost attempt.
+    savepoint: [usize; 2],
+    /// The changed keys in the order of a scan, once a scan or a count has needed them.
+    pub(crate) written_keys: Option<Box<WrittenKeys>>,
+    /// The leases whose grants the transaction deletes, in the order of their revocations.
+    pub(crate) revoked: Vec<LeaseId>,
+    /// See [`Transaction::spare`](crate::Transaction::spare).
+    pub(crate) is_protected: Option<Box<ProtectedRecords>>,
+    /// Number of deletes that `is_protected` has stopped.
+    pub(crate) skipped_deletes: usize,
+    /// Number of gaps in streams that a group has passed, and will not go back to.
+    pub(crate) lost_gaps: u64,
+    /// The encoded [announcements](crate::Announcement). `None` if none are kept.
+    pub(crate) announced: Option<Vec<u8>>,
+    /// Memory for the key of a collection's record.
+    pub(crate) record_buffer: Vec<u8>,
+}
+
+/// The clone of one key's collection.
+pub(crate) struct ClonedKey {
+    clone: Box<dyn KeyClone>,
+    /// The serial number after that of the last change which the clone has. 0 if it has none.
+    next_serial: u64,
+}
+
+impl ClonedKey {
+    /// Returns the collection as it is at `now`.
+    pub(crate) fn collection(&mut self, now: Millis) -> Option<&dyn Collection> {
+        self.clone.collection(now)
+    }
+}
+
+/// A state of a staged transaction to roll back to.
+pub(crate) struct StagedSavepoint(ListSavepoint, [usize; 2]);
+
+impl Staged {
+    /// Prepares the empty state for a transaction. See [`ChangeList::begin`].
+    #[inline]
+    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Stamp, keeps_copies: bool) {
+        self.changes.begin(seed, first_stamp, keeps_copies);
+        if self.clones.capacity() == 0 {
+            self.clones = KeyMap::with_hasher(FixedState::with_seed(seed));
+        }
+    }
+
+    /// Returns true if the collection under `key` was opened or changed, so that the transaction
+    /// must read it from its clone.
+    #[inline]
+    pub(crate) fn is_open(&self, key: &[u8]) -> bool {
+        self.clones.contains_key(key) || self.changes.has_collection(key)
+    }
+
+    /// Returns the clone of the collection under `key`, with all changes so far. `clone_stored`
+    /// clones the collection that the table has.
+    #[inline]
+    pub(crate) fn open(
+        &mut self,
+        key: &[u8],
+        clone_stored: impl FnOnce() -> Box<dyn KeyClone>,
+    ) -> &mut ClonedKey {
+        let Staged { changes, clones, .. } = self;
+        if changes.run.collection().is_some_and(|(of_run, _)| of_run == key) {
+            changes.index_run();
+        }
+        let index = clones.get_index_of(key).unwrap_or_else(|| {
+            // A script may open millions of keys without changing them.
+            let is_unchanged = |(last, _): (&Bytes<'_>, _)| !changes.has_collection(last);
+            if clones.len() >= KEPT_CLONES && clones.last().is_some_and(is_unchanged) {
+                clones.pop();
+            }
+            let cloned = ClonedKey { clone: clone_stored(), next_serial: 0 };
+            clones.insert_full(Bytes::copied(key), cloned).0
+        });
+        let cloned = &mut clones[index];
+        let mut lacking = changes.of_collection(key, cloned.next_serial);
+        if let Some(last) = lacking.next() {
+            // Usually only the last change is lacking, and then this allocates nothing.
+            let earlier: Vec<_> = lacking.collect();
+            for (part, change) in earlier.into_iter().rev().chain([last]) {
+                cloned.clone.edit(part, changes.version(change));
+            }
+            cloned.next_serial = changes.next_serial();
+        }
+        cloned
+    }
+
+    /// Takes the clone of `key` out of the map, for a caller that needs the rest of the transaction
+    /// while it reads the clone. The caller must call [`Staged::put_back`].
+    pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Bytes<'static>, ClonedKey)> {
+        self.clones.swap_remove_entry(key)
+    }
+
+    /// Undoes [`Staged::take`].
+    pub(crate) fn put_back(&mut self, (key, cloned): (Bytes<'static>, ClonedKey)) {
+        self.clones.insert(key, cloned);
+    }
+
+    /// Takes out the announcements of the present attempt.
+    pub(crate) fn take_announced(&mut self) -> Vec<u8> {
+        let [_, since] = self.savepoint;
+        self.announced.as_mut().map(|all| all.drain(since..).collect()).unwrap_or_default()
+    }
+
+    /// Begins an attempt, and returns the savepoint of the attempt around it.
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self) -> StagedSavepoint {
+        let lengths = [self.revoked.len(), self.announced.as_ref().map_or(0, Vec::len)];
+        let outer_lengths = std::mem::replace(&mut self.savepoint, lengths);
+        StagedSavepoint(self.changes.begin_attempt(), outer_lengths)
+    }
+
+    /// Ends an attempt.
+    #[inline]
+    pub(crate) fn end_attempt(&mut self, StagedSavepoint(list, lengths): StagedSavepoint) {
+        self.changes.end_attempt(list);
+        self.savepoint = lengths;
+    }
+
+    /// Drops the changes of the innermost attempt. Returns false if there were none.
+    pub(crate) fn roll_back(&mut self) -> bool {
+        self.take_announced();
+        if !self.changes.roll_back() {
+            return false;
+        }
+        let [revoked, _] = self.savepoint;
+        self.revoked.truncate(revoked);
+        self.written_keys = None;
+        let first_dropped = self.changes.savepoint_serial();
+        self.clones.retain(|_, cloned| cloned.next_serial <= first_dropped);
+        true
+    }
+
+    /// Prepares the replay. Drops the clones, or the replay would have to copy the pages that they
+    /// share with the table.
+    #[inline]
+    pub(crate) fn finish(&mut self) {
+        self.clones.clear();
+        if !self.changes.run.has_pages() {
+            self.changes.index_run();
+        }
+        self.changes.compact();
+    }
+
+    /// Empties the state after [`Staged::finish`], and keeps a little memory for the next
+    /// transaction.
+    pub(crate) fn clear(&mut self) {
+        self.changes.clear();
+        if self.clones.capacity() > KEPT_CLONES {
+            self.clones = KeyMap::default();
+        }
+        self.savepoint = [0; 2];
+        self.written_keys = None;
+        self.revoked = Vec::new();
+        self.is_protected = None;
+        self.skipped_deletes = 0;
+        self.lost_gaps = 0;
+        self.announced = None;
+        self.record_buffer.clear();
+        self.record_buffer.shrink_to(KEPT_RECORD_BYTES);
+    }
+}
+
+// MERGED: The keys that a transaction has written to, as scans and counts need them.
+
+/// An index of the written keys. A transaction builds it for its first scan or count, and then
+/// looks only at the keys that have changed since.
+#[derive(Default)]
+pub(crate) struct WrittenKeys {
+    /// The serial number of the first change that the index lacks.
+    pub(crate) next_serial: u64,
+    /// The cursor at which a scan meets each written key; `None` if the key holds nothing.
+    cursors: BTreeMap<Box<[u8]>, Option<u64>>,
+    /// The written keys that hold something.
+    existing: BTreeSet<(u64, Box<[u8]>)>,
+    /// Number of written keys that hold something in the table.
+    stored: usize,
+    /// Number of keys in the table, once they were counted.
+    pub(crate) counted: Option<usize>,
+}
+
+impl WrittenKeys {
+    /// Notes the cursor of a written key. `is_stored` returns true if the table has the key.
+    pub(crate) fn set(
+        &mut self,
+        key: &[u8],
+        cursor: Option<u64>,
+        is_stored: impl FnOnce() -> bool,
+    ) {
+        match self.cursors.insert(key.into(), cursor) {
+            None => self.stored += usize::from(is_stored()),
+            Some(None) => {}
+            Some(Some(before)) => _ = self.existing.remove(&(before, key.into())),
+        }
+        self.existing.extend(cursor.map(|cursor| (cursor, key.into())));
+    }
+
+    /// Returns the number of keys after the writes, if the table has `keys` keys.
+    pub(crate) fn applied_to(&self, keys: usize) -> usize {
+        (keys + self.existing.len()).saturating_sub(self.stored)
+    }
+
+    /// The existing keys from the cursor `first` on, each with its cursor.
+    pub(crate) fn from(&self, first: u64) -> impl Iterator<Item = (u64, &[u8])> {
+        self.existing.range((first, Box::default())..).map(|(cursor, key)| (*cursor, &key[..]))
+    }
+}

@@ -1,0 +1,659 @@
+//! The one answer to what a key holds.
+//!
+//! Under a key there may be a string, sums of increments, and members of several types, because two
+//! islands may have written different things. Readers see one of them
+//! (`docs/reference/data-types.md`).
+
+pub(crate) mod bag;
+pub(crate) mod counter;
+pub(crate) mod editor;
+pub(crate) mod hash;
+pub(crate) mod keys;
+pub(crate) mod leases;
+pub(crate) mod list;
+pub(crate) mod set;
+pub(crate) mod sorted_set;
+pub(crate) mod stream;
+pub(crate) mod string;
+
+use crate::encoding::{Bytes, CollectionType, CounterShard, CounterTotal, RunExtents, as_integer};
+use crate::error::TransactionError;
+use crate::meter::{LOOKUP, Meter, VISIT};
+use crate::records::{Collection, CollectionRef, MAX_ORDERED_ELEMENTS, Member};
+use crate::time::ClockOffset;
+use crate::transaction::Transaction;
+use std::borrow::{Borrow, Cow};
+use std::ops::{Deref, Range};
+use std::sync::Arc;
+use std::time::SystemTime;
+use std::{fmt, iter};
+use tombolo_core::{EntryRef, Millis};
+
+/// The value of a key.
+#[derive(Clone, Debug)]
+pub enum Value<'a> {
+    /// The key holds nothing.
+    Missing,
+    /// Bytes. A counter is a string too: its decimal digits, with all increments added.
+    String(StringValue<'a>),
+    /// Fields with a value each.
+    Hash(Members),
+    /// Members without values.
+    Set(Members),
+    /// Members with a score each.
+    SortedSet(Members),
+    /// Elements in the order that their writers chose.
+    List(Members),
+    /// The records of a stream, which [`Stream::from`](crate::Stream::from) reads.
+    Stream(Members),
+}
+
+/// A string with its expiry.
+#[derive(Clone, Copy, Debug)]
+pub struct StringValue<'a> {
+    entry: &'a EntryRef<'a>,
+    offset: ClockOffset,
+}
+
+impl<'a> StringValue<'a> {
+    /// The bytes of the string.
+    #[inline]
+    pub fn bytes(self) -> &'a [u8] {
+        self.entry.value.unwrap_or_default()
+    }
+
+    /// The expiry of the string.
+    #[inline]
+    pub fn expires(self) -> Option<SystemTime> {
+        self.entry.expires.map(|at| self.offset.shown(at))
+    }
+}
+
+impl<'a> From<StringValue<'a>> for EntryRef<'a> {
+    /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
+    #[inline]
+    fn from(text: StringValue<'a>) -> EntryRef<'a> {
+        *text.entry
+    }
+}
+
+impl Value<'_> {
+    /// Returns true if the key holds nothing.
+    #[inline]
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Value::Missing)
+    }
+
+    /// The members, if the value is a collection.
+    pub fn members(self) -> Option<Members> {
+        match self {
+            Value::Missing | Value::String(_) => None,
+            Value::Hash(members)
+            | Value::Set(members)
+            | Value::SortedSet(members)
+            | Value::List(members)
+            | Value::Stream(members) => Some(members),
+        }
+    }
+
+    /// The value as a metered transaction shows it: missing once the meter has halted.
+    #[inline(always)]
+    fn charged_to(mut self, meter: Option<&Meter>, used: impl FnOnce(usize) -> usize) -> Self {
+        let Some(meter) = meter else { return self };
+        match &mut self {
+            Value::String(text) if !meter.take(0, used(text.bytes().len())) => {
+                return Value::Missing;
+            }
+            Value::Missing | Value::String(_) => {}
+            Value::Hash(members)
+            | Value::Set(members)
+            | Value::SortedSet(members)
+            | Value::List(members)
+            | Value::Stream(members) => {
+                members.meter = Some(meter.clone());
+            }
+        }
+        self
+    }
+
+    /// The expiry of the key.
+    pub fn expires(self) -> Option<SystemTime> {
+        match self {
+            Value::String(text) => text.expires(),
+            other => other.members()?.expires(),
+        }
+    }
+}
+
+/// Returns the type whose records readers see under a key. A string hides all members but the sums
+/// of a counter, which are added to it.
+pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<CollectionType> {
+    if has_string { Some(CollectionType::Counter) } else { found.of() }
+}
+
+/// Calls `inspect` with the value that these records make at `now`.
+#[inline(always)]
+pub(crate) fn show<R>(
+    string: Option<&EntryRef<'_>>,
+    found: Option<CollectionRef<'_>>,
+    now: Millis,
+    offset: ClockOffset,
+    inspect: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    match found {
+        Some(found) => show_collection(string, found, now, offset, inspect),
+        None => inspect(string_value(string, offset)),
+    }
+}
+
+#[inline(always)]
+fn string_value<'a>(string: Option<&'a EntryRef<'a>>, offset: ClockOffset) -> Value<'a> {
+    string.map_or(Value::Missing, |entry| Value::String(StringValue { entry, offset }))
+}
+
+/// Does [`show`] for a key that has records of a collection.
+#[inline(never)]
+fn show_collection<R>(
+    string: Option<&EntryRef<'_>>,
+    found: CollectionRef<'_>,
+    now: Millis,
+    offset: ClockOffset,
+    inspect: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    let shown = shown_type(found.get(), string.is_some());
+    let Some(of) = found.get().of().filter(|of| Some(*of) == shown) else {
+        return inspect(string_value(string, offset));
+    };
+    let value = match of {
+        CollectionType::Counter => return show_counter(string, found.get(), now, offset, inspect),
+        CollectionType::Hash => Value::Hash,
+        CollectionType::Set => Value::Set,
+        CollectionType::SortedSet => Value::SortedSet,
+        CollectionType::List => Value::List,
+        CollectionType::Stream => Value::Stream,
+    };
+    inspect(value(Members::new(of, Some(found.into_snapshot()), now, offset)))
+}
+
+/// Calls `inspect` with the value that was set last, plus all increments since.
+fn show_counter<R>(
+    base: Option<&EntryRef<'_>>,
+    found: &dyn Collection,
+    now: Millis,
+    offset: ClockOffset,
+    inspect: impl FnOnce(Value<'_>) -> R,
+) -> R {
+    let mut total = CounterTotal::default();
+    let mut newest = base.copied();
+    found.shards(&[], &mut |shard| {
+        total = total + CounterShard::total_in(shard.entry().value);
+        let entry = shard.version();
+        newest = newest.filter(|newest| newest.recency() > entry.recency()).or(Some(entry));
+    });
+    let newest = newest.expect("a counter has a sum");
+    let digits = total.added_to(base.and_then(|base| base.value));
+    let deadline = || found.ttl_record()?.expires().filter(|at| now < *at);
+    let expires = base.map_or_else(deadline, |base| base.expires);
+    let entry = &EntryRef { value: Some(&digits), expires, ..newest };
+    inspect(Value::String(StringValue { entry, offset }))
+}
+
+impl Transaction<'_> {
+    /// Calls `inspect` with the value of `key`. The meter is not charged for the bytes of a string,
+    /// so `inspect` must not read them all.
+    #[inline]
+    pub fn value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
+        self.value_charged(key, |_| 0, inspect)
+    }
+
+    /// Calls `inspect` with the value of `key`, which may read or copy a whole string.
+    #[inline]
+    pub fn entire_value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
+        self.value_charged(key, |length| length, inspect)
+    }
+
+    /// Calls `inspect` with the value of `key`. Of a string, it reads `used(length)` bytes.
+    #[inline]
+    pub(crate) fn value_charged<R>(
+        &mut self,
+        key: &[u8],
+        used: impl FnOnce(usize) -> usize,
+        inspect: impl FnOnce(Value<'_>) -> R,
+    ) -> R {
+        if self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            return inspect(Value::Missing);
+        }
+        if self.has_sets() {
+            let members = Some(self.bag_members(key)).filter(|members| !members.is_empty());
+            return inspect(members.map_or(Value::Missing, Value::Set));
+        }
+        let now = self.start.now;
+        let offset = self.offset();
+        self.read_content(
+            key,
+            #[inline(always)]
+            |string, found, meter| {
+                show(string, found, now, offset, |value| {
+                    (value.is_missing(), inspect(value.charged_to(meter, used)))
+                })
+            },
+        )
+    }
+
+    /// Calls `inspect` as [`Transaction::read_key`] does, and counts a hit or a miss. `inspect`
+    /// returns true beside its result if the key is missing.
+    #[inline(always)]
+    fn read_content<R>(
+        &mut self,
+        key: &[u8],
+        inspect: impl FnOnce(
+            Option<&EntryRef<'_>>,
+            Option<CollectionRef<'_>>,
+            Option<&Meter>,
+        ) -> (bool, R),
+    ) -> R {
+        let mut inspect = Some(inspect);
+        let mut seen = None;
+        if self.only_reads_store() {
+            self.note_unvalidated_read();
+            let Transaction { records, start, meter, .. } = &*self;
+            records.key(key, start.now, &mut |string, found| {
+                if let Some(found) = found.filter(|_| start.rules.evict.goes_by_use()) {
+                    records.note_use(found);
+                }
+                let found = found.filter(|_| start.rules.has_collections).map(CollectionRef::Open);
+                let Some(inspect) = inspect.take() else { return };
+                seen = Some(inspect(string.as_ref(), found, meter.as_ref()));
+            });
+        } else {
+            self.read_key_out_of_line(key, &mut |string, found, meter| {
+                seen = inspect.take().map(|inspect| inspect(string, found, meter));
+            });
+        }
+        let (is_missing, result) = seen.expect("the key is passed once");
+        self.hits += u64::from(!is_missing);
+        self.misses += u64::from(is_missing);
+        result
+    }
+
+    /// Returns true if a read is nothing but a lookup in the store: there are no own writes to see,
+    /// no read to validate, no conflict function to ask, and no allowance to earn. The transaction
+    /// of a Redis command that only reads is of that kind.
+    #[inline]
+    fn only_reads_store(&self) -> bool {
+        self.start.memory_limit.is_none()
+            && self.reads.is_none()
+            && !self.start.rules.has_function
+            && !self.meter.as_ref().is_some_and(Meter::is_proportional)
+    }
+
+    /// Does [`Transaction::read_key`], without a copy of its code for each caller.
+    #[inline(never)]
+    fn read_key_out_of_line(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
+        self.read_key(key, visit);
+    }
+
+    /// Returns the type of the collection under `key`, with `None` inside for a string. Returns
+    /// `None` if the key is missing. Unlike [`Transaction::value`], this adds up no counter.
+    pub fn type_of(&mut self, key: &[u8]) -> Option<Option<CollectionType>> {
+        if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            let of = |value: Value<'_>| value.members().map(|members| members.of());
+            return self.value(key, of).map(Some);
+        }
+        self.read_content(key, |string, found, _| {
+            let stored_type = type_in(string, found.as_ref().map(CollectionRef::get));
+            (stored_type.is_none(), stored_type)
+        })
+    }
+
+    /// Calls `inspect` with the members under `key`. That is faster than [`Transaction::members`],
+    /// because it takes no snapshot. `inspect` must not wait: the table frees no memory meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type than `of`.
+    #[inline]
+    pub fn read_members<R>(
+        &mut self,
+        key: &[u8],
+        of: CollectionType,
+        inspect: impl FnOnce(MembersRef<'_>) -> R,
+    ) -> Result<R, TransactionError> {
+        if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
+            return self.members(key, of).map(|members| inspect(members.borrowed()));
+        }
+        let now = self.start.now;
+        let offset = self.offset();
+        let result = self.read_content(key, |string, found, meter| {
+            let found = found.as_ref().map(CollectionRef::get);
+            let stored_type = type_in(string, found);
+            let members = match stored_type {
+                None => MembersRef::borrowing(of, None, now, offset, None),
+                Some(stored_type) if stored_type != Some(of) => return (false, None),
+                Some(_) => MembersRef::borrowing(of, found, now, offset, meter),
+            };
+            (stored_type.is_none(), Some(inspect(members)))
+        });
+        result.ok_or(TransactionError::WrongType)
+    }
+
+    /// Raises a proportional allowance for what `key` holds.
+    #[inline]
+    pub(crate) fn earn_for(&mut self, key: &[u8], found: Option<&dyn Collection>) {
+        if !self.meter.as_ref().is_some_and(Meter::is_proportional) || !self.stage() {
+            return;
+        }
+        let mut length = None;
+        let mut add =
+            |entry: EntryRef<'_>| *length.get_or_insert(0) += entry.value.map_or(0, <[u8]>::len);
+        match self.conflict(key) {
+            Some(siblings) => siblings.iter().for_each(|entry| add(entry.as_ref())),
+            None => self.records.read(key, self.start.now, &mut add),
+        }
+        match (length, found) {
+            (Some(length), _) => self.earn_once(key, || (1, length)),
+            (None, Some(found)) => self.earn_once(key, || (found.count(), found.bytes())),
+            (None, None) => {}
+        }
+    }
+
+    /// Returns the members under `key`, which are none if the key is missing.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type than `of`.
+    pub fn members(&mut self, key: &[u8], of: CollectionType) -> Result<Members, TransactionError> {
+        let now = self.start.now;
+        let offset = self.offset();
+        self.value(key, |value| members_of(value, of, now, offset))
+    }
+}
+
+/// A function that gets the string and the collection of a key, and the meter.
+type OpenKeyVisitor<'s> =
+    dyn FnMut(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) + 's;
+
+/// Does [`Transaction::type_of`] for a key with these records.
+#[inline]
+fn type_in(
+    string: Option<&EntryRef<'_>>,
+    found: Option<&dyn Collection>,
+) -> Option<Option<CollectionType>> {
+    match string {
+        Some(_) => Some(None),
+        None => Some(Some(found?.of()?).filter(|of| *of != CollectionType::Counter)),
+    }
+}
+
+/// Returns the members of a value that must be missing or of the type `of`.
+fn members_of(
+    value: Value<'_>,
+    of: CollectionType,
+    now: Millis,
+    offset: ClockOffset,
+) -> Result<Members, TransactionError> {
+    if value.is_missing() {
+        return Ok(Members::new(of, None, now, offset));
+    }
+    value.members().filter(|members| members.of() == of).ok_or(TransactionError::WrongType)
+}
+
+// MERGED: The members of a hash, a set, a sorted set or a list, and the records of a stream, for
+// reading.
+
+/// The members under a key, as they were when they were read. Later writes do not change them.
+///
+/// A missing key has no members. Finding a member by its name or its rank takes logarithmic time.
+///
+/// The parameters say how the collection and the meter are kept. By default both are shared, which
+/// costs an allocation and several atomic operations. A [`MembersRef`] borrows them.
+#[derive(Clone, Copy)]
+pub struct Members<C = Arc<dyn Collection>, M = Meter> {
+    of: CollectionType,
+    /// The collection, if it has members.
+    pub(crate) found: Option<C>,
+    now: Millis,
+    offset: ClockOffset,
+    /// The meter of the transaction that has read the members.
+    pub(crate) meter: Option<M>,
+}
+
+/// Members that are only borrowed; from [`read_members`](crate::Transaction::read_members).
+pub type MembersRef<'a> = Members<&'a dyn Collection, &'a Meter>;
+
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> fmt::Debug for Members<C, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Members").field("of", &self.of).field("len", &self.len()).finish()
+    }
+}
+
+impl Members {
+    #[inline]
+    pub(crate) fn new(
+        of: CollectionType,
+        found: Option<Arc<dyn Collection>>,
+        now: Millis,
+        offset: ClockOffset,
+    ) -> Self {
+        debug_assert!(found.as_ref().is_none_or(|found| found.of() == Some(of)));
+        debug_assert_ne!(of, CollectionType::Counter, "readers see a counter as a string");
+        Members { of, found, now, offset, meter: None }
+    }
+
+    /// The members of a missing key.
+    pub fn none(of: CollectionType) -> Members {
+        Members::new(of, None, Millis(0), ClockOffset::NONE)
+    }
+
+    /// Borrows the members.
+    #[inline]
+    pub fn borrowed(&self) -> MembersRef<'_> {
+        let Members { of, now, offset, .. } = *self;
+        Members { of, found: self.found.as_deref(), now, offset, meter: self.meter.as_ref() }
+    }
+}
+
+impl<'a> MembersRef<'a> {
+    #[inline]
+    pub(crate) fn borrowing(
+        of: CollectionType,
+        found: Option<&'a dyn Collection>,
+        now: Millis,
+        offset: ClockOffset,
+        meter: Option<&'a Meter>,
+    ) -> Self {
+        debug_assert!(found.is_none_or(|found| found.of() == Some(of)));
+        Members { of, found, now, offset, meter }
+    }
+}
+
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
+    /// The type of the collection.
+    #[inline]
+    pub fn of(&self) -> CollectionType {
+        self.of
+    }
+
+    /// Number of members, without fields that have expired.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
+    }
+
+    /// Number of ranks: the members, and the fields that have expired and are not removed yet.
+    #[inline]
+    pub fn ranks(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.count())
+    }
+
+    /// Returns true if the key is missing.
+    pub fn is_empty(&self) -> bool {
+        self.found.is_none()
+    }
+
+    /// The expiry of the whole collection.
+    pub fn expires(&self) -> Option<SystemTime> {
+        self.deadline().map(|at| self.offset.shown(at))
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Millis> {
+        // Members that were written after the deadline are a new collection, which has no expiry.
+        self.found.as_ref()?.ttl_record()?.expires().filter(|at| self.now < *at)
+    }
+
+    /// The member with this name, unless its own expiry has passed.
+    #[inline]
+    pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+        let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
+        self.visit(found.filter(|member| self.shows(member))?)
+    }
+
+    /// Charges work. Returns false if the meter has halted.
+    #[inline]
+    fn charge(&self, units: u64, bytes: usize) -> bool {
+        self.meter.as_ref().is_none_or(|meter| meter.borrow().take(units, bytes))
+    }
+
+    /// Charges for a stored member, and returns it for a caller. `None` if the meter has halted.
+    #[inline(always)]
+    fn visit<'m>(&self, member: Member<'m>) -> Option<Member<'m>> {
+        let goes_on = self.charge(VISIT, member.name().len() + member.value().len());
+        goes_on.then(|| member.with_offset(self.offset))
+    }
+
+    /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
+    #[inline]
+    pub fn shows(&self, member: &Member<'_>) -> bool {
+        member.is_visible(self.now)
+    }
+
+    /// The rank of a member, from 0: by its score in a sorted set, by its place in a list.
+    pub fn rank(&self, name: &[u8]) -> Option<usize> {
+        self.found.as_ref()?.rank(name)
+    }
+
+    /// Number of members of a sorted set that sort before `score` and `name`.
+    pub fn count_before(&self, score: f64, name: &[u8]) -> usize {
+        self.found.as_ref().map_or(0, |found| found.count_before(score, name))
+    }
+
+    /// See [`Collection::count_below`].
+    pub(crate) fn count_below(&self, name: &[u8]) -> usize {
+        self.charge(LOOKUP, 0);
+        self.found.as_ref().map_or(0, |found| found.count_below(name))
+    }
+
+    /// See [`Collection::extents`].
+    pub(crate) fn extents(&self) -> Cow<'_, RunExtents> {
+        self.found.as_ref().map(|found| found.extents()).unwrap_or_default()
+    }
+
+    /// See [`Collection::indexed_by`].
+    pub(crate) fn indexed_by<'m>(
+        &'m self,
+        number: u64,
+        from: &[u8],
+        to: &[u8],
+    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m, C, M>) {
+        let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
+        let (count, all) = found.map(|found| found.indexed_by(number, from, to)).unzip();
+        (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
+    }
+
+    /// The members with these ranks, in the order in which Redis lists them. Ranks count expired
+    /// fields: see [`Members::shows`].
+    ///
+    /// A small hash or set is in the order in which its members were first written, except that a
+    /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
+    pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
+        let is_sorted = self.of.has_positions() && self.ranks() <= MAX_ORDERED_ELEMENTS;
+        let mut sorted =
+            if is_sorted { self.sorted(ranks.clone()) } else { Vec::new() }.into_iter();
+        let mut others = self.found.as_ref().filter(|_| !is_sorted).map(|found| found.range(ranks));
+        iter::from_fn(move || match &mut others {
+            Some(others) => self.visit(others.next()?),
+            None => sorted.next(),
+        })
+    }
+
+    /// The members with these ranks, in the order of their positions.
+    fn sorted(&self, ranks: Range<usize>) -> Vec<Member<'_>> {
+        let mut sorted = Vec::with_capacity(self.ranks());
+        sorted.extend(self.indexed(0..MAX_ORDERED_ELEMENTS));
+        sorted.sort_unstable_by_key(|member| member.position);
+        // Integers share a position, and so do members that two islands have added.
+        for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
+            equal.sort_by_cached_key(|it| (as_integer(it.name()), it.clone().into_name()));
+        }
+        sorted.truncate(ranks.end);
+        sorted.drain(..ranks.start.min(sorted.len()));
+        sorted
+    }
+
+    /// Passes the values of the elements of a list with these ranks to `visit`. That is faster than
+    /// [`Members::range`], which also unpacks their names.
+    pub fn values(&self, ranks: Range<usize>, mut visit: impl FnMut(&[u8])) {
+        debug_assert_eq!(self.of, CollectionType::List, "other values may have increments");
+        let Some(found) = &self.found else { return };
+        found.values(ranks, &mut |value| {
+            let goes_on = self.charge(VISIT, value.len());
+            goes_on.then(|| visit(value)).is_some()
+        });
+    }
+
+    /// The member of a list, a sorted set or a stream that has this rank.
+    #[inline]
+    pub fn nth(&self, rank: usize) -> Option<Member<'_>> {
+        self.visit(self.found.as_ref()?.nth(rank)?)
+    }
+
+    /// The members with these ranks in the store's index.
+    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_, C, M> {
+        let mut all = self.found.as_ref().map(|found| found.range(ranks));
+        iter::from_fn(move || self.visit(all.as_mut()?.next()?))
+    }
+
+    /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
+    pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
+        let mut all = self.found.as_ref().map(|found| found.range_back(ranks));
+        iter::from_fn(move || self.visit(all.as_mut()?.next()?))
+    }
+
+    /// Returns copies of the names of the members with these ranks. It drops the snapshot, so that
+    /// the caller can change these members without making the store copy their pages.
+    pub fn into_names(self, ranks: Range<usize>) -> Vec<Bytes<'static>> {
+        self.range(ranks).map(|member| Bytes::copied(member.name())).collect()
+    }
+
+    /// All members in their order, without fields that have expired.
+    pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
+        self.range(0..self.ranks()).filter(|member| self.shows(member))
+    }
+
+    /// The member that `random` selects, if there is any. For a random one, pass a random number.
+    pub fn any(&self, random: u64) -> Option<Member<'_>> {
+        let first =
+            random.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
+        let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
+        self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(member))
+    }
+
+    /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `visit`,
+    /// and returns the next cursor, which is 0 at the end and valid on every node. Members that
+    /// exist throughout a scan are passed once.
+    pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(Member<'_>)) -> u64 {
+        let Some(found) = &self.found else { return 0 };
+        found.scan(cursor, count, &mut |member| {
+            if self.shows(&member)
+                && let Some(member) = self.visit(member)
+            {
+                visit(member);
+            }
+        })
+    }
+
+    /// Approximate memory of the collection, in bytes: that of its pages.
+    pub fn bytes(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.bytes())
+    }
+}

@@ -1,0 +1,81 @@
+//! Sets: members without values. An addition wins over a removal that had not seen it.
+
+use super::editor::Editor;
+use crate::encoding::CollectionType;
+use crate::error::TxResult;
+use crate::transaction::Transaction;
+
+/// A set that a transaction changes; from [`Transaction::set_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct SetMut<'t, 'a>(Open<'t, 'a>);
+
+enum Open<'t, 'a> {
+    Collection(Editor<'t, 'a>),
+    /// The key of a bag.
+    Objects(&'t mut Transaction<'a>, &'t [u8]),
+}
+
+impl<'a> Transaction<'a> {
+    /// Opens the set under `key` for changes. A missing key is a set without members.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn set_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<SetMut<'t, 'a>> {
+        if self.has_sets() {
+            return Ok(SetMut(Open::Objects(self, key)));
+        }
+        Editor::open(self, key, CollectionType::Set).map(Open::Collection).map(SetMut)
+    }
+
+    /// Tells `visit` for each of some members if the set under `key` has it.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    #[inline]
+    pub fn set_has<'m>(
+        &mut self,
+        key: &[u8],
+        mut members: impl Iterator<Item = &'m [u8]>,
+        mut visit: impl FnMut(bool),
+    ) -> TxResult<()> {
+        if self.has_sets() {
+            return members.try_for_each(|member| self.has_object(key, member).map(&mut visit));
+        }
+        self.read_members(key, CollectionType::Set, |set| {
+            members.for_each(|member| visit(set.get(member).is_some()));
+        })
+    }
+}
+
+impl SetMut<'_, '_> {
+    /// Adds a member. Returns true if it is new.
+    pub fn insert(&mut self, member: &[u8]) -> TxResult<bool> {
+        match &mut self.0 {
+            Open::Collection(editor) => editor.insert(member, &[], None),
+            Open::Objects(transaction, key) => transaction.add_object(key, member),
+        }
+    }
+
+    /// Adds a member without looking it up, which is faster when a set is loaded. A member that
+    /// exists already may move to the end of the order in which a small set lists its members.
+    pub fn append(&mut self, member: &[u8]) -> TxResult<()> {
+        match &mut self.0 {
+            Open::Collection(editor) => editor.append(member, &[], None),
+            Open::Objects(transaction, key) => transaction.add_object(key, member).map(drop),
+        }
+    }
+
+    /// Removes a member. Returns true if it was there.
+    ///
+    /// In a bag and inside [`Transaction::with_lease`], removes only the copy that the lease has
+    /// added, and returns true if there was one. The member stays while another owner has a copy.
+    pub fn remove(&mut self, member: &[u8]) -> TxResult<bool> {
+        match &mut self.0 {
+            Open::Collection(editor) => editor.remove(member),
+            Open::Objects(transaction, key) => transaction.remove_object(key, member),
+        }
+    }
+}

@@ -1,0 +1,786 @@
+//! The consumer groups of a stream, for reading.
+
+use super::{Stream, StreamEntry, StreamMut, entries_ever_added};
+use crate::encoding::stream::{
+    ConsumerTimes, Delivery, Gap, Generation, GroupDefinition, GroupMark, GroupProgress, Run,
+    RunId, Section, StreamHead, consumer_index_key, decode, entry_name, mark_name,
+};
+use crate::encoding::{Bytes, StreamId};
+use crate::error::{TransactionError, TxResult};
+use crate::records::Member;
+use crate::types::stream;
+use std::ops::{Range, RangeInclusive};
+use tombolo_core::Millis;
+
+// MERGED: The work of a consumer group: delivering, claiming and acknowledging entries.
+//
+// Each method finds its entries in a snapshot of the stream, and drops that before it writes.
+// Otherwise the write would have to copy the pages that the snapshot shares.
+
+/// Precision of a consumer's times, in milliseconds. It spares a busy consumer most writes.
+const CONSUMER_TIME_PRECISION_MS: u64 = 10;
+
+/// Number of pending entries that a claim looks at, for each that it may return.
+const CLAIM_ATTEMPTS_FACTOR: usize = 10;
+
+// MERGED: The gaps that a mark passes in a run, and to which it goes back if they fill.
+
+/// Number of gaps that a mark remembers: the first half of them, and the latest.
+const MAX_GAPS: usize = 32;
+
+/// Maximum number of entries that are searched to tell if a gap has filled. Entries of other runs
+/// may lie in the gap, and every read of the group repeats the search.
+const MAX_GAP_SEARCH: usize = 64;
+
+/// Number of the last skipped entries among which gaps are noted. Creating or moving a group must
+/// not take time in proportion to its stream.
+const MAX_SKIPPED_SEARCH: usize = 256;
+
+/// A consumer group; from [`Stream::group`].
+#[derive(Clone, Debug)]
+pub struct Group<'s> {
+    stream: &'s Stream,
+    name: &'s [u8],
+    floor: StreamId,
+    generation: Generation,
+    /// The marks, in the order of their runs' ids.
+    marks: Vec<(RunId, GroupMark)>,
+    pub(super) progress: GroupProgress,
+}
+
+impl<'s> Group<'s> {
+    /// Counts the gaps that are not searched to their ends.
+    pub(super) fn count_crowded_gaps(&self) -> u64 {
+        self.marks.iter().map(|(run, mark)| self.stream.count_crowded_gaps(*run, &mark.gaps)).sum()
+    }
+
+    /// The name of the group.
+    pub fn name(&self) -> &'s [u8] {
+        self.name
+    }
+
+    /// The highest id that was delivered, or that the group was moved to.
+    pub fn last_delivered(&self) -> StreamId {
+        self.progress.delivered
+    }
+
+    /// An id below every entry that is still to be delivered, for a server that keeps one id for a
+    /// group. It is lower than [`Group::last_delivered`] only after a split.
+    pub fn delivered_through(&self) -> StreamId {
+        let before = self.next_id().and_then(StreamId::previous);
+        before.unwrap_or(StreamId::MAX).min(self.progress.delivered)
+    }
+
+    /// The lowest id of an entry that is still to be delivered.
+    pub fn next_id(&self) -> Option<StreamId> {
+        let next = self.stream.covering_runs().into_iter().filter_map(|(id, run)| {
+            let ahead = self.passed(id, &run).next()?..=run.last;
+            Some(self.stream.entries_around_run(id, ahead).find(|entry| entry.run == id)?.id)
+        });
+        next.min()
+    }
+
+    /// Returns true if the group has yet to deliver the entry `id`, or waits for its
+    /// acknowledgement.
+    pub fn needs(&self, id: StreamId) -> bool {
+        // After a split, entries below the last delivered one may still be waiting.
+        let is_ahead = self.stream.get(id).map_or(id > self.progress.delivered, |entry| {
+            id > self.mark(entry.run).map_or(self.floor, |mark| mark.passed.max(self.floor))
+        });
+        is_ahead || self.pending_at(id).is_some()
+    }
+
+    /// Number of the entries ever added that the group has read, if that can be told.
+    pub fn entries_read(&self) -> Option<u64> {
+        self.progress.read
+    }
+
+    /// Number of entries that are still to be delivered, if that can be told without counting them.
+    /// After a split it may be wrong until the group has read them all.
+    pub fn lag(&self) -> Option<i64> {
+        let runs = self.stream.covering_runs();
+        let counts = EntryCounts::of(self.stream, &runs, self.stream.head());
+        let GroupProgress { delivered, read } = self.progress;
+        let is_passed = |(id, run): &(RunId, Run)| self.passed(*id, run) >= run.last;
+        let is_done = counts.has_several_writers && runs.iter().all(is_passed);
+        if counts.len == 0 || is_done {
+            return Some(0);
+        }
+        if delivered < counts.first && counts.deleted < counts.first {
+            return Some(counts.len.cast_signed());
+        }
+        let read = read.filter(|_| !counts.has_gaps_from(delivered));
+        Some(counts.added.wrapping_sub(read.or_else(|| counts.up_to(delivered))?).cast_signed())
+    }
+
+    /// The consumers, in the order of their names.
+    pub fn consumers(&self) -> impl Iterator<Item = Consumer<'s>> + use<'s> {
+        self.stream.with_prefix(Section::Consumers.name_in(self.name, &[])).map(Consumer::of)
+    }
+
+    /// The consumer with this name.
+    pub fn consumer(&self, name: &[u8]) -> Option<Consumer<'s>> {
+        self.stream.records.get(&Section::Consumers.name_in(self.name, name)).map(Consumer::of)
+    }
+
+    /// The pending entry with this id.
+    pub fn pending_at(&self, id: StreamId) -> Option<PendingEntry<'s>> {
+        self.stream.records.get(&self.delivery(id)).map(PendingEntry::of)
+    }
+
+    /// Number of pending entries.
+    pub fn pending_count(&self) -> usize {
+        self.pending_ranks(StreamId::MIN..=StreamId::MAX).len()
+    }
+
+    /// The pending entries with these ids, from the lowest to the highest.
+    pub fn pending(
+        &self,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = PendingEntry<'s>> + use<'s> {
+        self.stream.records.range(self.pending_ranks(ids)).map(PendingEntry::of)
+    }
+
+    /// The pending entry with the highest id.
+    pub fn last_pending(&self) -> Option<PendingEntry<'s>> {
+        let ranks = self.pending_ranks(StreamId::MIN..=StreamId::MAX);
+        self.stream.records.range_back(ranks).next().map(PendingEntry::of)
+    }
+
+    /// Number of the pending entries of one consumer.
+    pub fn pending_count_of(&self, consumer: &[u8]) -> usize {
+        let (from, to) = self.deliveries(StreamId::MIN..=StreamId::MAX);
+        self.stream.records.indexed_by(consumer_index_key(consumer), &from, &to).0
+    }
+
+    /// The pending entries of one consumer with these ids, from the lowest to the highest.
+    pub fn pending_of<'c>(
+        &self,
+        consumer: &'c [u8],
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = PendingEntry<'s>> + use<'s, 'c> {
+        let (from, to) = self.deliveries(ids);
+        let indexed_by = self.stream.records.indexed_by(consumer_index_key(consumer), &from, &to).1;
+        indexed_by.map(PendingEntry::of).filter(move |pending| pending.consumer == consumer)
+    }
+
+    fn delivery(&self, id: StreamId) -> Bytes<'static> {
+        Section::Deliveries.name_in(self.name, &id.to_bytes())
+    }
+
+    /// Returns the first name of the pending entries with these ids, and a name just behind them.
+    fn deliveries(&self, ids: RangeInclusive<StreamId>) -> (Bytes<'static>, Bytes<'static>) {
+        let mut behind = self.delivery(*ids.end());
+        behind.extend(&[0]);
+        (self.delivery(*ids.start()), behind)
+    }
+
+    fn pending_ranks(&self, ids: RangeInclusive<StreamId>) -> Range<usize> {
+        let (from, to) = self.deliveries(ids);
+        let from = self.stream.records.count_below(&from);
+        from..self.stream.records.count_below(&to).max(from)
+    }
+
+    /// Returns the name of the group's mark in a run.
+    pub(super) fn mark_in(&self, run: RunId) -> Bytes<'static> {
+        mark_name(self.name, self.generation, &run)
+    }
+
+    pub(super) fn mark(&self, run: RunId) -> Option<&GroupMark> {
+        Some(&self.marks[self.marks.binary_search_by_key(&run, |(id, _)| *id).ok()?].1)
+    }
+
+    /// Returns the id up to which the group is done with a run.
+    pub(super) fn passed(&self, id: RunId, run: &Run) -> StreamId {
+        let marked = self.mark(id).map_or(StreamId::MIN, |mark| mark.passed);
+        marked.max(self.floor).max(run.first.previous().unwrap_or_default())
+    }
+}
+
+/// A consumer of a group. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Consumer<'a> {
+    /// The name of the consumer.
+    pub name: &'a [u8],
+    /// The time of its last attempt to read or claim.
+    pub seen: u64,
+    /// The time at which it last got an entry.
+    pub active: Option<u64>,
+}
+
+/// An entry that was delivered, and not acknowledged. It may have been removed from the stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PendingEntry<'a> {
+    /// The id of the entry.
+    pub id: StreamId,
+    /// The consumer that has the entry. After a split the group may lack that consumer.
+    pub consumer: &'a [u8],
+    /// The time of the last delivery, in milliseconds since the Unix epoch.
+    pub delivered: u64,
+    /// Number of deliveries.
+    pub deliveries: u64,
+}
+
+impl<'a> PendingEntry<'a> {
+    /// The number of deliveries from which no more are counted.
+    pub const MAX_DELIVERIES: u64 = i64::MAX as u64;
+
+    /// An entry that its consumer has given back. Any other may claim it at once.
+    pub fn released(id: StreamId, deliveries: u64) -> PendingEntry<'static> {
+        PendingEntry { id, consumer: &[], delivered: 0, deliveries }
+    }
+
+    /// Returns true if the entry is [released](PendingEntry::released).
+    pub fn is_released(&self) -> bool {
+        self.consumer.is_empty() && self.delivered == 0
+    }
+
+    /// Returns true if the entry is released, or was delivered `idle` milliseconds before `now` or
+    /// earlier.
+    pub fn is_idle(&self, now: u64, idle: u64) -> bool {
+        self.is_released() || now.saturating_sub(self.delivered) >= idle
+    }
+
+    pub(super) fn of(record: Member<'a>) -> PendingEntry<'a> {
+        let stored: Delivery<'_> = decode(record.stored_value());
+        let Delivery { consumer, time, count } =
+            stored.converted(|at| record.offset.to_cluster(at));
+        PendingEntry {
+            id: StreamId::ending(record.name()),
+            consumer,
+            delivered: time,
+            deliveries: count,
+        }
+    }
+}
+
+impl<'a> Consumer<'a> {
+    pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
+        let stored: ConsumerTimes = decode(record.value());
+        let ConsumerTimes { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
+        Consumer { name: Section::split(record.stored_name()).1, seen, active }
+    }
+}
+
+/// The numbers from which Redis tells how many entries came before an id.
+pub(super) struct EntryCounts {
+    pub(super) added: u64,
+    len: u64,
+    first: StreamId,
+    last: StreamId,
+    deleted: StreamId,
+    /// True if islands of a split may each have counted their own deliveries.
+    pub(super) has_several_writers: bool,
+}
+
+impl EntryCounts {
+    pub(super) fn of(stream: &Stream, runs: &[(RunId, Run)], head: StreamHead) -> EntryCounts {
+        let has_several_writers = runs.windows(2).any(|two| two[0].1.writer != two[1].1.writer);
+        let ranks = stream.entry_ranks();
+        let first = stream.records.nth(ranks.start).and_then(stream::parse_entry);
+        let first = first.map_or(StreamId::MIN, |entry| entry.id);
+        let len = ranks.len() as u64;
+        let added = entries_ever_added(runs.iter().map(|(_, run)| *run)).max(len);
+        EntryCounts {
+            added,
+            len,
+            first,
+            last: head.last,
+            deleted: head.deleted,
+            has_several_writers,
+        }
+    }
+
+    /// Returns the number of entries that were added up to `id`, if that can be told.
+    fn up_to(&self, id: StreamId) -> Option<u64> {
+        if self.added == 0 || id == self.last || self.len == 0 && id < self.last {
+            return Some(self.added);
+        }
+        let is_after_gaps = id == StreamId::MIN || id >= self.deleted;
+        (self.deleted < self.first && id <= self.first && is_after_gaps)
+            .then(|| self.added - self.len + u64::from(id == self.first))
+    }
+
+    /// Returns true if an entry from `id` on may have been removed by itself.
+    fn has_gaps_from(&self, id: StreamId) -> bool {
+        self.len > 0 && self.deleted > StreamId::MIN && id <= self.deleted
+    }
+
+    /// Returns the progress of a group after it has delivered the entry `id`.
+    pub(super) fn after(&self, before: GroupProgress, id: StreamId) -> GroupProgress {
+        let is_exact = before.delivered >= self.first && !self.has_gaps_from(before.delivered);
+        let counted = before.read.map(|read| read.saturating_add(1));
+        if id <= before.delivered {
+            return GroupProgress { read: counted.map(|read| read.min(self.added)), ..before };
+        }
+        GroupProgress {
+            delivered: id,
+            read: counted.filter(|_| is_exact).or_else(|| self.up_to(id)),
+        }
+    }
+}
+
+impl Stream {
+    /// The groups, in the order of their names.
+    pub fn groups(&self) -> impl Iterator<Item = Group<'_>> {
+        self.with_prefix(Section::Groups.name(&[])).map(|record| self.group_of(record))
+    }
+
+    /// The group with this name.
+    pub fn group(&self, name: &[u8]) -> Option<Group<'_>> {
+        self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
+    }
+
+    /// The pending entries whose group is missing, each with that group's name. Another island
+    /// has destroyed that group, or it has not arrived yet. Looks at all pending entries.
+    pub fn orphans(&self) -> impl Iterator<Item = (&[u8], PendingEntry<'_>)> {
+        self.with_prefix(Section::Deliveries.name(&[]))
+            .map(|record| (Section::split(record.stored_name()).0, PendingEntry::of(record)))
+            .filter(|(name, _)| self.group(name).is_none())
+    }
+
+    fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
+        let name = &record.stored_name()[1..];
+        let GroupDefinition { floor, generation, progress } = decode(record.value());
+        let marks = self.with_prefix(mark_name(name, generation, &[]));
+        let mut marks: Vec<(RunId, GroupMark)> =
+            marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
+        // Amid a sync, a mark may arrive before the removals that made its gaps.
+        for (run, mark) in marks.iter_mut().filter(|_| !self.is_catching_up) {
+            if let Some(at) = mark.gaps.iter().position(|gap| self.is_filled(*run, gap)) {
+                mark.passed = mark.gaps[at].back_to;
+                mark.gaps.truncate(at);
+            }
+        }
+        let progress =
+            marks.iter().map(|(_, mark)| mark.progress).fold(progress, GroupProgress::max);
+        Group { stream: self, name, floor, generation, marks, progress }
+    }
+
+    /// Returns the gaps of a mark that skips these ids of `run`, and the number of those that it
+    /// may have lost.
+    pub(super) fn gaps_in(&self, run: RunId, ids: RangeInclusive<StreamId>) -> (Vec<Gap>, u64) {
+        let last = *ids.end();
+        let unsearched = self.range_back(ids.clone()).nth(MAX_SKIPPED_SEARCH);
+        let first = unsearched.map_or(*ids.start(), |it| it.id);
+        let mut passed = first.previous().unwrap_or_default();
+        let mut gaps = Vec::new();
+        let mut lost = u64::from(unsearched.is_some());
+        for entry in self.entries_around_run(run, first..=last).filter(|entry| entry.run == run) {
+            lost += note_gap(&mut gaps, passed, entry.previous);
+            passed = entry.id;
+        }
+        lost += note_gap(&mut gaps, passed, last);
+        (gaps, lost)
+    }
+
+    /// Counts the gaps that have too many entries of other runs to be searched to their ends.
+    pub(super) fn count_crowded_gaps(&self, run: RunId, gaps: &[Gap]) -> u64 {
+        let is_crowded = |gap: &&Gap| {
+            self.entries_around_run(run, gap.first..=gap.last).nth(MAX_GAP_SEARCH).is_some()
+        };
+        gaps.iter().filter(is_crowded).count() as u64
+    }
+
+    /// Returns true if an entry of `run` has arrived in `gap`.
+    pub(super) fn is_filled(&self, run: RunId, gap: &Gap) -> bool {
+        self.entries_around_run(run, gap.first..=gap.last)
+            .take(MAX_GAP_SEARCH)
+            .any(|entry| entry.run == run)
+    }
+}
+
+/// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+pub struct GroupMut<'g, 't, 'a> {
+    stream: &'g mut StreamMut<'t, 'a>,
+    name: &'g [u8],
+}
+
+/// The result of [`GroupMut::claim_idle`], besides the entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ClaimResult {
+    /// The id at which the next claim goes on; the lowest id after the last pending entry.
+    pub next: StreamId,
+    /// The ids that are no longer pending, because the stream lacks their entries.
+    pub missing: Vec<StreamId>,
+}
+
+impl<'t, 'a> StreamMut<'t, 'a> {
+    /// Opens a group for changes. [`TransactionError::NoGroup`] if the stream or the group is
+    /// missing.
+    pub fn group_mut<'g>(&'g mut self, name: &'g [u8]) -> TxResult<GroupMut<'g, 't, 'a>> {
+        if !self.has_group(name)? {
+            return Err(TransactionError::NoGroup);
+        }
+        Ok(GroupMut { stream: self, name })
+    }
+}
+
+impl GroupMut<'_, '_, '_> {
+    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
+    pub fn stream(&mut self) -> TxResult<Stream> {
+        self.stream.stream()
+    }
+
+    /// Calls `inspect` with the entry that has this id, if there is one.
+    pub fn entry<R>(
+        &mut self,
+        id: StreamId,
+        inspect: impl FnOnce(StreamEntry<'_>) -> R,
+    ) -> TxResult<Option<R>> {
+        let name = entry_name(id);
+        Ok(self.stream.editor.get(&name)?.and_then(stream::parse_entry).map(inspect))
+    }
+
+    /// Returns the cluster time of the transaction, which [`PendingEntry`] and [`Consumer`] go by.
+    fn now(&self) -> u64 {
+        self.stream.editor.transaction.cluster_millis().0
+    }
+
+    fn to_table(&self, at: Millis) -> Millis {
+        self.stream.editor.transaction.offset().to_table(at)
+    }
+
+    /// Makes the group deliver the entries after the id `after`. Pending entries stay.
+    pub fn move_to(&mut self, after: StreamId, entries_read: Option<u64>) -> TxResult {
+        self.stream.write_group(self.name, GroupProgress { delivered: after, read: entries_read })
+    }
+
+    /// Delivers up to `count` entries that the group has not delivered yet, in the order of their
+    /// ids. They become pending for `consumer` if `needs_acknowledgement`. Returns their number.
+    pub fn deliver(
+        &mut self,
+        consumer: &[u8],
+        count: usize,
+        needs_acknowledgement: bool,
+        visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<usize> {
+        let GroupAdvance { ids, marks, lost_gaps } = self.read_new(count, visit)?;
+        if needs_acknowledgement {
+            ids.iter().try_for_each(|id| self.hand_over(*id, consumer, 1))?;
+        }
+        marks.iter().try_for_each(|(name, mark)| self.stream.put(name, mark))?;
+        self.stream.editor.transaction.note_lost_gaps(lost_gaps);
+        self.note_attempt(consumer, !ids.is_empty() && needs_acknowledgement)?;
+        Ok(ids.len())
+    }
+
+    /// Makes an entry pending for `consumer` from now on, with this number of deliveries.
+    fn hand_over(&mut self, id: StreamId, consumer: &[u8], deliveries: u64) -> TxResult {
+        self.set_pending(PendingEntry { id, consumer, delivered: self.now(), deliveries })
+    }
+
+    /// Passes up to `count` entries that the group has not delivered yet to `visit`. Writes
+    /// nothing.
+    fn read_new(
+        &mut self,
+        count: usize,
+        mut visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<GroupAdvance> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let mut backlogs = Vec::new();
+        let runs = stream.cover(self.stream.runs.clone());
+        for (id, run) in &runs {
+            let passed = group.passed(*id, run);
+            let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
+            let is_complete = !stream.is_catching_up || self.stream.has_written(run);
+            let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
+            // Another leader's gaps in this writer's run are searched only once the table is whole.
+            let gaps = (stream.is_catching_up || !self.stream.has_written(run)).then(known);
+            let later = stream.entries_around_run(*id, from..=run.last);
+            let last = run.last;
+            let mut backlog = Backlog {
+                run: *id,
+                before: passed,
+                passed,
+                last,
+                is_complete,
+                gaps,
+                lost: 0,
+                later,
+                next: None,
+            };
+            backlog.advance();
+            backlogs.push(backlog);
+        }
+        let counts =
+            (!backlogs.is_empty()).then(|| EntryCounts::of(&stream, &runs, self.stream.head));
+        let mut progress = group.progress;
+        let mut ids = Vec::new();
+        while let Some(counts) = counts.as_ref().filter(|_| ids.len() < count) {
+            let ready = backlogs.iter_mut().filter_map(|backlog| Some((backlog.next?, backlog)));
+            let Some((entry, backlog)) = ready.min_by_key(|(entry, _)| entry.id) else { break };
+            backlog.passed = entry.id;
+            backlog.advance();
+            progress = counts.after(progress, entry.id);
+            visit(entry);
+            ids.push(entry.id);
+        }
+        if let Some(counts) = counts.filter(|counts| counts.has_several_writers && !ids.is_empty())
+            && backlogs.iter().all(|backlog| backlog.passed == backlog.last)
+            && progress.delivered == stream.last_id()
+        {
+            progress.read = Some(counts.added);
+        }
+        backlogs.retain(|backlog| backlog.passed > backlog.before);
+        // A later sync may crowd a gap, so each delivery looks at the earlier ones again.
+        let mut lost_gaps = if ids.is_empty() { 0 } else { group.count_crowded_gaps() };
+        let mut marks = Vec::new();
+        for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
+            let mark = GroupMark { passed, progress, gaps: gaps.unwrap_or_default() };
+            let earlier = mark.gaps.partition_point(|gap| gap.first <= before);
+            lost_gaps += lost + stream.count_crowded_gaps(run, &mark.gaps[earlier..]);
+            marks.push((group.mark_in(run), mark));
+        }
+        Ok(GroupAdvance { ids, marks, lost_gaps })
+    }
+
+    /// Delivers up to `count` of the pending entries of `consumer` again, those after the id
+    /// `after`. An entry that the stream lacks is passed as `None`. Returns their number.
+    pub fn deliver_again(
+        &mut self,
+        consumer: &[u8],
+        after: StreamId,
+        count: usize,
+        mut visit: impl FnMut(StreamId, Option<StreamEntry<'_>>),
+    ) -> TxResult<usize> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let later = after.next().map(|from| group.pending_of(consumer, from..=StreamId::MAX));
+        let mut delivered = 0;
+        let mut again = Vec::new();
+        for PendingEntry { id, deliveries, .. } in later.into_iter().flatten().take(count) {
+            let entry = stream.get(id);
+            again.extend(entry.map(|_| (id, deliveries.saturating_add(1))));
+            visit(id, entry);
+            delivered += 1;
+        }
+        drop(stream);
+        again.into_iter().try_for_each(|(id, count)| self.hand_over(id, consumer, count))?;
+        self.note_attempt(consumer, false)?;
+        Ok(delivered)
+    }
+
+    /// Gives `consumer` the pending entries from the id `from` on that were last delivered at least
+    /// `idle` milliseconds ago. Ends after `count` entries, missing ones included, or after it has
+    /// looked at ten times as many. Counts them as delivered if `is_delivery`.
+    pub fn claim_idle(
+        &mut self,
+        consumer: &[u8],
+        (from, idle): (StreamId, u64),
+        count: usize,
+        is_delivery: bool,
+        mut visit: impl FnMut(StreamEntry<'_>),
+    ) -> TxResult<ClaimResult> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let mut later = group.pending(from..=StreamId::MAX);
+        // The new number of deliveries of each entry. `None` ends the delivery of a missing one.
+        let mut changes = Vec::new();
+        let now = self.now();
+        for _ in 0..count.saturating_mul(CLAIM_ATTEMPTS_FACTOR) {
+            if changes.len() == count {
+                break;
+            }
+            let Some(pending @ PendingEntry { id, deliveries, .. }) = later.next() else { break };
+            match stream.get(id) {
+                Some(entry) if pending.is_idle(now, idle) => {
+                    changes.push((id, Some(deliveries.saturating_add(is_delivery.into()))));
+                    visit(entry);
+                }
+                None if !self.may_arrive(id) => changes.push((id, None)),
+                _ => {}
+            }
+        }
+        let next = later.next().map_or(StreamId::MIN, |pending| pending.id);
+        drop(later);
+        drop(stream);
+        let mut missing = Vec::new();
+        for &(id, deliveries) in &changes {
+            match deliveries {
+                Some(deliveries) => self.hand_over(id, consumer, deliveries)?,
+                None => missing.extend(self.acknowledge(id)?.then_some(id)),
+            }
+        }
+        self.note_attempt(consumer, changes.iter().any(|(_, deliveries)| deliveries.is_some()))?;
+        Ok(ClaimResult { next, missing })
+    }
+
+    /// Delivers to `consumer` up to `count` entries that are [idle](PendingEntry::is_idle), the one
+    /// that has waited longest first. `visit` gets each with its delivery before. Returns their
+    /// number.
+    ///
+    /// Looks at all pending entries of the group.
+    pub fn deliver_idle(
+        &mut self,
+        consumer: &[u8],
+        idle: u64,
+        count: usize,
+        mut visit: impl FnMut(StreamEntry<'_>, PendingEntry<'_>),
+    ) -> TxResult<usize> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let now = self.now();
+        let all = group.pending(StreamId::MIN..=StreamId::MAX);
+        let mut all: Vec<_> = all.filter(|it| it.is_idle(now, idle)).collect();
+        all.sort_by_key(|pending| pending.delivered);
+        let mut again = Vec::new();
+        for (entry, before) in
+            all.iter().filter_map(|it| Some((stream.get(it.id)?, *it))).take(count)
+        {
+            again.push((entry.id, before.deliveries.saturating_add(1)));
+            visit(entry, before);
+        }
+        drop(stream);
+        again.iter().try_for_each(|(id, count)| self.hand_over(*id, consumer, *count))?;
+        self.note_attempt(consumer, !again.is_empty())?;
+        Ok(again.len())
+    }
+
+    /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
+    /// Returns true if it has ended one.
+    pub fn drop_missing(&mut self, id: StreamId) -> TxResult<bool> {
+        if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
+    }
+
+    /// Returns true if the pending entry `id`, which the stream lacks, may be on its way here.
+    fn may_arrive(&mut self, id: StreamId) -> bool {
+        self.stream.may_arrive(id, &Section::Deliveries.name_in(self.name, &id.to_bytes()))
+    }
+
+    /// Ends the delivery of an entry. Returns true if it was pending.
+    pub fn acknowledge(&mut self, id: StreamId) -> TxResult<bool> {
+        self.stream.editor.remove(&Section::Deliveries.name_in(self.name, &id.to_bytes()))
+    }
+
+    /// Calls `inspect` with the last delivery of an entry, if it is pending.
+    pub fn last_delivery<R>(
+        &mut self,
+        id: StreamId,
+        inspect: impl FnOnce(PendingEntry<'_>) -> R,
+    ) -> TxResult<Option<R>> {
+        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
+        Ok(self.stream.editor.get(&name)?.map(PendingEntry::of).map(inspect))
+    }
+
+    /// Makes an entry pending, in place of an earlier delivery. Does not create the consumer.
+    pub fn set_pending(&mut self, pending: PendingEntry<'_>) -> TxResult {
+        let PendingEntry { id, consumer, delivered: time, deliveries } = pending;
+        let count = deliveries.min(PendingEntry::MAX_DELIVERIES);
+        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
+        let stored = Delivery { consumer, time, count }.converted(|at| self.to_table(at));
+        self.stream.put(&name, &stored)
+    }
+
+    /// Notes that a consumer has tried to get entries, and creates it if it is new.
+    pub fn note_attempt(&mut self, name: &[u8], has_succeeded: bool) -> TxResult {
+        let seen = self.now();
+        let before = self.times(name)?;
+        let is_recent = |time: u64| seen.abs_diff(time) < CONSUMER_TIME_PRECISION_MS;
+        let is_noted = |it: ConsumerTimes| {
+            is_recent(it.seen) && (!has_succeeded || it.active.is_some_and(is_recent))
+        };
+        if before.is_some_and(is_noted) {
+            return Ok(());
+        }
+        let active = if has_succeeded { Some(seen) } else { before.and_then(|it| it.active) };
+        self.set_consumer(Consumer { name, seen, active })
+    }
+
+    /// Creates a consumer. Returns false, and does nothing, if there is one with this name.
+    pub fn create_consumer(&mut self, name: &[u8]) -> TxResult<bool> {
+        let is_new = self.times(name)?.is_none();
+        if is_new {
+            self.note_attempt(name, false)?;
+        }
+        Ok(is_new)
+    }
+
+    /// Writes a consumer, in place of one with its name.
+    pub fn set_consumer(&mut self, Consumer { name, seen, active }: Consumer<'_>) -> TxResult {
+        let stored = ConsumerTimes { seen, active }.converted(|at| self.to_table(at));
+        self.stream.put(&Section::Consumers.name_in(self.name, name), &stored)
+    }
+
+    /// Removes a consumer, and ends its deliveries. Returns their number, if it was there.
+    pub fn remove_consumer(&mut self, name: &[u8]) -> TxResult<Option<usize>> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let pending = group.pending_of(name, StreamId::MIN..=StreamId::MAX);
+        let ids: Vec<_> = pending.map(|pending| pending.id).collect();
+        drop(stream);
+        let mut ended = 0;
+        for id in ids {
+            ended += usize::from(self.acknowledge(id)?);
+        }
+        let was_there = self.stream.editor.remove(&Section::Consumers.name_in(self.name, name))?;
+        Ok((was_there || ended > 0).then_some(ended))
+    }
+
+    /// Returns the times of a consumer as cluster times.
+    fn times(&mut self, consumer: &[u8]) -> TxResult<Option<ConsumerTimes>> {
+        let name = Section::Consumers.name_in(self.name, consumer);
+        let found = self.stream.editor.get(&name)?.map(Consumer::of);
+        Ok(found.map(|Consumer { seen, active, .. }| ConsumerTimes { seen, active }))
+    }
+}
+
+/// The writes by which a group passes entries that it has not delivered before.
+struct GroupAdvance {
+    /// The entries that are delivered.
+    ids: Vec<StreamId>,
+    /// The new marks, with the names of their records.
+    marks: Vec<(Bytes<'static>, GroupMark)>,
+    /// Number of gaps that did not fit into the marks.
+    lost_gaps: u64,
+}
+
+/// The entries of one run that a group has yet to deliver.
+struct Backlog<'s, I> {
+    run: RunId,
+    /// The id that the group had passed before this read.
+    before: StreamId,
+    passed: StreamId,
+    last: StreamId,
+    /// True if no entry of the run is on its way to this node.
+    is_complete: bool,
+    /// The gaps that were passed. `None` if no gap can fill.
+    gaps: Option<Vec<Gap>>,
+    /// Number of gaps that were forgotten for later ones.
+    lost: u64,
+    later: I,
+    next: Option<StreamEntry<'s>>,
+}
+
+impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
+    /// Finds the next entry, and passes the ids before it. The mark never passes an entry that may
+    /// still arrive: it would never be delivered.
+    fn advance(&mut self) {
+        let next = self.later.find(|entry| entry.run == self.run);
+        self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
+        if self.is_complete {
+            if let Some(gaps) = &mut self.gaps {
+                self.lost +=
+                    note_gap(gaps, self.passed, next.map_or(self.last, |entry| entry.previous));
+            }
+            self.passed = next.and_then(|entry| entry.id.previous()).unwrap_or(self.last);
+        }
+    }
+}
+
+/// Notes that a run has no entry after the id `passed`, up to `last`. Returns the number of gaps
+/// that were forgotten for this one.
+pub(super) fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
+    let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
+    let is_full = gaps.len() >= MAX_GAPS;
+    if is_full {
+        // The later gaps now stand for this one, too.
+        let Gap { back_to, .. } = gaps.remove(MAX_GAPS / 2);
+        gaps[MAX_GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
+    }
+    gaps.push(Gap { back_to: passed, first, last });
+    is_full.into()
+}

@@ -1,0 +1,894 @@
+//! Streams: entries in the order of their ids, and consumer groups that deliver each at least once.
+//!
+//! After a split the entries of two islands lie between each other, so one id cannot tell what a
+//! group has delivered. Each entry therefore belongs to the *run* of its writer, and a group keeps
+//! a mark in every run (`docs/internals/decisions/a-group-marks-each-run.md`).
+
+mod groups;
+mod producers;
+
+pub use groups::{ClaimResult, Consumer, Group, GroupMut, PendingEntry};
+pub use producers::{DedupLimits, Message, Producers};
+
+use super::Members;
+use super::editor::{Editor, charge_visit};
+use crate::encoding::stream::{
+    EntryHeader, Generation, GroupDefinition, GroupMark, GroupProgress, Run, RunId, Section,
+    StreamHead, TrimBatch, encode, entry_name, mark_name,
+};
+use crate::encoding::{Bytes, CollectionType, StreamId};
+use crate::error::{TransactionError, TxResult};
+use crate::meter::LOOKUP;
+use crate::records::{Collection, Member};
+use crate::subject::{Aspect, Subject};
+use crate::transaction::{Transaction, TransactionContext};
+use serde::{Deserialize, Serialize};
+use std::mem;
+use std::ops::{Range, RangeInclusive};
+use xxhash_rust::xxh3::xxh3_64;
+
+// MERGED: Changes of a stream: its entries, its ids, and which groups it has.
+
+/// Number of entries after which a writer looks for runs that have none left.
+const RUN_COMPACTION_PERIOD: u64 = 256;
+
+// MERGED: The entries of a stream, for reading.
+
+/// A stream as it was when it was read. Later writes do not change it.
+///
+/// A missing key is a stream without entries. Finding an id takes logarithmic time.
+#[derive(Clone, Debug)]
+pub struct Stream {
+    records: Members,
+    /// True if earlier entries may still arrive, because the table is catching up (rule 16).
+    is_catching_up: bool,
+}
+
+impl From<Members> for Stream {
+    /// Returns the stream in a [`Value::Stream`](crate::Value::Stream), for a look at its content.
+    /// Readers that remember their place use [`Transaction::stream`].
+    fn from(records: Members) -> Stream {
+        debug_assert_eq!(records.of(), CollectionType::Stream);
+        Stream { records, is_catching_up: false }
+    }
+}
+
+impl Stream {
+    /// Returns false if the key is missing. A stream stays when its last entry is removed.
+    pub fn exists(&self) -> bool {
+        !self.records.is_empty()
+    }
+
+    /// Number of entries.
+    pub fn len(&self) -> usize {
+        self.entry_ranks().len()
+    }
+
+    /// Returns true if there are no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The highest id that was added or set. New entries must have a higher one.
+    pub fn last_id(&self) -> StreamId {
+        self.head().last
+    }
+
+    /// The highest id that was removed by itself, not by trimming.
+    pub fn max_deleted_id(&self) -> StreamId {
+        self.head().deleted
+    }
+
+    /// The highest id that a trim has removed.
+    pub fn max_trimmed_id(&self) -> StreamId {
+        self.head().trimmed
+    }
+
+    /// Number of entries that were ever added.
+    pub fn entries_added(&self) -> u64 {
+        // The record that has counted an entry may be lost.
+        entries_ever_added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
+    }
+
+    /// The entry with this id.
+    pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
+        parse_entry(self.records.get(&entry_name(id))?)
+    }
+
+    /// The entry with the lowest id.
+    pub fn first(&self) -> Option<StreamEntry<'_>> {
+        self.nth(0)
+    }
+
+    /// The entry with the highest id.
+    pub fn last(&self) -> Option<StreamEntry<'_>> {
+        parse_entry(self.records.nth(self.records.ranks().checked_sub(1)?)?)
+    }
+
+    /// The entries with these ids, from the lowest to the highest.
+    pub fn range(&self, ids: RangeInclusive<StreamId>) -> impl Iterator<Item = StreamEntry<'_>> {
+        let from = self.records.count_below(&entry_name(*ids.start()));
+        let all = self.records.range(from..self.records.ranks()).filter_map(parse_entry);
+        all.take_while(move |entry| entry.id <= *ids.end())
+    }
+
+    /// The entries with these ids, from the highest to the lowest.
+    pub fn range_back(
+        &self,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = StreamEntry<'_>> {
+        self.records.range_back(self.ranks_of(ids)).filter_map(parse_entry)
+    }
+
+    /// The next entries for a reader that has read up to `id`. While the table is catching up, they
+    /// end before the first entry whose predecessor may still arrive.
+    pub fn after(&self, mut id: StreamId) -> impl Iterator<Item = StreamEntry<'_>> {
+        let later = id.next().map(|next| self.range(next..=StreamId::MAX));
+        later.into_iter().flatten().take_while(move |entry| {
+            entry.previous <= std::mem::replace(&mut id, entry.id) || !self.is_catching_up
+        })
+    }
+
+    /// Returns the entry that has `index` entries before it.
+    fn nth(&self, index: usize) -> Option<StreamEntry<'_>> {
+        let Range { start, end } = self.entry_ranks();
+        parse_entry(self.records.nth(Some(start + index).filter(|rank| *rank < end)?)?)
+    }
+
+    fn entry_ranks(&self) -> Range<usize> {
+        self.records.count_below(&[Section::Entries as u8])..self.records.ranks()
+    }
+
+    /// Returns the ranks of the entries with these ids.
+    fn ranks_of(&self, ids: RangeInclusive<StreamId>) -> Range<usize> {
+        let rank = |id| self.records.count_below(&entry_name(id));
+        let from = rank(*ids.start());
+        from..ids.end().next().map_or(self.records.ranks(), rank).max(from)
+    }
+
+    /// Returns the records whose names begin with `prefix`.
+    fn with_prefix(&self, prefix: impl Into<Bytes<'static>>) -> impl Iterator<Item = Member<'_>> {
+        let prefix = prefix.into();
+        let all = self.records.range(self.records.count_below(&prefix)..self.records.ranks());
+        all.take_while(move |record| record.name().starts_with(&prefix))
+    }
+
+    /// Returns the records of the runs, in the order of their ids.
+    fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
+        let all = self.records.range(0..self.records.ranks());
+        let runs = all.take_while(|record| Section::Runs.has(record.name()));
+        runs.filter_map(|record| parse_run(&record))
+    }
+
+    /// Returns runs that cover every entry, also one whose run has an older record or none.
+    fn covering_runs(&self) -> Vec<(RunId, Run)> {
+        self.cover(self.runs().collect())
+    }
+
+    /// Does [`Stream::covering_runs`] for a caller that has the records of the runs, sorted by id.
+    fn cover(&self, mut runs: Vec<(RunId, Run)>) -> Vec<(RunId, Run)> {
+        for (id, extent) in self.records.extents().iter() {
+            let at = runs.binary_search_by_key(&id, |(id, _)| *id).unwrap_or_else(|at| {
+                runs.insert(at, (id, Run::default()));
+                at
+            });
+            let run = &mut runs[at].1;
+            if run.last < *extent.end() {
+                let last = self.range_back(extent).find(|entry| entry.run == id);
+                run.last = last.map_or(run.last, |entry| entry.id.max(run.last));
+            }
+        }
+        runs
+    }
+
+    /// Returns the entries with these ids among which those of `run` lie.
+    fn entries_around_run(
+        &self,
+        run: RunId,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = StreamEntry<'_>> {
+        let extent = self.records.extents().of(run);
+        let shared = extent.map(|it| *it.start().max(ids.start())..=*it.end().min(ids.end()));
+        shared.into_iter().flat_map(|ids| self.range(ids))
+    }
+
+    fn head(&self) -> StreamHead {
+        merged_head(self.runs().map(|(_, run)| run), self.last().map(|entry| entry.id))
+    }
+}
+
+/// An entry of a stream.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamEntry<'a> {
+    /// The id of the entry.
+    pub id: StreamId,
+    run: RunId,
+    /// The last id that the writer knew when it added the entry.
+    previous: StreamId,
+    /// The first id of the entries that an approximate trim removes together with this one.
+    batch: StreamId,
+    fields: &'a [u8],
+}
+
+/// The names and the values of an entry's fields, alternating.
+#[derive(Clone, Debug)]
+pub struct Fields<'a>(&'a [u8]);
+
+impl<'a> Iterator for Fields<'a> {
+    type Item = &'a [u8];
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let (item, rest) = postcard::take_from_bytes(self.0).ok()?;
+        self.0 = rest;
+        Some(item)
+    }
+}
+
+impl<'a> StreamEntry<'a> {
+    /// Decodes the value of a record. `None` if the record is no entry of a stream.
+    pub fn of(subject: Subject<'_>, value: &'a [u8]) -> Option<StreamEntry<'a>> {
+        let Aspect::Element(CollectionType::Stream, name) = subject.aspect else { return None };
+        StreamEntry::parse(name, value)
+    }
+
+    #[inline]
+    fn parse(name: &[u8], mut value: &'a [u8]) -> Option<StreamEntry<'a>> {
+        let id = Section::Entries.has(name).then(|| StreamId::ending(name))?;
+        let EntryHeader { run, previous, batch } = EntryHeader::take(&mut value)?;
+        Some(StreamEntry {
+            id,
+            run,
+            previous: id.back_to(previous),
+            batch: id.back_to(batch),
+            fields: value,
+        })
+    }
+
+    /// The fields of the entry.
+    pub fn fields(self) -> Fields<'a> {
+        Fields(self.fields)
+    }
+}
+
+impl<'a> Transaction<'a> {
+    /// Returns the stream under `key`.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn stream(&mut self, key: &[u8]) -> Result<Stream, TransactionError> {
+        let records = self.members(key, CollectionType::Stream)?;
+        // Ask afterwards: the table may begin to catch up during the read.
+        Ok(Stream { records, is_catching_up: self.records.is_catching_up() })
+    }
+
+    /// Opens the stream under `key` for changes. A missing key is a stream without entries.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<StreamMut<'t, 'a>> {
+        // A proposal extends its leader's run. Two leaders could extend a run of its own.
+        if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
+            reads.note_leader(self.start.leader);
+        }
+        let editor = Editor::open(self, key, CollectionType::Stream)?;
+        let (runs, head, buffer) = Default::default();
+        let mut stream =
+            StreamMut { editor, runs, head, len: Some(0), is_catching_up: false, buffer };
+        stream.read_summary()?;
+        // Ask afterwards: the table may begin to catch up during the read.
+        stream.is_catching_up = stream.editor.transaction.records.is_catching_up();
+        Ok(stream)
+    }
+}
+
+/// The id of a new entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum NewId {
+    /// The next id by the clock.
+    Generated,
+    /// The next id with this `ms`.
+    At(u64),
+    /// This id.
+    Exact(StreamId),
+}
+
+/// The entries that a trim leaves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Keep {
+    /// This many of the last entries.
+    Last(usize),
+    /// The entries from this id on.
+    From(StreamId),
+}
+
+/// A stream that a transaction changes; from [`Transaction::stream_mut`].
+///
+/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Only the leader may commit these changes.
+pub struct StreamMut<'t, 'a> {
+    editor: Editor<'t, 'a>,
+    /// The records of the runs, sorted by id.
+    runs: Vec<(RunId, Run)>,
+    head: StreamHead,
+    /// The number of entries. `None` if there are some, and they have not been counted.
+    len: Option<usize>,
+    is_catching_up: bool,
+    /// The buffer in which the values of records are encoded.
+    buffer: Vec<u8>,
+}
+
+// MERGED: Removals of entries that heed what the consumer groups still need.
+
+/// The treatment of an entry that a group has yet to deliver, or has pending.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum References {
+    /// The entry is removed, and stays pending.
+    #[default]
+    Keep,
+    /// The entry is removed, and is no longer pending in any group.
+    Delete,
+    /// The entry stays.
+    Respect,
+}
+
+impl StreamMut<'_, '_> {
+    /// Reads the runs and the head, without taking a snapshot.
+    fn read_summary(&mut self) -> TxResult {
+        let (Some(records), meter) = self.editor.current()? else { return Ok(()) };
+        let count = records.count();
+        for rank in 0..count {
+            let record = charge_visit(records.nth(rank), meter)?;
+            let Some(record) = record.filter(|it| Section::Runs.has(it.name())) else { break };
+            self.runs.extend(parse_run(&record));
+        }
+        let last = charge_visit(count.checked_sub(1).and_then(|rank| records.nth(rank)), meter)?;
+        let last = last.as_ref().map(Member::name).filter(|name| Section::Entries.has(name));
+        let last = last.map(StreamId::ending);
+        self.len = last.is_none().then_some(0);
+        self.head = merged_head(self.runs.iter().map(|(_, run)| *run), last);
+        self.editor.transaction.charge(LOOKUP, 0)
+    }
+
+    /// Returns the number of entries. Counting them takes a search, which `XADD` does not need.
+    fn len(&mut self) -> TxResult<usize> {
+        if let Some(len) = self.len {
+            return Ok(len);
+        }
+        let count = |it: &dyn Collection| it.count() - it.count_below(&[Section::Entries as u8]);
+        let len = self.editor.current()?.0.map_or(0, count);
+        Ok(*self.len.insert(len))
+    }
+
+    fn has_entries(&self) -> bool {
+        self.len != Some(0)
+    }
+
+    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
+    pub fn stream(&mut self) -> TxResult<Stream> {
+        Ok(Stream { records: self.editor.members()?, is_catching_up: self.is_catching_up })
+    }
+
+    /// Returns false if the key is missing.
+    pub fn exists(&self) -> bool {
+        !self.runs.is_empty() || self.editor.had_elements()
+    }
+
+    /// Makes the key exist.
+    pub fn create(&mut self) -> TxResult {
+        if self.runs.is_empty() { self.change_own_run(|_| ()).map(drop) } else { Ok(()) }
+    }
+
+    /// Adds an entry with these names and values, alternating. Returns its id.
+    /// [`TransactionError::IdTooLow`] if the id would not be above the stream's last one.
+    pub fn add<'f>(
+        &mut self,
+        id: NewId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> TxResult<StreamId> {
+        self.add_entry(id, fields, true)
+    }
+
+    /// Does [`StreamMut::add`] for one of many entries that are loaded. It saves the write of the
+    /// record that counts the entries, so the caller must end with [`StreamMut::set_last_id`].
+    pub fn append<'f>(
+        &mut self,
+        id: StreamId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> TxResult {
+        self.add_entry(NewId::Exact(id), fields, false).map(drop)
+    }
+
+    #[inline(always)]
+    fn add_entry<'f>(
+        &mut self,
+        id: NewId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+        writes_run: bool,
+    ) -> TxResult<StreamId> {
+        let previous = self.head.last;
+        let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
+        let at = self.own_run();
+        let batch = self.open_batch().with(id, fields.clone());
+        let link = EntryHeader {
+            run: self.runs[at].0,
+            previous: id.back_to(previous),
+            batch: id.back_to(batch.first),
+        };
+        let items = fields.clone().count();
+        if items == 0 || !items.is_multiple_of(2) {
+            return Err(TransactionError::NoFields);
+        }
+        let mut value = self.take_buffer();
+        link.append_to(&mut value, fields);
+        // The run comes after its entry, so that no deadline hides the run and leaves the entry.
+        self.editor.put(&entry_name(id), &value, None)?;
+        self.buffer = value;
+        self.len = self.len.map(|len| len + 1);
+        self.head.last = id;
+        let run = &mut self.runs[at].1;
+        run.first = if run.first == StreamId::MIN { id } else { run.first };
+        run.last = id;
+        run.batch = batch;
+        run.added = run.added.wrapping_add(1);
+        let is_first = run.first == id;
+        let is_compaction_due =
+            (is_first || run.added.is_multiple_of(RUN_COMPACTION_PERIOD)) && self.runs.len() > 1;
+        if writes_run || is_first || is_compaction_due {
+            self.change_own_run(|_| ())?;
+        }
+        // With holes, a group may be ahead only because the entries before its place are missing.
+        if is_first && self.head.lowerings > 0 && !self.is_catching_up {
+            self.hide_from_groups_ahead(id)?;
+        }
+        if is_compaction_due {
+            self.compact_runs()?;
+        }
+        Ok(id)
+    }
+
+    /// Returns the batch that the next entry may join.
+    fn open_batch(&self) -> TrimBatch {
+        let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
+        // Two islands must not fill one batch: it could grow beyond the limit of a trim.
+        let is_open =
+            |run: &&Run| self.has_entries() && (self.has_written(run) || self.is_only_writer());
+        latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
+    }
+
+    /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
+    /// Concerns only this writer's run, which begins with the id `first`.
+    fn hide_from_groups_ahead(&mut self, first: StreamId) -> TxResult {
+        let stream = self.stream()?;
+        let at = self.own_run();
+        for group in stream.groups().filter(|group| group.last_delivered() >= first) {
+            let mark = GroupMark::at(group.last_delivered(), group.progress);
+            self.put(&group.mark_in(self.runs[at].0), &mark)?;
+        }
+        Ok(())
+    }
+
+    fn new_id(&self, id: NewId) -> Option<StreamId> {
+        let now = self.editor.transaction.cluster_millis();
+        let has_forgotten = self.editor.transaction.start.has_forgotten;
+        let may_be_partitioned = !self.is_only_writer() || has_forgotten;
+        let tag = may_be_partitioned.then(|| xxh3_64(&self.writer()) as u32 | 1 << 31);
+        let last = self.head.last;
+        let at = |ms: u64| {
+            let least = if ms == last.ms { last.seq.checked_add(1)? } else { 0 };
+            Some(StreamId { ms, seq: free_seq(least, tag)? })
+        };
+        match id {
+            NewId::Generated => at(now.0.max(last.ms)).or_else(|| at(last.ms.checked_add(1)?)),
+            NewId::At(ms) => at(ms),
+            NewId::Exact(id) => Some(id),
+        }
+    }
+
+    /// Returns true if, for all this node knows, no other island has entries that it lacks.
+    fn is_only_writer(&self) -> bool {
+        let TransactionContext { rules, leads_all, is_proposal, .. } =
+            self.editor.transaction.start;
+        // A proposal may wait for its leader until after a split.
+        let may_wait = is_proposal && !rules.is_strict;
+        leads_all && !self.is_catching_up && !may_wait
+    }
+
+    /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
+    /// names the record that makes it pending.
+    fn may_arrive(&mut self, id: StreamId, delivery: &[u8]) -> bool {
+        // The runs of several sites overlap, and only the tag tells whose an id is.
+        let has_had = |(_, run): &(RunId, Run)| {
+            (run.first..=run.last).contains(&id)
+                && [run.first, run.last]
+                    .into_iter()
+                    .filter_map(tag_of)
+                    .any(|it| Some(it) == tag_of(id))
+        };
+        // The delivery of an entry by a second site may overtake the entry itself (rule 21).
+        let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
+        self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
+    }
+
+    /// Returns true if other sites may write, whose writes can overtake each other.
+    fn has_sites(&self) -> bool {
+        self.editor.transaction.start.rules.is_zonal && !self.is_only_writer()
+    }
+
+    /// Removes an entry. Returns true if it was there.
+    pub fn remove(&mut self, id: StreamId) -> TxResult<bool> {
+        let len = self.len()?;
+        if !self.editor.remove(&entry_name(id))? {
+            return Ok(false);
+        }
+        self.len = Some(len - 1);
+        if id > self.head.deleted {
+            self.head.deleted = id;
+            self.change_own_run(|_| ())?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the first entries, with one write for each. Returns their number.
+    ///
+    /// With `approximate_limit`, at most that many go, and only in the batches in which Redis
+    /// removes them: 100 entries or 4 KiB.
+    pub fn trim(&mut self, keep: Keep, approximate_limit: Option<usize>) -> TxResult<usize> {
+        let len = self.len()?;
+        let excess = match keep {
+            Keep::Last(count) => len.saturating_sub(count),
+            Keep::From(id) => len - self.stream()?.ranks_of(id..=StreamId::MAX).len(),
+        };
+        if excess == 0 {
+            return Ok(0);
+        }
+        let stream = self.stream()?;
+        let count = approximate_limit
+            .map_or(excess, |limit| self.start_of_batch(&stream, len, excess.min(limit)));
+        let first = stream.records.range(stream.entry_ranks()).take(count);
+        let ids: Vec<_> = first.map(|entry| StreamId::ending(entry.name())).collect();
+        drop(stream);
+        self.remove_trimmed(ids.into_iter())
+    }
+
+    /// Removes entries that the last read has shown. Returns their number.
+    fn remove_trimmed(&mut self, ids: impl Iterator<Item = StreamId>) -> TxResult<usize> {
+        let len = self.len()?;
+        let mut count = 0;
+        for id in ids {
+            self.editor.remove_known(&entry_name(id))?;
+            self.head.trimmed = self.head.trimmed.max(id);
+            count += 1;
+        }
+        if count > 0 {
+            self.len = Some(len - count);
+            self.change_own_run(|_| ())?;
+        }
+        Ok(count)
+    }
+
+    /// Returns the index at which the batch of the entry with this index begins. `stream` has
+    /// `len` entries.
+    fn start_of_batch(&self, stream: &Stream, len: usize, index: usize) -> usize {
+        let Some(entry) = stream.nth(index) else { return index };
+        if self.runs.len() == 1 {
+            return len - stream.ranks_of(entry.batch..=StreamId::MAX).len();
+        }
+        // After a split, any number of the other side's entries may lie within the batch.
+        let before = stream.range_back(StreamId::MIN..=entry.id).skip(1);
+        index - before.take_while(|other| other.batch == entry.batch).count()
+    }
+
+    /// Sets what [`Stream::last_id`] returns, and optionally [`Stream::entries_added`] and
+    /// [`Stream::max_deleted_id`]. Makes the key exist. [`TransactionError::IdTooLow`] if an entry
+    /// has a higher id.
+    pub fn set_last_id(
+        &mut self,
+        last: StreamId,
+        entries_added: Option<u64>,
+        max_deleted: Option<StreamId>,
+    ) -> TxResult {
+        // No entry is above the head, so the stream is read only if the last id is lowered.
+        if last < self.head.last && self.stream()?.last().is_some_and(|entry| entry.id > last) {
+            return Err(TransactionError::IdTooLow);
+        }
+        let deleted = max_deleted.unwrap_or(self.head.deleted);
+        let is_lowered = last < self.head.last || deleted < self.head.deleted;
+        let lowerings = self.head.lowerings.saturating_add(is_lowered.into());
+        self.head = StreamHead { lowerings, last, deleted, trimmed: self.head.trimmed.min(last) };
+        if is_lowered {
+            self.compact_runs()?;
+        }
+        let before = entries_ever_added(self.runs.iter().map(|(_, run)| *run));
+        let more = entries_added.unwrap_or(before).wrapping_sub(before);
+        let set = |run: &mut Run| {
+            run.added = run.added.wrapping_add(more);
+            run.is_set = true;
+        };
+        self.change_own_run(set).map(drop)
+    }
+
+    /// Creates a group that delivers the entries after the id `after`, and makes the key exist.
+    /// Returns false, and does nothing, if there is such a group.
+    pub fn create_group(
+        &mut self,
+        name: &[u8],
+        after: StreamId,
+        entries_read: Option<u64>,
+    ) -> TxResult<bool> {
+        if self.has_group(name)? {
+            return Ok(false);
+        }
+        self.create()?;
+        // Another island may have used an earlier group of this name while it was destroyed here.
+        // But a group may also be on its way, with marks that have passed these deliveries.
+        if !self.is_catching_up && !self.has_sites() {
+            self.remove_records_of(name)?;
+        }
+        self.write_group(name, GroupProgress { delivered: after, read: entries_read })?;
+        Ok(true)
+    }
+
+    /// Removes a group with its consumers and pending entries. Returns true if it was there.
+    pub fn destroy_group(&mut self, name: &[u8]) -> TxResult<bool> {
+        if !self.has_group(name)? {
+            return Ok(false);
+        }
+        self.create()?;
+        self.remove_records_of(name)?;
+        self.editor.remove(&Section::Groups.name(name))
+    }
+
+    fn has_group(&mut self, name: &[u8]) -> TxResult<bool> {
+        Ok(self.editor.get(&Section::Groups.name(name))?.is_some())
+    }
+
+    fn remove_records_of(&mut self, group: &[u8]) -> TxResult {
+        let stream = self.stream()?;
+        let sections = [Section::Marks, Section::Consumers, Section::Deliveries].into_iter();
+        let mut records =
+            sections.flat_map(|section| stream.with_prefix(section.name_in(group, &[])));
+        records.try_for_each(|record| self.editor.remove_known(record.name()))
+    }
+
+    /// Writes a group that is done with the known entries up to `progress`, and with no others.
+    fn write_group(&mut self, group: &[u8], progress: GroupProgress) -> TxResult {
+        let stream = self.stream()?;
+        for mark in stream.with_prefix(Section::Marks.name_in(group, &[])) {
+            self.editor.remove_known(mark.name())?;
+        }
+        let after = progress.delivered;
+        // A floor would also cover the entries of another island, which this one has not seen.
+        let floor = if after > self.head.last { after } else { StreamId::MIN };
+        // Two islands that each create a stream with its group should not repeat each other's work.
+        // But a mark also passes the entries below its floor, so it counts for no other floor.
+        let generation = match !self.has_entries() && !self.is_catching_up {
+            true if floor == StreamId::MIN => Generation::default(),
+            true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
+            false => self.editor.transaction.new_name(),
+        };
+        self.put(&Section::Groups.name(group), &GroupDefinition { floor, generation, progress })?;
+        for (id, run) in stream.covering_runs() {
+            let mut mark = GroupMark::at(after.min(run.last), progress);
+            if mark.passed > StreamId::MIN && run.first <= after {
+                if !self.has_written(&run) {
+                    let (gaps, lost) = stream.gaps_in(id, run.first..=mark.passed);
+                    self.editor
+                        .transaction
+                        .note_lost_gaps(lost + stream.count_crowded_gaps(id, &gaps));
+                    mark.gaps = gaps;
+                }
+                self.put(&mark_name(group, generation, &id), &mark)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, name: &[u8], value: &impl Serialize) -> TxResult {
+        self.buffer = encode(value, self.take_buffer());
+        self.editor.put(name, &self.buffer, None)
+    }
+
+    /// Takes the buffer out, empty and with room for most records.
+    fn take_buffer(&mut self) -> Vec<u8> {
+        self.buffer.clear();
+        self.buffer.reserve(128);
+        mem::take(&mut self.buffer)
+    }
+
+    fn writer(&self) -> [u8; 8] {
+        self.editor.transaction.start.committer().0.to_be_bytes()
+    }
+
+    /// Returns true if this writer has added the entries of `run`, and so has all that are left.
+    fn has_written(&self, run: &Run) -> bool {
+        run.writer == self.writer()
+    }
+
+    /// Returns the index of the run that this writer extends, which may not be written yet.
+    fn own_run(&mut self) -> usize {
+        let StreamHead { lowerings, last, .. } = self.head;
+        let is_own = |run: &Run| {
+            self.has_written(run) && run.head.lowerings == lowerings && run.last <= last
+        };
+        self.runs.iter().position(|(_, run)| is_own(run)).unwrap_or_else(|| {
+            // Marks in a deleted stream may survive, so a run never gets the id of an earlier one.
+            let id = self.editor.transaction.new_name();
+            let run = Run { writer: self.writer(), head: self.head, ..Run::default() };
+            let at = self.runs.partition_point(|(other, _)| *other < id);
+            self.runs.insert(at, (id, run));
+            at
+        })
+    }
+
+    /// Changes this writer's run, and writes it with the present head.
+    fn change_own_run(&mut self, change: impl FnOnce(&mut Run)) -> TxResult<Run> {
+        let at = self.own_run();
+        let (id, run) = &mut self.runs[at];
+        run.head = self.head;
+        run.is_set = false;
+        change(run);
+        let name = Section::Runs.name(id);
+        let run = *run;
+        self.buffer = self.take_buffer();
+        run.append_to(&mut self.buffer);
+        self.editor.put(&name, &self.buffer, None).map(|()| run)
+    }
+
+    /// Folds the runs without entries into this writer's run, and drops the marks in them.
+    fn compact_runs(&mut self) -> TxResult {
+        // The writer of a run may be adding to it on another island. It would count twice then.
+        if !self.is_only_writer() {
+            return Ok(());
+        }
+        let stream = self.stream()?;
+        let at = self.own_run();
+        let own = self.runs[at].0;
+        let extents = stream.records.extents();
+        let is_spent = |id: &RunId| *id != own && extents.of(*id).is_none();
+        let spent: Vec<_> = self.runs.extract_if(.., |(id, _)| is_spent(id)).collect();
+        if spent.is_empty() {
+            return Ok(());
+        }
+        for (id, _) in &spent {
+            self.editor.remove_known(&Section::Runs.name(id))?;
+        }
+        let more = spent.iter().map(|(_, run)| run.added).fold(0, u64::wrapping_add);
+        let run = self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
+        for group in stream.groups() {
+            for mark in stream.with_prefix(Section::Marks.name_in(group.name(), &[])) {
+                if mark.name().last_chunk().is_none_or(is_spent) {
+                    self.editor.remove_known(mark.name())?;
+                }
+            }
+            let mark = GroupMark::at(group.passed(own, &run), group.progress);
+            self.put(&group.mark_in(own), &mark)?;
+        }
+        Ok(())
+    }
+
+    /// Removes entries. Returns for each id true if its entry was there, and `None` if a group
+    /// needs it and it stays.
+    pub fn remove_each(
+        &mut self,
+        ids: &[StreamId],
+        references: References,
+    ) -> TxResult<Vec<Option<bool>>> {
+        let stream = self.stream()?;
+        let groups: Vec<_> = stream.groups().filter(|_| references != References::Keep).collect();
+        let plan = |id: &StreamId| {
+            let stays = references == References::Respect && groups.iter().any(|it| it.needs(*id));
+            let pending_groups = groups.iter().filter(|group| group.pending_at(*id).is_some());
+            (!stays).then(|| pending_groups.map(copy_name).collect::<Vec<_>>())
+        };
+        let plans: Vec<_> = ids.iter().map(plan).collect();
+        drop(stream);
+        let remove = |(id, pending_groups): (&StreamId, Option<Vec<Bytes<'_>>>)| {
+            let Some(pending_groups) = pending_groups else { return Ok(None) };
+            for group in &pending_groups {
+                self.group_mut(group)?.acknowledge(*id)?;
+            }
+            self.remove(*id).map(Some)
+        };
+        ids.iter().zip(plans).map(remove).collect()
+    }
+
+    /// Does what [`StreamMut::trim`] does. Unless it keeps the references, it removes single
+    /// entries, and passes those that stay.
+    pub fn trim_with_references(
+        &mut self,
+        keep: Keep,
+        limit: Option<usize>,
+        references: References,
+    ) -> TxResult<usize> {
+        if references == References::Keep {
+            return self.trim(keep, limit);
+        }
+        let stream = self.stream()?;
+        let gone = removable(&stream, keep, limit.unwrap_or(usize::MAX), references);
+        let mut deliveries = Vec::new();
+        for group in stream.groups().filter(|_| references == References::Delete) {
+            let pending = gone.iter().copied().filter(|id| group.pending_at(*id).is_some());
+            deliveries.push((copy_name(&group), pending.collect::<Vec<_>>()));
+        }
+        drop(stream);
+        for (group, ids) in deliveries {
+            for id in ids {
+                self.group_mut(&group)?.acknowledge(id)?;
+            }
+        }
+        self.remove_trimmed(gone.into_iter())
+    }
+}
+
+fn parse_entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
+    StreamEntry::parse(record.name(), record.stored_value())
+}
+
+/// Decodes a record of the section of runs.
+fn parse_run(record: &Member<'_>) -> Option<(RunId, Run)> {
+    Some((*record.name().last_chunk()?, Run::parse(record.value())))
+}
+
+/// Returns the head of a stream with these runs, whose last entry has the id `last`.
+fn merged_head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> StreamHead {
+    let head = runs.map(|run| run.head).fold(StreamHead::default(), StreamHead::merge);
+    // The run of the last entry may still arrive, or another island has lowered the last id.
+    StreamHead { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
+}
+
+/// Returns the number of entries that were ever added to a stream with these runs.
+fn entries_ever_added(runs: impl Iterator<Item = Run>) -> u64 {
+    // Two islands that both lowered the number may have taken away more than there was.
+    runs.map(|run| run.added).fold(0, u64::wrapping_add).cast_signed().max(0).cast_unsigned()
+}
+
+/// Returns the lowest `seq` from `least` on that a writer may generate.
+///
+/// A leader that may not be the only one puts its tag into the low half. Its ids then differ from
+/// those of other such leaders, and are far from the consecutive ones of a leader that has not
+/// noticed the split. The first two million of a millisecond are below 2^53, for JavaScript.
+fn free_seq(least: u64, tag: Option<u32>) -> Option<u64> {
+    let Some(tag) = tag else { return Some(least) };
+    least.checked_add(u64::from(tag.wrapping_sub(least as u32)))
+}
+
+/// Returns the tag that [`free_seq`] has put into an id. Every tag has its highest bit set.
+fn tag_of(id: StreamId) -> Option<u32> {
+    Some(id.seq as u32).filter(|low| low >> 31 == 1)
+}
+
+fn copy_name(group: &Group<'_>) -> Bytes<'static> {
+    Bytes::copied(group.name())
+}
+
+/// Returns the ids of the entries that a trim removes, at most `limit`.
+fn removable(stream: &Stream, keep: Keep, limit: usize, references: References) -> Vec<StreamId> {
+    let groups: Vec<_> = stream.groups().filter(|_| references == References::Respect).collect();
+    let (below, excess) = match keep {
+        Keep::Last(count) => (StreamId::MAX, stream.len().saturating_sub(count)),
+        Keep::From(id) => (id.previous().unwrap_or_default(), usize::MAX),
+    };
+    // Without this end, each trim would pass the whole backlog of a slow group.
+    let last = groups.iter().map(|group| group.last_delivered()).fold(below, StreamId::min);
+    let ids = stream.range(StreamId::MIN..=last).map(|entry| entry.id);
+    ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(limit)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::free_seq;
+
+    #[test]
+    fn a_tagged_number_is_the_next_one_that_ends_with_the_tag() {
+        let tag = 1 << 31 | 7;
+        let first = u64::from(tag);
+        for (least, free) in [(0, first), (first, first), (first + 1, first + (1 << 32))] {
+            assert_eq!(free_seq(least, Some(tag)), Some(free));
+        }
+        assert_eq!(free_seq(u64::MAX, Some(tag)), None);
+        assert_eq!(free_seq(u64::MAX, None), Some(u64::MAX));
+    }
+}

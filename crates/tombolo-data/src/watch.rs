@@ -1,0 +1,209 @@
+//! Watched keys, as with WATCH in Redis: a request is executed only if nothing has happened to
+//! them.
+//!
+//! Fingerprints tell if a key holds something else. They miss a key that came and went, which takes
+//! an arrival. The watcher's node counts the arrivals among the writes that it has taken in, and
+//! the leader checks its own later writes.
+
+use crate::records::Records;
+use crate::subject::{Aspect, StreamPart, Subject};
+use crate::transaction::read_set::ReadSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tombolo_core::{Millis, Store, Table, VersionVector};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Keys that a client of this node watches. Call [`WatchedKeys::end`] when the client is done.
+#[derive(Debug)]
+pub struct WatchedKeys {
+    reads: ReadSet,
+    /// For each key of `reads`, the count of its arrivals when the watch began.
+    arrivals: Vec<u64>,
+    /// The writes that the table had when the watch began.
+    seen: VersionVector,
+    claims: u64,
+}
+
+impl WatchedKeys {
+    /// Begins to watch keys. The caller holds the table's lock.
+    pub fn new<'k, S: Store + AsMut<Arrivals>>(
+        table: &mut Table<S>,
+        records: &dyn Records,
+        keys: impl Iterator<Item = &'k [u8]>,
+        now: Millis,
+    ) -> WatchedKeys {
+        let mut reads = ReadSet::default();
+        keys.for_each(|key| reads.watch(records, key, now));
+        let arrivals = reads.keys().map(|key| table.store_mut().as_mut().watch(key)).collect();
+        WatchedKeys { reads, arrivals, seen: table.seen(), claims: table.claims() }
+    }
+
+    /// The keys, each once.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.reads.keys()
+    }
+
+    /// Returns true if something has arrived under one of the keys on this node.
+    pub fn has_arrivals<S: Store + AsMut<Arrivals>>(&self, table: &mut Table<S>) -> bool {
+        let arrivals = table.store_mut().as_mut();
+        self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
+    }
+
+    /// Returns true if the keys hold what they held when the watch began.
+    pub fn is_unchanged(&self, records: &dyn Records, now: Millis) -> bool {
+        self.reads.is_valid(records, now)
+    }
+
+    /// Returns the condition for a request. `None` if this node knows already that a key has
+    /// changed or expired.
+    pub fn condition<S: Store + AsMut<Arrivals>>(
+        &self,
+        table: &mut Table<S>,
+        records: &dyn Records,
+        now: Millis,
+    ) -> Option<ReadSet> {
+        if self.has_arrivals(table) || !self.is_unchanged(records, now) {
+            return None;
+        }
+        // A sync does not bring a key that came and went. So the leader checks those writes too.
+        let checked = if table.claims() == self.claims { table.seen() } else { self.seen.clone() };
+        Some(self.reads.clone().checked_up_to(&checked))
+    }
+
+    /// Ends the watch.
+    pub fn end<S: Store + AsMut<Arrivals>>(&self, table: &mut Table<S>) {
+        self.keys().for_each(|key| table.store_mut().as_mut().unwatch(key));
+    }
+}
+
+// MERGED: Arrivals under watched keys: for WATCH, and for clients that wait for an element.
+
+/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The
+/// store reports every value that it takes in, whoever wrote it.
+///
+/// A key can return to an earlier state only if something arrived in between. So a watcher that
+/// sees the same fingerprints and no arrival knows that nothing has happened.
+#[derive(Default, Debug)]
+pub struct Arrivals {
+    watched: BTreeMap<Box<[u8]>, WatchedKey>,
+    /// The watched keys whose waiting clients have news, and that were not taken yet.
+    fresh: Vec<Box<[u8]>>,
+}
+
+#[derive(Default, Debug)]
+struct WatchedKey {
+    watchers: usize,
+    arrivals: u64,
+    /// `None` without news, and false if elements were only taken.
+    fresh: Option<bool>,
+}
+
+impl Arrivals {
+    /// Adds a watcher of `key`. Returns the count to compare [`Arrivals::count`] with.
+    pub(crate) fn watch(&mut self, key: &[u8]) -> u64 {
+        let watched = self.watched.entry(key.into()).or_default();
+        watched.watchers += 1;
+        watched.arrivals
+    }
+
+    /// Removes a watcher of `key`.
+    pub(crate) fn unwatch(&mut self, key: &[u8]) {
+        let watched = self.watched.get_mut(key).expect("the key has this watcher");
+        watched.watchers -= 1;
+        if watched.watchers == 0 {
+            self.watched.remove(key);
+        }
+    }
+
+    /// Number of arrivals under a key since it has had watchers.
+    pub(crate) fn count(&self, key: &[u8]) -> u64 {
+        self.watched.get(key).map_or(0, |watched| watched.arrivals)
+    }
+
+    /// Returns true if no key is watched.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.watched.is_empty()
+    }
+
+    /// Notes that the store takes in `value` for `record`, or removes the record.
+    #[inline]
+    pub fn note(&mut self, record: &[u8], value: Option<&[u8]>) {
+        if self.watched.is_empty() {
+            return;
+        }
+        let subject = Subject::of(record);
+        let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
+        // The consumers of a group also stop waiting when the group is gone.
+        let may_end_group = matches!(subject.aspect, Aspect::Ttl | Aspect::RangeTombstone)
+            || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
+        let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
+        let is_news = is_arrival || may_end_group;
+        if !is_news && !is_taken {
+            return;
+        }
+        let Some(watched) = self.watched.get_mut(subject.key) else { return };
+        watched.arrivals += u64::from(is_arrival);
+        if watched.fresh.replace(is_news || watched.fresh == Some(true)).is_none() {
+            self.fresh.push(subject.key.into());
+        }
+    }
+
+    /// Takes the next key that has changed since it was taken last. Also returns true if it has had
+    /// arrivals or may have lost a group, and false if others have only taken from it.
+    #[inline]
+    pub fn take(&mut self) -> Option<(Box<[u8]>, bool)> {
+        let key = self.fresh.pop()?;
+        let fresh = self.watched.get_mut(&key).and_then(|watched| watched.fresh.take());
+        Some((key, fresh == Some(true)))
+    }
+}
+
+// MERGED: The keys under which something was put recently. A leader checks watched keys against
+// them.
+
+/// Number of arrivals that are remembered, in 256 KiB. They must cover the time that a request
+/// takes from its asker to its execution.
+const MAX_RECENT_ARRIVALS: usize = 16_384;
+
+/// The latest [arrivals](crate::Subject::arrival) among the writes of this node.
+#[derive(Default)]
+pub(crate) struct RecentArrivals {
+    /// Sequence number and hash of the key, the oldest first.
+    arrivals: VecDeque<(u64, u64)>,
+    /// The sequence number up to which arrivals may be missing.
+    forgotten: u64,
+}
+
+impl RecentArrivals {
+    /// Notes an arrival under `key` by the write `seq`.
+    #[inline]
+    pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
+        debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
+        let hash = xxh3_64(key);
+        // A later arrival under the same key stands for the earlier one.
+        if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {
+            last.0 = seq;
+            return;
+        }
+        if self.arrivals.len() == MAX_RECENT_ARRIVALS {
+            self.forgotten = self.arrivals.pop_front().map_or(0, |(seq, _)| seq);
+        }
+        self.arrivals.push_back((seq, hash));
+    }
+
+    /// Forgets all arrivals. The next write follows `seq`.
+    pub(crate) fn forget(&mut self, seq: u64) {
+        *self = RecentArrivals { arrivals: VecDeque::new(), forgotten: seq };
+    }
+
+    /// Returns true if it is certain that none of `keys` had an arrival after the write `seq`.
+    pub(crate) fn has_none_after<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        seq: u64,
+    ) -> bool {
+        let hashes: BTreeSet<u64> = keys.map(xxh3_64).collect();
+        let mut later = self.arrivals.iter().rev().take_while(|(at, _)| *at > seq);
+        seq >= self.forgotten && !later.any(|(_, hash)| hashes.contains(hash))
+    }
+}

@@ -1,0 +1,407 @@
+//! Making room in a full table: leftovers go first, and then the keys that the evictor chooses.
+
+use super::{Keyspace, Writer};
+use crate::encoding::PartKey;
+use crate::eviction::{RECORD_OVERHEAD, Victim};
+use crate::gc::cluster_progress::LeaseContacts;
+use crate::gc::{ClusterView, GcProgress};
+use crate::records::{DueCollection, OpenKeys, Records, SAMPLE_SLOTS};
+use crate::rules::{MemoryPressure, Order, TableRules};
+use crate::subject::{StreamPart, Subject};
+use crate::timeouts::round_interval;
+use crate::transaction::{Announcement, ReadWriteSet};
+use std::mem;
+use tombolo_core::{Budget, Change, Evict, Limits, Millis};
+
+/// Maximum number of transactions that evict for one write.
+const MAX_EVICTION_STEPS: usize = 1_024;
+
+/// Bytes of garbage that are searched for between two transactions that evict.
+const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
+
+/// Maximum number of leftovers that one transaction deletes to make room.
+const MAX_FREED_RECORDS: usize = 4_096;
+
+/// Maximum number of steps without a write before a search for leftovers gives up.
+const MAX_GARBAGE_SEARCH_STEPS: usize = 1_024;
+
+/// Number of expired collections that watchers are told of in one step.
+const EXPIRIES_PER_STEP: usize = 256;
+
+impl<S: OpenKeys> Writer<'_, '_, S> {
+    // ---- Eviction ----
+
+    /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
+    pub(crate) fn evict_for(&mut self, bytes: usize, is_protected: &dyn Fn(&[u8]) -> bool) -> bool {
+        if bytes > self.keyspace.rules.max_bytes {
+            return false;
+        }
+        // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
+        // every node has seen them, so the memory is freed a little later.
+        let wanted =
+            if self.pressure > MemoryPressure::None { 2 * (bytes + RECORD_OVERHEAD) } else { 0 };
+        let has_evicted = self.evict_until(wanted, bytes, is_protected);
+        self.memory().allows(bytes, has_evicted)
+    }
+
+    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node
+    /// calls this when its own writes do not make enough room.
+    pub fn evict(&mut self, bytes: usize) {
+        if self.may_write(Order::Table).is_ok() {
+            self.evict_until(bytes, 0, &|_| false);
+        }
+    }
+
+    /// Returns the bytes that the table's eviction policy can free at most.
+    pub fn evictable(&self) -> usize {
+        let policy = self.keyspace.rules.evict;
+        let has_deadlines = || !self.records.due(None, Millis(u64::MAX), 1).is_empty();
+        let has_victims =
+            !policy.only_expiring() || self.table.may_have_expiries() || has_deadlines();
+        if policy != Evict::NoEviction && has_victims { self.records.bytes() } else { 0 }
+    }
+
+    /// Evicts about `bytes` bytes for a sync (rule 19). Every node merges at its own pace, and none
+    /// may hold the leases meanwhile. So this needs no leader.
+    pub fn evict_for_sync(&mut self, bytes: usize) {
+        let is_ordered = std::mem::take(&mut self.keyspace.rules.is_ordered);
+        self.evict(bytes);
+        self.keyspace.rules.is_ordered = is_ordered;
+    }
+
+    /// Evicts the keys that the write to another table has displaced, if this node may write.
+    /// Leftovers go in their place, if there are enough.
+    pub fn evict_victims(&mut self, victims: &[Victim]) {
+        if self.may_write(Order::Table).is_err() {
+            return;
+        }
+        let goal = self.records.bytes().saturating_sub(victims.iter().map(|it| it.bytes).sum());
+        for _ in 0..MAX_EVICTION_STEPS {
+            let missing = self.records.bytes().saturating_sub(goal);
+            if missing == 0 {
+                return;
+            }
+            if !self.free_garbage(missing, &|_| false) {
+                break;
+            }
+        }
+        let mut transaction = self.begin_maintenance();
+        let evictions = victims.iter().map(|victim| victim.evict(&mut transaction, self.table));
+        let keys = evictions.filter(|is_evicted| *is_evicted == Ok(true)).count();
+        self.commit_eviction(transaction.finish());
+        self.keyspace.evicted += keys as u64;
+    }
+
+    /// Deletes and resets always pass, so this commit does not evict in turn.
+    fn commit_eviction(&mut self, read_write_set: ReadWriteSet) {
+        let first = self.table.last_written() + 1;
+        let noted = self.keyspace.collector.noted_bytes();
+        let stored = self.records.bytes();
+        let done = self.commit_for(read_write_set, None);
+        debug_assert!(done.is_ok(), "an eviction needs no room");
+        if self.keyspace.collector.noted_bytes() > noted {
+            self.keyspace.collector.evictions.add(first, self.table.last_written());
+        }
+        // A clear marker takes memory itself, and only hides the members.
+        while self.records.bytes() > stored && self.table.free_cleared() {}
+    }
+
+    /// Frees some of the records that readers do not see. Returns false if there are none.
+    fn free_garbage(&mut self, bytes: usize, is_protected: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.table.free_cleared()
+            || self.table.free_leases(self.now, true)
+            || self.table.free_hidden_records(true)
+            || self.free_collection_garbage(bytes, is_protected)
+    }
+
+    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
+    /// go before any key. Returns false if there was nothing to free.
+    fn evict_until(
+        &mut self,
+        wanted: usize,
+        bytes: usize,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let mut freed = 0;
+        let mut displaced = 0;
+        let mut evicted = 0;
+        let mut has_freed = false;
+        // A round may find only spared keys, or keys that are gone. Several in a row end the
+        // search.
+        let mut fruitless = 0;
+        let mut searched = 0;
+        for _ in 0..MAX_EVICTION_STEPS {
+            let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
+            let stored = self.records.bytes();
+            // The search for garbage grows with the bytes that it is to find, while a round evicts
+            // only a few dozen keys. So only a write that may be refused searches far, and once.
+            let is_thorough = bytes > 0 && evicted == 0;
+            let sought = if is_thorough { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
+            if missing > 0 && self.free_garbage(sought, is_protected) {
+                freed += stored.saturating_sub(self.records.bytes());
+                has_freed = true;
+                continue;
+            }
+            // No write is refused before all keys were looked at.
+            let has_freed_any = has_freed || evicted > 0 || displaced > 0;
+            let must_go_on = bytes > 0
+                && searched < SAMPLE_SLOTS
+                && !self.memory().allows(bytes, has_freed_any)
+                && self.pressure < MemoryPressure::Over;
+            if missing == 0
+                || fruitless >= 3 && !must_go_on
+                || !self.keyspace.evictor.may_find(self.now)
+            {
+                break;
+            }
+            let used_bytes = self.used_bytes();
+            let mut transaction = self.begin_maintenance();
+            // Other tables share the node's limit, but not this table's own.
+            let neighbours = (self.memory().excess(bytes) == 0).then_some(self.neighbours);
+            let evictor = &mut self.keyspace.evictor;
+            let step =
+                evictor.evict(&mut transaction, self.table, neighbours, missing, is_protected);
+            let step = step.unwrap_or_default();
+            self.commit_eviction(transaction.finish());
+            freed += used_bytes.saturating_sub(self.used_bytes());
+            evicted += step.keys;
+            searched += step.searched;
+            displaced += step.displaced;
+            fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
+        }
+        self.keyspace.evicted += evicted;
+        evicted > 0 || displaced > 0 || has_freed
+    }
+
+    /// Bytes of the records, without the leftovers that are about to be deleted.
+    fn used_bytes(&self) -> usize {
+        self.records.bytes().saturating_sub(self.keyspace.collector.noted_bytes())
+    }
+
+    pub(crate) fn memory(&self) -> TableMemory {
+        let max_bytes = self.keyspace.rules.max_bytes;
+        TableMemory { pressure: self.pressure, used_bytes: self.used_bytes(), max_bytes }
+    }
+
+    // ---- Garbage collection ----
+
+    /// Does one short step of removing what readers do not see any more, and of folding sums. Call
+    /// this at least once a second while the table has collections or leases, and again at once
+    /// while there is more.
+    pub fn collect_garbage(&mut self) -> GcProgress {
+        // What seems to have expired may have been renewed.
+        if self.table.defers_expiries() {
+            return GcProgress::default();
+        }
+        let TableRules { has_collections, is_strict, .. } = self.keyspace.rules;
+        let has_leases_left = self.table.needs_lease_upkeep() && self.collect_leases();
+        if !has_collections || self.table.is_paused() {
+            return GcProgress { has_more: has_leases_left, ..GcProgress::default() };
+        }
+        if is_strict {
+            // The leader adds the step to a round: see `Writer::clean_in`.
+            return GcProgress { needs_leader: true, ..GcProgress::default() };
+        }
+        let leads = self.leads();
+        let collector = &mut self.keyspace.collector;
+        let needs_leader = collector.begin_round(self.table, self.records, self.now, leads);
+        if self.may_write(Order::Table).is_err() {
+            self.keyspace.collector.discard_work();
+        }
+        let has_more = self.keyspace.collector.has_work();
+        if has_more {
+            self.collect_step(None, &|_| false);
+        }
+        let compaction = self.compact_shards();
+        GcProgress {
+            has_more: has_more || has_leases_left || compaction.has_more,
+            needs_leader: needs_leader || compaction.needs_leader,
+            conflicts: mem::take(&mut self.keyspace.conflicts),
+        }
+    }
+
+    /// Does one step of telling the watchers of the values and collections that have expired.
+    /// `after` is the last collection of the step before. Returns true if there is more to do.
+    pub fn notify_expiries(&mut self, after: &mut DueCollection) -> bool {
+        let mut due = self.records.due(Some(after), self.now, EXPIRIES_PER_STEP);
+        for (_, key) in &due {
+            self.table.note_expiry(&PartKey::ttl(key).to_bytes(), self.now);
+        }
+        let has_more = due.len() == EXPIRIES_PER_STEP;
+        due.pop().into_iter().for_each(|last| *after = last);
+        self.table.tell_expiries(self.now, Announcement::RECORD) | has_more
+    }
+
+    /// Does one step of folding sums, if there are any to look at.
+    fn compact_shards(&mut self) -> GcProgress {
+        if !self.keyspace.compactor.plan(self.table.roster(), self.table.claims()) {
+            return GcProgress::default();
+        }
+        // Two leaders would answer each other's seals with new ones for ever.
+        let leads = self.leads() && self.table.is_first_site();
+        let mut transaction = self.begin_maintenance();
+        let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
+        let has_more = self.keyspace.compactor.step(&mut transaction, &cluster, leads);
+        let needs_leader = !self.leads() && transaction.written() > 0;
+        if leads && has_more.is_ok() {
+            let done = self.commit(transaction.finish(), Order::Leader);
+            debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");
+        }
+        GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
+    }
+
+    /// Deletes about `bytes` bytes of leftovers without waiting for absent members, but none under
+    /// a key that `is_protected`. Returns false if it has found none.
+    fn free_collection_garbage(
+        &mut self,
+        bytes: usize,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let usual = self.table.limits();
+        // From other writers, members from just before the deadline may be on their way.
+        let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_far_peers();
+        let max_drift = if is_only_writer { 0 } else { usual.max_drift };
+        // The node measures its memory only now and then. The writes until then need leftovers too.
+        let step = (bytes / RECORD_OVERHEAD).clamp(1, MAX_FREED_RECORDS);
+        let limits = Limits { max_drift, step, ..usual };
+        let due = Millis(self.now.0.saturating_sub(max_drift));
+        for _ in 0..MAX_GARBAGE_SEARCH_STEPS {
+            // The keys that a round has left may have nothing to free. That is no reason to evict.
+            let is_last = !self.keyspace.collector.has_work();
+            let has_garbage = self.keyspace.rules.has_collections
+                && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
+            // Leftovers that are put off count as freed, and others may be behind them.
+            let postponed_keys = self.keyspace.collector.postponed_keys();
+            let has_freed = has_garbage && self.collect_step(Some(limits), is_protected)
+                || self.keyspace.collector.postponed_keys() > postponed_keys;
+            if has_freed || is_last {
+                return has_freed;
+            }
+        }
+        false
+    }
+
+    /// Cleans the next keys of a round. With `pressure_limits`, the limits of a step that makes
+    /// room, nothing waits for an absent member. Returns true if it has written.
+    fn collect_step(
+        &mut self,
+        pressure_limits: Option<Limits>,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let mut transaction = self.begin_maintenance();
+        let Keyspace { collector, .. } = self.keyspace;
+        let mut cluster = ClusterView::of(self.table, &collector.progress);
+        cluster.limits = pressure_limits.unwrap_or(cluster.limits);
+        cluster.is_under_pressure = pressure_limits.is_some();
+        let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
+            return false;
+        };
+        self.table.note_overrun(Budget::Leftovers, collector.take_freed_early());
+        let done = self.commit(transaction.finish(), Order::Table);
+        debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
+        for (record, entry) in losers {
+            let key = Subject::of(&record).key;
+            if self.keyspace.conflicts.last().is_none_or(|last| **last != *key) {
+                self.keyspace.conflicts.push(key.into());
+            }
+            self.table.note_hidden(self.now, &record, entry);
+        }
+        matches!(done, Ok(Some(_)))
+    }
+
+    /// Does one step of freeing the leases that have ended. Returns true if there may be more.
+    ///
+    /// Every node does this by itself, whether or not it leads.
+    fn collect_leases(&mut self) -> bool {
+        let round = round_interval(self.table.limits());
+        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, round);
+        if let Some(id) = self.table.take_lease_with_lost_record() {
+            self.delete_grant(id);
+            return true;
+        }
+        let has_more = self.table.free_leases(self.now, self.pressure > MemoryPressure::None);
+        if !self.table.needs_lease_upkeep() {
+            // Nothing updates the contacts from now on, so they would be too old at the next lease.
+            self.keyspace.collector.lease_contacts = LeaseContacts::default();
+        }
+        has_more
+    }
+}
+
+// MERGED: The one check of room in memory, for commits and for the rounds of a log.
+
+/// The memory that a table has at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct TableMemory {
+    /// The shortage of the node's memory.
+    pub(crate) pressure: MemoryPressure,
+    /// Bytes that the records of the table take.
+    pub(crate) used_bytes: usize,
+    /// Bytes that they may take.
+    pub(crate) max_bytes: usize,
+}
+
+impl TableMemory {
+    /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.
+    pub(crate) fn excess(self, bytes: usize) -> usize {
+        self.used_bytes.saturating_add(bytes).saturating_sub(self.max_bytes)
+    }
+
+    /// Returns true if a write of `bytes` bytes may be made. At the node's limit, it must have
+    /// evicted something.
+    pub(crate) fn allows(self, bytes: usize, has_evicted: bool) -> bool {
+        let tolerated = if has_evicted { MemoryPressure::Full } else { MemoryPressure::High };
+        bytes == 0 || self.excess(bytes) == 0 && self.pressure <= tolerated
+    }
+
+    /// Returns the bytes of `changes` that have to ask for room. A value may always replace
+    /// values that are together at least as long, so a full node can resolve a conflict. Deletes
+    /// and changes of an expiry always pass. `replaced` gives the total size of the values that a
+    /// write of a record replaces.
+    pub(crate) fn needed_bytes<'c>(
+        self,
+        changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,
+        replaced: impl Fn(&[u8]) -> Option<usize>,
+        records: &dyn Records,
+        now: Millis,
+    ) -> usize {
+        let values = changes.filter_map(|(record, change)| match change {
+            Change::Put { value, .. } => Some((record, value)),
+            _ => None,
+        });
+        let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
+        // With enough room, skip the lookups that tell whether each value grows.
+        if self.pressure == MemoryPressure::None && self.excess(values.clone().map(size).sum()) == 0
+        {
+            return 0;
+        }
+        let grows = |(record, value): &(&[u8], &[u8])| {
+            self.grows(record, value, replaced(record))
+                && !is_bookkeeping(record, value, records, now)
+        };
+        values.filter(grows).map(size).sum()
+    }
+
+    /// Returns true if a value needs more memory than the one of `replaced` bytes that it replaces.
+    fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
+        let is_free = PartKey::parse(record).is_some_and(|part| {
+            part.role.of().is_none() || part.is_reset(value) || part.is_frozen(value)
+        });
+        // Consumers must be able to empty a stream that has filled the memory. They use the
+        // headroom.
+        let part =
+            Subject::of(record).stream_part().filter(|_| self.pressure < MemoryPressure::Over);
+        let is_read =
+            matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
+        !is_free && !is_read && replaced.is_none_or(|replaced| replaced < value.len())
+    }
+}
+
+/// Returns true for the ids and counts of a stream that exists. Removing entries writes them too,
+/// and a stream has only one such record for each writer.
+fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
+    let subject = Subject::of(record);
+    subject.stream_part() == Some(StreamPart::Run)
+        && !subject.sets_last_id(value)
+        && all.collection(subject.key, now).is_some()
+}

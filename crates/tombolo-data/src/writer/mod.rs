@@ -1,0 +1,934 @@
+//! The commit of a staged transaction: it validates the reads, frees memory, and replays the change
+//! list. `transact.rs` has the commit of a direct transaction.
+//!
+//! For example, a script has run without the table's lock, has read `a`, and has written `b`. Under
+//! the lock, the commit checks that `a` is unchanged, and that there is memory for `b`. It then
+//! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done. If `a`
+//! has changed, the commit returns [`Refusal::Changed`], and the caller runs the script again.
+//!
+//! A transaction that ends with thousands of new members brings their pages along
+//! (`changes/put_run.rs`). The replay offers those to the core, and skips the members' changes if
+//! the core has adopted the pages.
+//!
+//! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
+
+pub(crate) mod memory;
+pub(crate) mod requests;
+pub(crate) mod strict;
+
+use crate::encoding::{
+    CollectionType, CounterShard, PartKey, RESERVED_PREFIX, RecordRole, TtlRecord,
+};
+use crate::error::TransactionError;
+use crate::eviction::{Evictor, NeighbourTables, Victim};
+use crate::gc::GarbageCollector;
+use crate::gc::compaction::ShardCompactor;
+use crate::records::{OpenKeys, Records};
+use crate::rules::{MemoryPressure, Order, TableRules};
+use crate::subject::{Aspect, Subject};
+use crate::transaction::change_list::{ChangeKind, ChangeList, PutRun, RunPages, StagedChange};
+use crate::transaction::direct::{Direct, OpenTable};
+use crate::transaction::staged::Staged;
+use crate::transaction::table_writer::{self, TableWriter, WriteBuffers};
+use crate::transaction::{self, ReadWriteSet, Transaction, TransactionContext};
+use crate::watch::RecentArrivals;
+use std::collections::BTreeSet;
+use std::ptr;
+use std::sync::Arc;
+use tombolo_core::{
+    BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef,
+    Request, RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, TableId, Written,
+};
+
+/// A table, ready to be written. Its caller holds the table's lock, and has read the clock once.
+pub struct Writer<'w, 'r, S> {
+    /// The table of the core.
+    pub table: &'w mut Table<S>,
+    /// The state that goes with the table.
+    pub keyspace: &'w mut Keyspace,
+    /// The records that `table` stores.
+    pub records: &'r dyn Records,
+    /// The other tables that can make room for a write.
+    pub neighbours: &'w dyn NeighbourTables,
+    /// The receiver of the ops.
+    pub outbox: &'w mut dyn Outbox,
+    /// The time of the table.
+    pub now: Millis,
+    /// The shortage of the node's memory.
+    pub pressure: MemoryPressure,
+    /// The node's memory limit in bytes, which no transaction may exceed by itself.
+    pub memory_limit: usize,
+    /// True if the process has stood still, and does not know yet whether it still leads.
+    pub has_stalled: bool,
+}
+
+// MERGED: The state that the rules of the data types keep for one table.
+
+/// The state that the rules of the data types keep for one table on one node. It lives under the
+/// table's lock, and none of it is replicated.
+pub struct Keyspace {
+    rules: TableRules,
+    announces_maintenance: bool,
+    /// The last number that this process has used for a sum or a place.
+    unique: u64,
+    /// In a strict table, the time of the last entry.
+    time: Millis,
+    /// Counts the transactions. It seeds their random numbers.
+    transactions: u64,
+    buffers: WriteBuffers,
+    /// The memory of the last staged transaction, for the next one.
+    reusable: Option<Box<Staged>>,
+    recent: RecentArrivals,
+    evictor: Evictor,
+    evicted: u64,
+    compactor: ShardCompactor,
+    collector: GarbageCollector,
+    /// The keys for the next [`GcProgress::conflicts`](crate::GcProgress::conflicts).
+    conflicts: Vec<Box<[u8]>>,
+}
+
+impl Keyspace {
+    /// Makes this node [announce](crate::Announcement) each eviction as such, and the removal of
+    /// what readers do not see as nothing. Or stops that.
+    pub fn announce_maintenance(&mut self, announces: bool) {
+        self.announces_maintenance = announces;
+    }
+
+    /// Creates the state of an empty table.
+    pub fn new(rules: TableRules) -> Keyspace {
+        Keyspace {
+            rules,
+            announces_maintenance: false,
+            unique: 0,
+            time: Millis(0),
+            transactions: 0,
+            buffers: WriteBuffers::default(),
+            reusable: None,
+            recent: RecentArrivals::default(),
+            evictor: Evictor::default(),
+            evicted: 0,
+            compactor: ShardCompactor::default(),
+            collector: GarbageCollector::default(),
+            conflicts: Vec::new(),
+        }
+    }
+
+    /// Makes the random numbers of transactions differ from those in other tables.
+    pub fn seeded(self, seed: u64) -> Keyspace {
+        Keyspace { transactions: seed >> 1, ..self }
+    }
+
+    /// The rules of the table.
+    #[inline]
+    pub fn rules(&self) -> TableRules {
+        self.rules
+    }
+
+    /// Applies the rules of an altered declaration, or with another clock offset.
+    pub fn set_rules(&mut self, rules: TableRules) {
+        self.rules = rules;
+        // The candidates were chosen by the old policy.
+        self.evictor = Evictor::default();
+    }
+
+    /// Returns the keys of other tables that must make room for the writes since the last call.
+    /// Pass them to [`Writer::evict_victims`](crate::Writer::evict_victims) of their tables.
+    #[inline]
+    pub fn take_displaced(&mut self) -> Vec<(TableId, Victim)> {
+        std::mem::take(&mut self.evictor.displaced)
+    }
+
+    /// Returns the number of keys that were evicted since the last call.
+    #[inline]
+    pub fn take_evicted(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted)
+    }
+}
+
+/// The receiver of a table's ops, which sends them to every attached peer in their order.
+pub trait Outbox {
+    /// Takes the next op.
+    fn add(&mut self, op: &OpRef<'_>);
+
+    /// Sends the ops since the last call, of which `seq` is the last. Peers must show those of a
+    /// batch together.
+    fn send(&mut self, seq: u64, is_batch: bool);
+}
+
+/// Reason why nothing was written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Refusal {
+    /// The table is paused.
+    Paused,
+    /// The write needs the leader, and this node does not hold the leases.
+    NotLeader,
+    /// The write needs memory, and there is none.
+    MemoryFull,
+    /// A key that the transaction read has changed since. Run the transaction again.
+    Changed,
+}
+
+/// The request that a commit executes, with its answer.
+pub(crate) type ExecutedRequest<'a> = (&'a Request, &'a Arc<[u8]>);
+
+/// Changes of records, in the order in which they are made.
+trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
+
+impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {}
+
+// MERGED: Runs a transaction under the table's lock: as a direct one if possible, or else staged.
+//
+// [`Writer::transact`] begins a direct transaction if it can. Some work is possible only in a
+// staged one, because it cannot be undone, or has to see all changes before it makes the first:
+// writing a range tombstone, replacing siblings, scanning the table. Such code first calls
+// [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a
+// staged one. Otherwise its further writes fail, and `transact` rolls it back and runs it a second
+// time, staged from the start. Both runs hold the table's lock.
+//
+// Memory is handled in the same way. A direct transaction may write as many bytes as the table is
+// sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot
+// run while a direct transaction has open keys.
+
+/// The way in which an attempt at a direct transaction has ended.
+enum DirectAttempt<R> {
+    /// The transaction has stayed direct, and its keys are open until the commit.
+    Direct(R),
+    /// The transaction has become a staged one, and waits for its commit.
+    Staged(R, Box<ReadWriteSet>),
+    /// The transaction has to run again, as a staged one.
+    Restart,
+}
+
+/// The request that a transaction executes, and the way to find the reply in its result.
+pub(crate) type RequestInProgress<'a, R> = (&'a Request, fn(&R) -> &Arc<[u8]>);
+
+/// The result of a transaction, and the sequence number of its last write if there was any.
+pub(crate) type Transacted<R> = Result<(R, Option<u64>), Refusal>;
+
+impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
+    // ---- Beginning a transaction ----
+
+    /// Checks that this node may execute a write now.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::Paused`], [`Refusal::NotLeader`].
+    #[inline]
+    pub fn may_write(&self, order: Order) -> Result<(), Refusal> {
+        if self.table.is_paused() {
+            return Err(Refusal::Paused);
+        }
+        let is_leaders = self.keyspace.rules.needs_leader(order);
+        if is_leaders && !self.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+    }
+
+    /// Returns the id under which this node writes. All leaders of a strict table write as one, so
+    /// that a counter has one sum.
+    #[inline]
+    pub(crate) fn origin(&self) -> Incarnation {
+        if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() }
+    }
+
+    /// Returns true if this node may act as the leader now.
+    #[inline]
+    pub(crate) fn leads(&self) -> bool {
+        self.table.leads() && !self.has_stalled
+    }
+
+    /// Returns the conditions for a transaction that begins now.
+    #[inline(always)]
+    pub fn start(&mut self) -> TransactionContext {
+        // The time is that of the next stamp, because a lifetime hides members by their stamps.
+        let stamp = self.next_stamp(self.now);
+        let writer = self.origin();
+        let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
+        *transactions += 1;
+        let seed = self.table.me().0 ^ transactions.rotate_left(32);
+        let max_single_deletes = self.table.limits().step;
+        TransactionContext {
+            rules,
+            now: stamp.millis(),
+            stamp,
+            config_version: self.table.write_epoch(),
+            writer,
+            leader: if rules.is_strict { writer } else { self.table.leader() },
+            is_proposal: false,
+            may_call_function: false,
+            cluster_size: self.table.roster().members,
+            leads_all: rules.is_strict
+                || !self.table.lacks_members() && !self.table.has_far_peers(),
+            has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
+            has_sets: false,
+            lease: None,
+            unique,
+            memory_limit: Some(self.memory_limit),
+            max_single_deletes,
+            seed,
+        }
+    }
+
+    /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
+    #[inline]
+    fn next_stamp(&self, now: Millis) -> Stamp {
+        let last = self.table.last_stamp();
+        // A stamp far in the future would make every value with an expiry look expired.
+        let next = if last.millis().is_far_after(now) { 0 } else { last.0 + 1 };
+        Stamp(next.max(now.0 << 16))
+    }
+
+    /// Begins a transaction that is committed before the table's lock is released.
+    #[inline]
+    pub fn begin(&mut self) -> Transaction<'r> {
+        Transaction::reusing(self.records, self.start(), self.keyspace.reusable.take())
+    }
+
+    pub(crate) fn begin_maintenance(&mut self) -> Transaction<'r> {
+        let mut transaction = self.begin();
+        if self.keyspace.announces_maintenance {
+            transaction.begin_announcing();
+        }
+        transaction
+    }
+
+    /// Returns the process that owns the values of a transaction, which matters in tables with
+    /// `owner_down=hide`. That is the sender of the `request`, if the transaction executes one.
+    #[inline]
+    fn requester(&self, request: Option<&Request>) -> Incarnation {
+        debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
+        request.map_or(self.table.me(), |request| request.id.origin)
+    }
+
+    // ---- Running a transaction under the lock ----
+
+    /// Runs a transaction and commits it, under the table's lock. Returns the result of `run`, and
+    /// the sequence number of the last write if there was any.
+    ///
+    /// The transaction edits its keys in place, and readers of those keys wait for it. So `run`
+    /// must be short, and must not read the table in any other way. In rare cases `run` is called a
+    /// second time, after all writes of the first call were undone. Only the second result counts
+    /// then.
+    ///
+    /// # Errors
+    ///
+    /// The error of `run`, or else a [`Refusal`]. Nothing is written then.
+    #[inline]
+    pub fn transact<R, E>(
+        &mut self,
+        order: Order,
+        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Result<(R, Option<u64>), Refusal>, E> {
+        if let Err(refusal) = self.may_write(order) {
+            return Ok(Err(refusal));
+        }
+        self.transact_for(None, run)
+    }
+
+    /// Does [`Writer::transact`] for a transaction that may execute a request. The caller has
+    /// checked that this node may write.
+    #[inline]
+    pub(crate) fn transact_for<R, E>(
+        &mut self,
+        request: Option<RequestInProgress<'_, R>>,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<Transacted<R>, E> {
+        let requester = self.requester(request.map(|(request, _)| request));
+        let (result, read_write_set) = match self.run_direct(requester, &mut run)? {
+            DirectAttempt::Direct(result) => (result, None),
+            DirectAttempt::Staged(result, read_write_set) => (result, Some(read_write_set)),
+            DirectAttempt::Restart => {
+                self.run_staged(&mut run).map(|(it, read_write_set)| (it, Some(read_write_set)))?
+            }
+        };
+        let executed = request.map(|(request, reply_in)| (request, reply_in(&result)));
+        let last = match read_write_set {
+            None => Ok(self.commit_direct(executed)),
+            Some(read_write_set) => self.commit_staged(read_write_set, executed),
+        };
+        Ok(last.map(|last| (result, last)))
+    }
+
+    #[inline]
+    fn run_direct<R, E>(
+        &mut self,
+        requester: Incarnation,
+        run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<DirectAttempt<R>, E> {
+        let rules = &self.keyspace.rules;
+        let free_bytes = self.free_bytes();
+        let is_possible = free_bytes > 0 && rules.has_collections && !rules.has_function;
+        if !is_possible || !self.table.begin_direct() {
+            return Ok(DirectAttempt::Restart);
+        }
+        let start = self.start();
+        let now = start.now;
+        let Keyspace { buffers, reusable, collector, unique, .. } = self.keyspace;
+        let writer = TableWriter::new(self.table, buffers, [now; 2], None);
+        let mut table = OpenTable { writer, is_open: true };
+        // The transaction is large, so it is dropped where it lies, and never moved.
+        let result = {
+            let direct = Direct::new(&mut table, reusable, requester, free_bytes);
+            let mut transaction = Transaction::direct(self.records, start, direct);
+            let result = run(&mut transaction);
+            match transaction.direct.as_ref().map(Direct::must_restart) {
+                None => {
+                    return Ok(DirectAttempt::Staged(result?, transaction.take_read_write_set()));
+                }
+                Some(true) => {
+                    transaction.rewind_meter();
+                    return Ok(DirectAttempt::Restart);
+                }
+                Some(false) => {
+                    *unique = transaction.start.unique;
+                    result?
+                }
+            }
+        };
+        if table.writer.finish(&mut |key, found| collector.note(key, found, now)).is_err() {
+            return Ok(DirectAttempt::Restart);
+        }
+        table.is_open = false;
+        Ok(DirectAttempt::Direct(result))
+    }
+
+    /// Returns the bytes that a direct transaction may write. Its commit can neither evict nor be
+    /// refused, so it gets none under memory pressure.
+    #[inline]
+    fn free_bytes(&self) -> usize {
+        if self.pressure > MemoryPressure::None {
+            return 0;
+        }
+        match self.keyspace.rules.max_bytes {
+            usize::MAX => self.memory_limit,
+            limit => self.memory_limit.min(limit.saturating_sub(self.memory().used_bytes)),
+        }
+    }
+
+    /// Commits the table's direct transaction, and sends its ops. Returns the number of the last.
+    #[inline(never)]
+    fn commit_direct(&mut self, request: Option<ExecutedRequest<'_>>) -> Option<u64> {
+        let before = self.table.last_written();
+        let Writer { table, keyspace, outbox, .. } = self;
+        let Keyspace { rules, recent, evictor, .. } = keyspace;
+        let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
+        table.commit(|op| ops.add(op));
+        self.end_commit(before, true, request)
+    }
+
+    // The staged ways are out of line, to keep their drafts off the stack of direct transactions.
+    #[inline(never)]
+    fn run_staged<R, E>(
+        &mut self,
+        run: &mut impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<(R, Box<ReadWriteSet>), E> {
+        let mut transaction = self.begin();
+        let result = run(&mut transaction)?;
+        Ok((result, Box::new(transaction.finish())))
+    }
+
+    #[inline(never)]
+    #[allow(clippy::boxed_local, reason = "moving the draft out is the work to keep out of line")]
+    fn commit_staged(
+        &mut self,
+        read_write_set: Box<ReadWriteSet>,
+        request: Option<ExecutedRequest<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        self.commit_for(*read_write_set, request)
+    }
+
+    // ---- Committing a staged transaction ----
+
+    /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
+    /// if there was any.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`]. Nothing of the transaction is written then.
+    #[inline]
+    pub fn commit(
+        &mut self,
+        read_write_set: ReadWriteSet,
+        order: Order,
+    ) -> Result<Option<u64>, Refusal> {
+        self.may_write(order)?;
+        self.commit_for(read_write_set, None)
+    }
+
+    /// Commits a transaction, which may execute a request. The caller has checked the lease.
+    pub(crate) fn commit_for(
+        &mut self,
+        read_write_set: ReadWriteSet,
+        request: Option<ExecutedRequest<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        if !read_write_set.is_valid(self.records) {
+            return Err(Refusal::Changed);
+        }
+        assert!(
+            read_write_set.start.memory_limit.is_some(),
+            "a transaction that only reads has no commit"
+        );
+        self.reserve(&read_write_set);
+        let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
+        let pages = staged.changes.run.take_pages();
+        let written = self.write_staged(&staged, pages, start.now, request);
+        // Entries can return to a stream only behind a sync that has broken off.
+        if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
+            self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
+        }
+        staged.clear();
+        self.keyspace.reusable = Some(staged);
+        written
+    }
+
+    /// Keeps later transactions from using the numbers that `read_write_set` gave to sums and
+    /// places.
+    pub fn reserve(&mut self, read_write_set: &ReadWriteSet) {
+        self.keyspace.unique = self.keyspace.unique.max(read_write_set.start.unique);
+    }
+
+    /// Makes room for the changes of a transaction that `began` at that time, and replays them.
+    fn write_staged(
+        &mut self,
+        staged: &Staged,
+        pages: Option<RunPages>,
+        began: Millis,
+        request: Option<ExecutedRequest<'_>>,
+    ) -> Result<Option<u64>, Refusal> {
+        let Staged { changes, announced, .. } = staged;
+        if changes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
+            return Ok(None);
+        }
+        let me = self.table.me();
+        let requester = self.requester(request.map(|(request, _)| request));
+        let now = began.max(self.now);
+        let as_staged =
+            changes.iter().map(|(record, StagedChange { kind, value, expires, .. })| {
+                let role = PartKey::parse(record).map(|part| part.role);
+                (record, *kind, kind.change(role, value, *expires, requester))
+            });
+        let as_staged = as_staged.chain(changes.run.iter().map(|(record, value)| {
+            (
+                record,
+                ChangeKind::Put(None),
+                Change::Put { value, expires: None, owner: Some(requester) },
+            )
+        }));
+        let sized = as_staged.clone().map(|(record, _, change)| (record, change));
+        self.ensure_memory(sized, &|key| changes.has_key(key))?;
+        let yielding = transaction::low_ranked_records(staged, self.records, now);
+        let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
+        let pieces =
+            announced.as_deref().map_or(0, |it| transaction::announcement_pieces(it).count());
+        let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
+        let last = Stamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
+        let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
+        let amended = as_staged.filter_map(|(record, kind, change)| {
+            let change = match change {
+                Change::Delete if staged.is_protected.is_some() => Change::Retract,
+                Change::Put { value, expires, owner } if yields(record) => {
+                    Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None }
+                }
+                change => change,
+            };
+            match &late {
+                Some(Some(late)) => Some((record, late.amend(record, kind, change, me)?)),
+                _ => Some((record, change)),
+            }
+        });
+        let times = [began, now];
+        let batch = Some(BatchKind::of(writes, changes.bytes()));
+        let is_lone_string = writes == 1 && changes.collections().len() == 0;
+        // The pages have the puts as they were staged.
+        let is_amended = matches!(late, Some(Some(_))) || yielding.is_some();
+        let paged = pages.filter(|_| !is_amended).map(|pages| (&changes.run, pages));
+        let Some(all) = announced else {
+            let batch = batch.filter(|_| !is_lone_string);
+            return Ok(self.replay(times, amended, paged, batch, request));
+        };
+        Ok(self.replay(times, transaction::with_announcements(all, amended), paged, batch, request))
+    }
+
+    /// Returns the number of deletes that the replay may write in place of range tombstones, for a
+    /// transaction that `began` at that time.
+    fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
+        let is_too_wide = |part: &PartKey<'_>| {
+            part.role == RecordRole::RangeTombstone
+                && table_writer::reaches_unseen_writes(self.table, *part)
+        };
+        let tombstones = changes.records().filter_map(PartKey::parse).filter(is_too_wide);
+        let deleted = tombstones.filter_map(|part| self.records.collection(part.key, began));
+        deleted.map(|found| found.entries().count()).sum()
+    }
+
+    /// Makes room for changes, without evicting a key that `is_protected`.
+    #[inline]
+    fn ensure_memory<'c>(
+        &mut self,
+        changes: impl Changes<'c>,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(), Refusal> {
+        if self.pressure == MemoryPressure::None && self.keyspace.rules.max_bytes == usize::MAX {
+            return Ok(());
+        }
+        let replaced = |record: &[u8]| self.table.replaced_bytes(record);
+        let bytes = self.memory().needed_bytes(changes, replaced, self.records, self.now);
+        if bytes > 0 && !self.evict_for(bytes, is_protected) {
+            return Err(Refusal::MemoryFull);
+        }
+        Ok(())
+    }
+
+    /// Writes the changes of a transaction that `began` at that time, with timestamps from `now`
+    /// on, and sends their ops. Returns the sequence number of the last write.
+    ///
+    /// In a `batch`, readers see all changes together. Otherwise they see each at once. The changes
+    /// must then be strings, and only one for a `request`.
+    ///
+    /// `paged` is a run that is part of `changes`, with the pages of some of its puts.
+    #[inline]
+    fn replay<'c>(
+        &mut self,
+        [began, now]: [Millis; 2],
+        mut changes: impl Changes<'c>,
+        mut paged: Option<(&PutRun, RunPages)>,
+        batch: Option<BatchKind>,
+        request: Option<ExecutedRequest<'_>>,
+    ) -> Option<u64> {
+        assert!(self.may_write(Order::Table).is_ok(), "only the leader writes to an ordered table");
+        let before = self.table.last_written();
+        let owner = self.requester(request.map(|(request, _)| request));
+        let Writer { table, keyspace, outbox, .. } = self;
+        let Keyspace { rules, buffers, collector, recent, evictor, .. } = keyspace;
+        if let Some(kind) = batch {
+            table.begin_batch(kind);
+        }
+        let mut ops = OpSender::new(*outbox, rules, recent, evictor, request);
+        let send = &mut |op: &OpRef<'_>| ops.add(op);
+        let mut writer = TableWriter::new(table, buffers, [began, now], Some(send));
+        while let Some((record, change)) = changes.next() {
+            // A record may be put twice, so only the address of its key tells which put this is.
+            let begins_here = |(run, pages): &mut (&PutRun, RunPages)| {
+                run.puts(pages.puts.clone()).next().is_some_and(|(first, _)| ptr::eq(first, record))
+            };
+            if let Some((run, RunPages { puts, built })) = paged.take_if(begins_here)
+                && let written @ 1.. = writer.write_pages(built, owner, run.puts(puts))
+            {
+                changes.by_ref().take(written - 1).for_each(drop);
+                continue;
+            }
+            let written = match PartKey::parse(record).filter(|_| rules.has_collections) {
+                Some(part) => writer.write_part(part, change),
+                None => writer.write_string(record, change),
+            };
+            written.expect("only a direct write can fail");
+        }
+        let finished = writer.finish(&mut |key, found| collector.note(key, found, began));
+        finished.expect("only a direct write can fail");
+        if batch.is_some() {
+            table.commit(|_| ());
+        }
+        self.end_commit(before, batch.is_some(), request)
+    }
+
+    /// Ends a commit whose writes follow the sequence number `before`: remembers the `request` that
+    /// they execute, and sends their ops. Returns the sequence number of the last write.
+    #[inline]
+    fn end_commit(
+        &mut self,
+        before: u64,
+        is_atomic: bool,
+        request: Option<ExecutedRequest<'_>>,
+    ) -> Option<u64> {
+        let last = Some(self.table.last_written()).filter(|last| *last > before)?;
+        let has_several = last > before + 1;
+        if let Some((request, reply)) = request {
+            debug_assert!(is_atomic || !has_several, "one op stands for all writes of a request");
+            let first = Dot { origin: self.table.me(), seq: before + 1 };
+            self.table.note_executed(first, request, Arc::clone(reply));
+        }
+        self.outbox.send(last, is_atomic && has_several);
+        Some(last)
+    }
+
+    // ---- Writes without a transaction ----
+
+    /// Puts strings (`Some`) or deletes keys (`None`), one after the other. Returns the sequence
+    /// number of the last write, if there was any.
+    ///
+    /// This equals a transaction with these writes. It reads nothing, so the caller's own list is
+    /// replayed without a copy. Readers may see the first write before the last.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`], or the error of a write in a transaction. Nothing is written then.
+    #[inline]
+    pub fn put<'c>(
+        &mut self,
+        strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+        expires: Option<Millis>,
+    ) -> Result<Result<Option<u64>, Refusal>, TransactionError> {
+        let rules = self.keyspace.rules;
+        let is_plain = |key: &[u8]| {
+            !key.starts_with(&RESERVED_PREFIX) && self.records.collection(key, self.now).is_none()
+        };
+        if rules.has_collections && !strings.clone().all(|(key, _)| is_plain(key)) {
+            let mut transaction = self.begin();
+            let shown = expires.map(|at| rules.clock_offset.shown(at));
+            for (key, value) in strings {
+                match value {
+                    Some(value) => transaction.put(key, value, shown)?,
+                    None => drop(transaction.delete_stored(key)?),
+                }
+            }
+            return Ok(self.commit(transaction.finish(), Order::Table));
+        }
+        let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
+        let prepared = self.prepare(strings);
+        Ok(prepared.map(|()| self.replay([self.now; 2], changes, None, None, None)))
+    }
+
+    /// Makes room for strings that [`Writer::put`] is about to write.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal`], if `put` would fail so.
+    #[inline]
+    fn prepare<'c>(
+        &mut self,
+        strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+    ) -> Result<(), Refusal> {
+        self.may_write(Order::Table)?;
+        let is_protected = |key: &[u8]| strings.clone().any(|(written, _)| written == key);
+        self.ensure_memory(changes_of(strings.clone(), None), &is_protected)
+    }
+
+    /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
+    pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
+        let value = match resolved {
+            Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
+            Resolved::Delete | Resolved::Keep(_) => None,
+        };
+        // A merged sum is as old as its last increment. As a new write it would escape the deadline
+        // of its collection.
+        let subject = Subject::of(&resolvable.key);
+        let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
+        let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
+        // A forgotten member may have deleted the increments. Its delete would miss the outcome.
+        // Readers merge the siblings by themselves.
+        let lacks_nodes =
+            |shard: CounterShard| shard.cluster_size() > self.table.roster().accounted;
+        if value
+            .filter(|value| counts(value))
+            .and_then(CounterShard::parse)
+            .is_some_and(lacks_nodes)
+        {
+            return None;
+        }
+        let resolved = match value.zip(last) {
+            Some((value, sibling)) if counts(value) => Resolved::Amend { value, sibling },
+            _ => resolved,
+        };
+        let written = self.table.resolve(self.now, resolvable, resolved)?;
+        Some(send_single_op(self.outbox, &resolvable.key, value, &written))
+    }
+
+    /// Deletes the renewals of values that another node deleted concurrently (rule 9). Call this
+    /// after ops and messages of syncs. Returns true if there were any.
+    pub fn delete_overtaken(&mut self) -> bool {
+        let before = self.table.last_written();
+        while let Some((key, written)) = self.table.delete_overtaken(self.now) {
+            send_single_op(self.outbox, &key, None, &written);
+        }
+        self.table.last_written() > before
+    }
+
+    /// Deletes the grant of a lease, also on a node that does not lead. Every node then removes the
+    /// other entries by itself.
+    pub(crate) fn delete_grant(&mut self, id: LeaseId) {
+        let [grant, _] = id.records();
+        if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
+            send_single_op(self.outbox, &grant, None, &written);
+        }
+    }
+
+    /// Writes keys again with this island's values, to override the writes that only another island
+    /// has (rule 8).
+    pub fn override_writes(&mut self, exclusive: &[ExclusiveWrite]) {
+        for ExclusiveWrite { key, writes } in exclusive {
+            if let Some((written, shown)) = self.table.override_writes(self.now, key, writes) {
+                let value = shown.as_ref().and_then(|entry| entry.value.as_deref());
+                send_single_op(self.outbox, key, value, &written);
+            }
+        }
+    }
+}
+
+fn changes_of<'c>(
+    strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+    expires: Option<Millis>,
+) -> impl Changes<'c> {
+    let put = move |value| Change::Put { value, expires, owner: None };
+    strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
+}
+
+/// Hands the ops of one commit to the outbox, and to the parts of the keyspace that follow writes.
+struct OpSender<'o> {
+    outbox: &'o mut dyn Outbox,
+    /// `None` unless the table has one leader, which checks `WATCH` for the other nodes.
+    recent: Option<&'o mut RecentArrivals>,
+    /// `None` if the table never evicts.
+    evictor: Option<&'o mut Evictor>,
+    /// The request that the commit executes. Only the first op carries it, because receivers apply
+    /// all ops of a commit together.
+    request: Option<RequestRef<'o>>,
+}
+
+impl<'o> OpSender<'o> {
+    #[inline]
+    fn new(
+        outbox: &'o mut dyn Outbox,
+        rules: &TableRules,
+        recent: &'o mut RecentArrivals,
+        evictor: &'o mut Evictor,
+        request: Option<ExecutedRequest<'o>>,
+    ) -> OpSender<'o> {
+        // A small reply travels with the op, so that another leader can repeat it. A large one
+        // would only burden the peers.
+        let request = request.map(|(request, reply)| {
+            let payload = Some(&reply[..]).filter(|payload| payload.len() <= TOLD_BYTES);
+            RequestRef {
+                id: request.id,
+                floor: request.floor,
+                told: payload,
+                lost: payload.is_none(),
+            }
+        });
+        let recent = rules.is_ordered.then_some(recent);
+        let evictor = (rules.evict != Evict::NoEviction).then_some(evictor);
+        OpSender { outbox, recent, evictor, request }
+    }
+
+    /// Takes the next op of the commit.
+    #[inline]
+    fn add(&mut self, op: &OpRef<'_>) {
+        if let Some(recent) = &mut self.recent
+            && let Some(key) = op.entry.value.and_then(|value| Subject::arrival(op.key, value))
+        {
+            recent.note(key, op.entry.dot.seq);
+        }
+        let sets_ttl = || op.entry.expires.is_some() || Subject::of(op.key).aspect == Aspect::Ttl;
+        if let Some(evictor) =
+            self.evictor.as_mut().filter(|_| op.entry.value.is_some() && sets_ttl())
+        {
+            evictor.wake();
+        }
+        match self.request {
+            None => self.outbox.add(op),
+            Some(_) => self.outbox.add(&OpRef { request: self.request.take(), ..*op }),
+        }
+    }
+}
+
+/// Sends the op of a single write, and returns its sequence number.
+fn send_single_op(
+    outbox: &mut dyn Outbox,
+    key: &[u8],
+    value: Option<&[u8]>,
+    written: &Written<'_>,
+) -> u64 {
+    outbox.add(&written.op(key, value, None));
+    outbox.send(written.dot.seq, false);
+    written.dot.seq
+}
+
+// MERGED: Staged transactions that are committed after the deadline of a collection that they wrote
+// to.
+//
+// A TTL record hides the elements that were written before its deadline. An element with a later
+// HLC timestamp counts as a new collection, which never expires. For example, a script runs
+// `SADD s a` while `s` has a millisecond to live, and is committed two milliseconds later. If `a`
+// were written, `s` would return with one member and without its TTL.
+//
+// So such a collection gains no element (rule 12, "requests"). A value that the transaction has
+// replaced must go all the same: readers would see it if their clocks are behind the timestamps,
+// or if the other side of a network partition has extended the TTL.
+//
+// A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
+// millisecond in which it began, it is rolled back, and runs again as a staged one.
+
+/// The collections whose deadline passes before the last timestamp of a commit.
+struct LateKeys<'c> {
+    keys: BTreeSet<&'c [u8]>,
+    /// The changed records of elements that are stored, and that no range tombstone of the
+    /// transaction deletes.
+    stored: BTreeSet<&'c [u8]>,
+}
+
+impl<'c> LateKeys<'c> {
+    /// Finds the changed collections that were alive when the transaction `began`, and whose
+    /// deadline is not after `last`, the time of its last write. `None` if there are none.
+    fn find(
+        changes: &'c ChangeList,
+        records: &dyn Records,
+        began: Millis,
+        last: Millis,
+    ) -> Option<LateKeys<'c>> {
+        let expires = |key: &&[u8]| {
+            let ttl = match changes.last(&PartKey::ttl(key).to_bytes()) {
+                Some(change) => TtlRecord::parse(&change.value),
+                None => records.collection(key, began).and_then(|found| found.ttl_record()),
+            };
+            ttl.is_some_and(|ttl| began < ttl.deadline && ttl.deadline <= last)
+        };
+        let keys: BTreeSet<&[u8]> = changes.collections().filter(expires).collect();
+        if keys.is_empty() {
+            return None;
+        }
+        let parts = changes.records().filter_map(PartKey::parse);
+        let deleted: BTreeSet<&[u8]> = parts
+            .filter(|part| part.role == RecordRole::RangeTombstone)
+            .map(|part| part.key)
+            .collect();
+        let is_stored = |record: &&[u8]| match PartKey::parse(record) {
+            Some(PartKey { role: RecordRole::Element(of), key, name })
+                if keys.contains(key) && !deleted.contains(key) =>
+            {
+                let found = records.collection(key, began);
+                found.is_some_and(|found| found.of() == Some(of) && found.base(name).is_some())
+            }
+            _ => false,
+        };
+        let of_run = changes.run.iter().map(|(record, _)| record);
+        let stored = changes.records().chain(of_run).filter(is_stored).collect();
+        Some(LateKeys { keys, stored })
+    }
+
+    /// Returns what the process `me` writes to `record` in place of `change`, if anything. `kind`
+    /// is the kind of the staged change.
+    fn amend<'v>(
+        &self,
+        record: &[u8],
+        kind: ChangeKind,
+        change: Change<'v>,
+        me: Incarnation,
+    ) -> Option<Change<'v>> {
+        let (value, expires, owner) = match change {
+            Change::Put { value, expires, owner } => (value, expires, owner.unwrap_or(me)),
+            Change::Renew { value, expires, owner, .. } if kind.updates_staged_put() => {
+                (value, expires, owner)
+            }
+            _ => return Some(change),
+        };
+        let is_late = |part: &PartKey<'_>| self.keys.contains(part.key) && !part.is_reset(value);
+        match PartKey::parse(record).filter(is_late).map(|part| part.role) {
+            None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
+            // A counter shard keeps its earlier increments. One that follows a delete has a new
+            // record. The marks of a stream must match its entries, so only its deletes are made.
+            Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
+            // A TTL update has the time of the old value, so the deadline covers it.
+            Some(RecordRole::Element(_)) if self.stored.contains(record) => {
+                Some(Change::Renew { value, expires, owner, original: None })
+            }
+            Some(RecordRole::Element(_)) => Some(Change::Delete),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The work of a table's leader: requests (rule 12) and upkeep. Both are transactions.
+
+use super::{Refusal, Transacted, Writer};
+use crate::call::{self, Call, Procedure};
+use crate::encoding::PartKey;
+use crate::records::OpenKeys;
+use crate::transaction::{ReadWriteSet, Transaction};
+use std::sync::Arc;
+use tombolo_core::{Done, Dot, Refused, Reply, Request, Served};
+
+impl<S: OpenKeys> Writer<'_, '_, S> {
+    /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
+    /// short, must read the table only through its transaction, and may be called twice.
+    pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
+        if let Some(served) = self.early_result(request, call) {
+            return served;
+        }
+        let checked_run = |transaction: &mut Transaction<'_>| {
+            let reply = call.run(transaction, run);
+            // The conflict function may be missing on the leader, and a slow one would delay the
+            // requests for all other keys. So the requester runs the call, and proposes it.
+            transaction.check_decided().or(Err(Refused::UnresolvedConflict))?;
+            reply.map(Arc::from)
+        };
+        let transacted = self.with_pressure_of(call, |writer| {
+            writer.transact_for(Some((request, |reply| reply)), checked_run)
+        });
+        match transacted {
+            Ok(written) => {
+                self.served(request, call, written).expect("nothing changes under the lock")
+            }
+            Err(refused) => Served::Reply(Reply::Refused(refused)),
+        }
+    }
+
+    /// Calls `write` under the memory pressure of this node or of the requester's, whichever is
+    /// higher. A write takes memory on both.
+    fn with_pressure_of<R>(&mut self, call: &Call<'_>, write: impl FnOnce(&mut Self) -> R) -> R {
+        let own = self.pressure;
+        self.pressure = own.max(call.pressure);
+        let result = write(self);
+        self.pressure = own;
+        result
+    }
+
+    /// Returns the result of a request that has an answer already, or must not be executed here.
+    ///
+    /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass
+    /// an optimistic transaction to [`Call::run`], and both results to [`Writer::reply`].
+    pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
+        if !self.leads() {
+            return Some(Served::Reply(Reply::Again));
+        }
+        let changed = Served::Reply(Reply::Refused(Refused::Changed));
+        let early = self.table.early_result(request);
+        early.or_else(|| self.has_missed(call).then_some(changed))
+    }
+
+    /// Returns true if a key that a call watches may have come and gone, unseen by its asker.
+    pub fn has_missed(&self, call: &Call<'_>) -> bool {
+        let condition = &call.condition;
+        let me = self.origin();
+        // Only in an ordered table does the leader have all writes, and remember the latest ones.
+        let Some(checked) = condition.checked(me).filter(|_| self.keyspace.rules.is_ordered) else {
+            return false;
+        };
+        let keys: Vec<&[u8]> = condition.keys().collect();
+        let is_untouched = |(origin, _)| {
+            let checked = condition.checked(origin).unwrap_or(0);
+            origin == me || self.table.is_spared_by(origin, checked, &keys)
+        };
+        !self.table.seen().iter().all(is_untouched)
+            || !self.keyspace.recent.has_none_after(condition.keys(), checked)
+    }
+
+    /// Commits the transaction that has executed a request, and returns the request's result.
+    /// `None` if a key that the transaction read has changed: run it again.
+    pub fn commit_request(
+        &mut self,
+        request: &Request,
+        call: &Call<'_>,
+        read_write_set: ReadWriteSet,
+        reply: Result<Vec<u8>, Refused>,
+    ) -> Option<Served> {
+        // While the transaction ran without the lock, the leases may have been lost, or a watched
+        // key may have been written.
+        if let Some(served) = self.early_result(request, call) {
+            return Some(served);
+        }
+        let payload: Arc<[u8]> = match reply {
+            Ok(reply) => reply.into(),
+            // The refusal may be the result of reads that never held together.
+            Err(_) if !read_write_set.is_valid(self.records) => return None,
+            Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
+        };
+        let commit =
+            |writer: &mut Self| writer.commit_for(read_write_set, Some((request, &payload)));
+        let written = self.with_pressure_of(call, commit);
+        self.served(request, call, written.map(|last| (payload, last)))
+    }
+
+    /// Returns the result of a request with this reply and this commit. `None` if the request must
+    /// run again.
+    fn served(
+        &mut self,
+        request: &Request,
+        call: &Call<'_>,
+        mut written: Transacted<Arc<[u8]>>,
+    ) -> Option<Served> {
+        if call.is_shared() && written == Err(Refusal::MemoryFull) {
+            written = self.with_pressure_of(call, |writer| writer.serve_when_full(request, call));
+        }
+        match written {
+            Ok((payload, Some(seq))) => {
+                let dot = Dot { origin: self.table.me(), seq };
+                Some(Served::Done { dot, told: Some(payload), lost: false })
+            }
+            Ok((payload, None)) => {
+                let last = Dot { origin: self.table.me(), seq: self.table.last_written() };
+                let read = (last.seq > 0).then_some(last);
+                Some(Served::Reply(Reply::Done(Done {
+                    read,
+                    told: Some(payload),
+                    ..Done::default()
+                })))
+            }
+            Err(Refusal::Changed) => None,
+            Err(Refusal::MemoryFull) => Some(Served::Reply(Reply::Refused(Refused::Memory))),
+            Err(Refusal::Paused | Refusal::NotLeader) => unreachable!("the node leads"),
+        }
+    }
+
+    /// Executes a shared call for which there is no memory as a whole. Only the parts that need
+    /// memory are refused, so that a delete, for example, does not fail beside an insert.
+    fn serve_when_full(&mut self, request: &Request, call: &Call<'_>) -> Transacted<Arc<[u8]>> {
+        let mut transaction = self.begin();
+        let memory = self.memory();
+        let me = self.table.me();
+        let needs_memory = |transaction: &Transaction<'_>| {
+            let changes = &transaction.staged.as_ref().expect("`begin` stages").changes;
+            let of_part = changes.since(changes.savepoint_serial()).map(|(record, staged)| {
+                let role = PartKey::parse(record).map(|part| part.role);
+                (record, staged.kind.change(role, &staged.value, staged.expires, me))
+            });
+            let replaced = |record: &[u8]| self.table.replaced_bytes(record);
+            memory.needed_bytes(of_part, replaced, self.records, self.now) > 0
+        };
+        let reply = call::execute_parts(&mut transaction, call.argument, needs_memory);
+        let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
+        // Without a refused write, a later part may have read siblings that need a conflict
+        // function.
+        transaction.check_decided().or(Err(Refusal::MemoryFull))?;
+        let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
+        Ok((reply, last))
+    }
+}
