@@ -1,9 +1,23 @@
-//! Calls: the content of every request to a leader (rule 12).
+//! The content of a request to the leader (rule "Requests to the leader").
 //!
-//! A call names a procedure, which fills a transaction on the leader. Programs register their own.
-//! Four are built in. One executes [operations](crate::AtomicOp), and one does so for
-//! [several callers](crate::SharedCall). One makes the writes of a transaction that ran on the
-//! requester's node, and one restores [saved](crate::saved) keys.
+//! A follower cannot execute a write that must be atomic, such as an insert that may succeed only
+//! once. It sends the leader a [`Call`] instead: the name of a *procedure*, and an argument in
+//! bytes. The leader runs the procedure in a transaction, commits, and returns the procedure's
+//! reply.
+//!
+//! Applications register their own procedures. Four are built in:
+//!
+//! | constructor | what the leader does |
+//! |---|---|
+//! | [`Call::of_operations`] | executes a list of [`AtomicOp`]s, all or none |
+//! | [`Call::of_shared`] | executes the operations of several callers: see [`SharedCall`] |
+//! | [`Call::of_proposal`] | commits a transaction that has already run on the requester |
+//! | [`Call::of_restore`] | restores keys from a backup |
+//!
+//! A *proposal* serves code that cannot be sent, such as a Rust closure. For example, node B runs a
+//! closure that reads `x` and writes `y`, but does not commit. B sends the fingerprint of `x` and
+//! the change of `y`. The leader writes `y` if its own `x` has the same fingerprint. Otherwise it
+//! replies [`Refused::Changed`], and B runs the closure again.
 
 use crate::error::TransactionError;
 use crate::operation::{AtomicOp, AtomicResult, Edit, Expect};
@@ -29,16 +43,18 @@ const PROPOSAL_PROCEDURE: &str = "tombolo.proposal";
 /// Name of the procedure that restores saved keys.
 const RESTORE_PROCEDURE: &str = "tombolo.restore";
 
-/// Name in a call that withdraws a request. A leader without it refuses the call, to no effect.
+/// The procedure name that marks a [`Call::cancellation`]. No such procedure exists, so a leader
+/// that does not know this name refuses the call without any effect.
 const CANCELLATION_PROCEDURE: &str = "tombolo.withdrawal";
 
-/// Number of bytes that most calls take without their argument.
+/// The usual size of an encoded call without its argument, in bytes. Buffers are allocated for it.
 const CALL_HEADER_BYTES: usize = 64;
 
-/// A function that executes a call. It gets the argument, and returns the answer.
+/// A function that executes a call in a transaction. It gets the call's argument, and returns the
+/// reply for the requester.
 pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
 
-/// A call of a procedure.
+/// A request that the leader run a [`Procedure`]. [`Call::encode`] turns it into bytes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call<'a> {
     /// The name of the procedure.
@@ -47,7 +63,8 @@ pub struct Call<'a> {
     pub is_long: bool,
     /// Keys that must be unchanged. Otherwise the call is refused with [`Refused::Changed`].
     pub condition: ReadSet,
-    /// The shortage of memory on the asker's node.
+    /// The memory pressure of the requester. The leader applies it too, because the writes also
+    /// take memory on the requester.
     pub pressure: MemoryPressure,
     /// The argument of the procedure.
     #[serde(skip)]
@@ -59,36 +76,37 @@ pub struct Call<'a> {
 struct Proposal<'a> {
     /// The time of the transaction, in milliseconds.
     began: u64,
-    /// True if the transaction [spares](Transaction::protect) records. It has left them out.
+    /// True if the transaction [protects](Transaction::protect) records. `changes` already omits
+    /// their deletes, but the leader must still give the other changes a low rank.
     is_protecting: bool,
     #[serde(borrow)]
     changes: Vec<EncodedChange<'a>>,
 }
 
 impl<'a> Call<'a> {
-    /// The call that executes operations in their order: all of them, or none if one fails.
-    /// `argument` gets their encoding, and [`Call::results`] decodes the answer.
+    /// Returns the call that executes `operations` in order: all of them, or none if one fails.
+    /// `argument` is the buffer for their encoding. [`Call::results`] decodes the reply.
     pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
         *argument = encode_into(&operations, 4 * CALL_HEADER_BYTES);
         Call { procedure: OPERATIONS_PROCEDURE, argument, ..Call::default() }
     }
 
-    /// The call that executes the parts of `shared`. `argument` takes over their encoding, and
-    /// [`SharedCall::result_of`] decodes the answer.
+    /// Returns the call that executes the parts of `shared`. Their encoding moves from `shared` to
+    /// `argument`. [`SharedCall::result_of`] decodes the reply.
     pub fn of_shared(shared: &mut SharedCall, argument: &'a mut Vec<u8>) -> Call<'a> {
         *argument = shared.take_argument();
         Call { procedure: SHARED_PROCEDURE, argument, ..Call::default() }
     }
 
-    /// The call that does what [`saved::restore`] does. [`Call::results`] decodes the answer, which
-    /// has no results.
+    /// Returns the call that runs [`saved::restore`] on the leader. [`Call::results`] decodes the
+    /// reply, which is an empty list or an error.
     pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
         Call { procedure: RESTORE_PROCEDURE, argument: pieces, ..Call::default() }
     }
 
-    /// Encodes the call that drops the same requester's request `number`, if that still waits at
-    /// the leader. With a `part`, it drops only that part of a [`SharedCall`]. The withdrawal does
-    /// not wait for its own turn at the leader, and runs no procedure.
+    /// Encodes a call that cancels the requester's earlier request `number`, if that request is
+    /// still queued at the leader. With a `part`, only that part of a [`SharedCall`] is cancelled.
+    /// The leader handles a cancellation at once, without queuing it or running a procedure.
     pub fn cancellation(number: u64, part: Option<usize>) -> Arc<[u8]> {
         let argument = &encode(&(number, part));
         Call { procedure: CANCELLATION_PROCEDURE, argument, ..Call::default() }.encode()
@@ -100,13 +118,15 @@ impl<'a> Call<'a> {
         postcard::from_bytes(argument).ok()
     }
 
-    /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
+    /// Decodes the reply to [`Call::of_operations`]. Returns `None` if the bytes are malformed.
     pub fn results(reply: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
         postcard::from_bytes(reply).ok()
     }
 
-    /// The call that makes the writes of a transaction, if all that it read is unchanged on the
-    /// leader. `argument` gets their encoding. The transaction must have been
+    /// Returns the call that commits a finished transaction on the leader, provided that the keys
+    /// it has read are unchanged there. `argument` is the buffer for the encoded changes.
+    ///
+    /// The transaction must have been [optimistic](Transaction::optimistic) and
     /// [proposing](crate::TransactionContext::proposing).
     pub fn of_proposal(read_write_set: ReadWriteSet, argument: &'a mut Vec<u8>) -> Call<'a> {
         let encode_change = |change| {
@@ -139,8 +159,9 @@ impl<'a> Call<'a> {
         Some(Call { argument, ..call })
     }
 
-    /// Does [`SharedCall::cancel_part`] for an encoded call, and returns the new call. The request
-    /// for that may come from a peer. So any other call, and an impossible `index`, change nothing.
+    /// Returns a copy of an encoded shared call in which the part `index` is cancelled. The
+    /// cancellation may come from a peer, so it is not trusted: for any other call, or an
+    /// impossible `index`, the copy is unchanged.
     pub fn without_part(encoded: &[u8], index: usize) -> Arc<[u8]> {
         let mut bytes = encoded.to_vec();
         if let Some(call) = Call::decode(encoded).filter(Call::is_shared) {
@@ -159,7 +180,7 @@ impl<'a> Call<'a> {
         self.procedure == SHARED_PROCEDURE
     }
 
-    /// Returns true if the call has watched keys, which must not have come and gone.
+    /// Returns true if the call comes from a client that has used `WATCH`.
     pub fn watches(&self) -> bool {
         self.condition.is_watch()
     }
@@ -175,7 +196,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Checks the condition, and lets `procedure` fill the transaction. Returns its answer.
+    /// Checks [`Call::condition`], and runs `procedure` in `transaction`. Returns the procedure's
+    /// reply. The caller commits the transaction.
     ///
     /// # Errors
     ///
@@ -191,7 +213,8 @@ impl<'a> Call<'a> {
         }
         let now = transaction.start.now;
         let reply = procedure(transaction, self.argument)?;
-        // A proposal has changed the time to that of its reads.
+        // A proposal has set the transaction's time back to the time at which the requester read.
+        // An element that has expired between the two times counts as a change.
         let times = [transaction.start.now, now];
         let may_read = transaction.start.now == now || transaction.stage();
         if !may_read || self.condition.has_expiring_element(transaction.records, times) {
@@ -226,16 +249,17 @@ fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, 
 fn execute_proposal(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
     let Proposal { began, is_protecting, changes } =
         postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
-    // The time of a direct transaction must not change.
+    // The next line changes the transaction's time, which only a staged transaction allows.
     if !transaction.stage() {
         return Err(Refused::Changed);
     }
-    // The writes were decided at the asker's time. A deadline among them may have passed since.
+    // The requester decided on these writes at its own time. If a collection's deadline has passed
+    // since then, the commit can tell from this earlier time (`LateKeys`).
     transaction.start.now = Millis(began);
     if is_protecting {
         transaction.protect(|_| false);
     }
-    // The asker made the same changes without an error, so only the leader's memory can differ.
+    // The requester made the same changes without an error, so only the leader's memory can differ.
     changes.iter().try_for_each(|change| restage(transaction, change)).or(Err(Refused::Memory))?;
     Ok(Vec::new())
 }
@@ -270,35 +294,6 @@ fn restage(
     }
 }
 
-// MERGED: A call that carries the operations of several callers, so that they share one request.
-//
-// A request to the leader costs several times as much as the operation that it carries. It is
-// numbered, kept for repetition, sent, remembered by every node, and answered. If 32 tasks of a
-// follower call `insert_new` at the same moment, one request can carry all 32 calls.
-//
-// The operations of one caller are a *part*. The leader executes the parts in their order, in one
-// transaction with a savepoint for each. For example, tasks A and B both insert the new key `k`.
-// Part A writes `k`, and part B finds `k` and writes nothing. The reply has one [`PartResult`] for
-// each part.
-//
-// ```text
-// argument:  (length: u16, operations)*  cancelled parts: u32, one bit for each part
-// reply:     (outcome: u8, length: u16, results)*
-// ```
-//
-// Invariant: sharing never gives a caller a worse result than a request of its own would.
-//
-// - Each part is decided in its place. No part is sent again, so no later call overtakes it.
-// - Watchers see the writes of each part, even if a later part overwrites them.
-// - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
-//   is full, only the parts that need memory are refused.
-// - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
-// - The reply has at most [`TOLD_BYTES`] bytes, so a later leader can repeat all of it. For that,
-//   only operations with small results [may be a part](SharedCall::accepts).
-//
-// Exception: eviction spares the keys that any part writes. So a full leader refuses a part if
-// only the keys of other parts could be evicted for it.
-
 /// Maximum size of the operations of one part, in bytes. Larger ones gain little by sharing.
 const MAX_PART_BYTES: usize = 2_048;
 
@@ -309,10 +304,10 @@ const MAX_PART_OPERATIONS: usize = 4;
 /// Maximum size of the results of one part in the reply, in bytes.
 const MAX_RESULT_BYTES: usize = TOLD_BYTES / SharedCall::MAX_PARTS;
 
-/// Size of a part for which a new call has room, in bytes.
+/// The usual size of a part, in bytes. A new call allocates this much for each possible part.
 const USUAL_PART_BYTES: usize = 160;
 
-/// Outcomes of a part. A cancelled part counts as refused; nobody reads its outcome.
+/// The status bytes of a part in the reply. A cancelled part gets `REFUSED`, which nobody reads.
 const REFUSED: u8 = 0;
 const UNCHANGED: u8 = 1;
 const WRITTEN: u8 = 2;
@@ -320,8 +315,35 @@ const WRITTEN: u8 = 2;
 /// The reply for a refused part, which has no results.
 const REFUSAL: [u8; 3] = [REFUSED, 0, 0];
 
-/// The argument of a shared call, while callers add their parts.
-/// [`Call::of_shared`](crate::Call::of_shared) makes a call of it.
+/// A call that carries the operations of several callers, so that they share one request.
+///
+/// A request to the leader costs several times as much as the operation that it carries. It is
+/// numbered, kept for retries, sent, remembered by every node, and replied to. If 32 tasks of a
+/// follower call `insert_new` at the same moment, one request can carry all 32 calls.
+///
+/// The operations of one caller are a *part*. Callers [add](SharedCall::add) their parts, and
+/// [`Call::of_shared`] makes the call. The leader executes the parts in order, in one transaction
+/// with a savepoint for each. For example, tasks A and B both insert the new key `k`. Part A writes
+/// `k`, and part B finds `k` and writes nothing. The reply has one [`PartResult`] for each part.
+///
+/// ```text
+/// argument:  (length: u16, operations)*  cancelled parts: u32, one bit for each part
+/// reply:     (status: u8, length: u16, results)*
+/// ```
+///
+/// Invariant: sharing never gives a caller a worse result than a request of its own would.
+///
+/// - Each part is decided in its turn. No part is sent again, so no later call overtakes it.
+/// - Watchers see the writes of each part, even if a later part overwrites them.
+/// - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
+///   is full, only the parts that need memory are refused.
+/// - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
+/// - The reply has at most [`TOLD_BYTES`] bytes, so it is replicated with the writes, and a later
+///   leader can repeat it. Therefore only operations with small results [may be a
+///   part](SharedCall::accepts).
+///
+/// Exception: eviction skips the keys that any part writes. So a full leader refuses a part if only
+/// the keys of other parts could be evicted for it.
 #[derive(Debug, Default)]
 pub struct SharedCall {
     bytes: Vec<u8>,
@@ -356,7 +378,7 @@ impl SharedCall {
         self.parts == SharedCall::MAX_PARTS
     }
 
-    /// Returns true if no part is left that was not cancelled.
+    /// Returns true if the call has no parts, or all of them were cancelled.
     pub fn is_empty(&self) -> bool {
         self.cancelled.count_ones() as usize == self.parts
     }
@@ -447,7 +469,8 @@ pub(crate) fn execute_parts(
     let cancelled = u32::from_le_bytes(*cancelled);
     let parts = successors(split_by_length(encoded), |(_, later)| split_by_length(later));
     let is_complete = parts.clone().take(SharedCall::MAX_PARTS).any(|(_, later)| later.is_empty());
-    // No node sends this call to a strict table, whose log must be able to roll back any call.
+    // No node sends a shared call to a strict table. There, a whole call may have to be rolled
+    // back, but the loop below makes the changes of each part final.
     if !is_complete || transaction.is_strict() {
         return Err(Refused::NoProcedure);
     }
@@ -497,18 +520,20 @@ fn split_by_length(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))
 }
 
-/// The runner of the functions that tables name by the policy `lua`. The daemon has one.
+/// Runs the Lua conflict functions of tables with the policy `lua`. The server implements this
+/// trait.
 pub trait Interpreter: Send + Sync {
-    /// Returns true if this node has the text of a function. Must not wait.
+    /// Returns true if this node has the source code of the named function. Must not block.
     fn has(&self, function: &str) -> bool;
 
-    /// Returns the value that replaces the concurrent `values` of a key, of which the newest comes
-    /// last. `None` deletes the key. The result must be the same on every node, and its time must
-    /// be bounded: readers wait for it.
+    /// Runs `function` on the concurrent `values` of `key`, of which the newest comes last. Returns
+    /// the value that replaces them, or `None` to delete the key. The result must be the same on
+    /// every node. The run time must be bounded, because readers of the key wait for it.
     ///
     /// # Errors
     ///
-    /// The reason why all values stay, as a predicate such as "has no result".
+    /// Why the conflict stays unresolved. The text continues a sentence about the function, for
+    /// example "has no result".
     fn decide(
         &self,
         function: &str,

@@ -6,10 +6,11 @@ use tombolo_core::{Encoding, Kind, OwnerDown, Policy, TableConfig};
 /// The result of an operation in a transaction.
 pub(crate) type TxResult<T = ()> = Result<T, TransactionError>;
 
-/// Error of an operation in a [`Transaction`](crate::Transaction).
+/// The error of an operation in a [`Transaction`](crate::Transaction).
 ///
-/// After [`TooLarge`](Self::TooLarge) and [`MemoryFull`](Self::MemoryFull) an operation on several
-/// members may be half done, so give up the transaction. After the others it had no effect.
+/// After [`TooLarge`](Self::TooLarge), [`MemoryFull`](Self::MemoryFull) or
+/// [`Halted`](Self::Halted), an operation on several elements may be half done, so roll back or
+/// discard the transaction. After the other errors, the operation had no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TransactionError {
@@ -39,17 +40,17 @@ pub enum TransactionError {
          every node"
     )]
     MemoryFull,
-    /// The declaration of the table allows no collections.
+    /// The configuration of the table allows no collections.
     #[error(
         "this table holds only strings, and no hashes, sets, sorted sets, lists or streams, \
          because {0}"
     )]
     OnlyStrings(StringsOnly),
-    /// The key begins with the bytes that mark the members of collections. Choose another key.
+    /// The key begins with the bytes that mark the elements of collections. Choose another key.
     #[error("keys that begin with the bytes FF 54 FF are reserved")]
     Reserved,
-    /// The transaction has used up the work or the memory that it may take. What it has read since
-    /// is incomplete, so give it up.
+    /// The transaction has reached its limit on work or memory. Reads after that point were
+    /// incomplete, so discard the transaction.
     #[error(
         "the transaction exceeds the limit on work or memory; split it into smaller transactions"
     )]
@@ -57,7 +58,7 @@ pub enum TransactionError {
     /// The transaction may only read.
     #[error("the transaction is read-only, and cannot write")]
     ReadOnly,
-    /// The id is not above those that the stream has.
+    /// The id for a new stream entry is not above the stream's last id.
     #[error("the id must be higher than the last one of the stream")]
     IdTooLow,
     /// An entry of a stream has no field, or a name without a value.
@@ -66,14 +67,17 @@ pub enum TransactionError {
     /// The stream has no consumer group with this name, or does not exist.
     #[error("there is no such stream or consumer group; create the group first")]
     NoGroup,
-    /// The transaction has read concurrent values that the table's function has not decided.
+    /// The transaction has read concurrent values that the table's conflict function has not
+    /// decided.
     #[error(
         "the write depends on a key with an unresolved conflict, so nothing was written; resolve \
          the conflict first, or, unless the policy is merge_only, try again on a node that has \
          the conflict function"
     )]
     Unresolved,
-    /// A clean-up after a node would have changed a record that it must spare.
+    /// A clean-up after a node that was down would have changed a
+    /// [protected](crate::Transaction::protect) record, which that node may have written since its
+    /// return.
     #[error(
         "the node that was down has returned, and may have written this key since, so the cleanup \
          must not change the key; skip it"
@@ -85,7 +89,7 @@ pub enum TransactionError {
          sets, lists or streams; use set operations, or a table with kind=set"
     )]
     OnlySets,
-    /// The table does not hide records, and so has no leases.
+    /// The table does not have `owner_down=hide`, which leases need.
     #[error("leases need a table with owner_down=hide, and this table has owner_down=keep")]
     NoLeases,
     /// The lease has ended, was never taken in this table, or belongs to another user.
@@ -100,7 +104,7 @@ pub enum TransactionError {
          one lease among several keys"
     )]
     TooManyLeases,
-    /// A call was given a lease, but has no use for one.
+    /// A call was given a lease, but neither writes a value nor removes one by its owner.
     #[error(
         "this call neither writes a value nor removes one by its owner, so it cannot use a lease; \
          nothing was changed; leave `.lease()` out"
@@ -108,14 +112,14 @@ pub enum TransactionError {
     LeaseUnused,
 }
 
-/// The setting because of which a table takes no collections. Its text names the alternative.
+/// The table setting that rules out collections. Its error text names an alternative.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StringsOnly {
     /// The table keeps its keys in order. A bag reports [`TransactionError::OnlySets`] instead.
     #[error("it has kind=ordered_set, which sorts plain keys; use a table with kind=set")]
     Kind,
-    /// The table has the values of a Rust program.
+    /// The table stores typed Rust values (`encoding=typed`).
     #[error("it has encoding=typed; use a table with encoding=bytes, or a Database in Rust")]
     Typed,
     /// The records of the table end with their node or lease.

@@ -1,15 +1,29 @@
-//! Eviction: tables with an eviction policy delete keys when the memory is nearly full.
+//! Eviction: choosing and removing keys when memory is nearly full.
 //!
-//! The node that executes a write makes room for it, in the written table or in its
-//! [`NeighbourTables`]. An eviction is a write, so it reaches every node. A key without a TTL is
-//! simply deleted.
+//! The node that executes a write frees memory for it, in the written table or in the
+//! [`NeighbourTables`]. An eviction is a replicated write, so the key goes on every node.
+//! `writer/memory.rs` decides when to evict, and how much.
 //!
-//! A key with a TTL expires early instead. Suppose that a user's requests go to node B during a
-//! network partition, and that each extends the TTL of her session. To the full node A the session
-//! looks unused, so A evicts it first. A delete would win over B's TTL updates, and the heal would
-//! log the user out. So A only reclaims the fields, and deletes the TTL record that it has. Every
-//! node with that record frees the fields too. B has a newer one, keeps the fields, and gives them
-//! back (replication rule 18, "expired collections").
+//! # Choosing victims
+//!
+//! The [`Evictor`] works like the CLOCK algorithm. The store spreads keys over [`SAMPLE_SLOTS`]
+//! slots by their hashes, and a *hand* sweeps these slots in a circle. Each search samples the next
+//! 128 or so keys, lowers their [`UsageLevel`]s, and chooses the quarter that the eviction policy
+//! ranks lowest.
+//!
+//! # Keys with a TTL
+//!
+//! A key without a TTL is simply deleted, but a key with a TTL expires early instead. Suppose that
+//! a user's requests go to node B during a network partition, and that each extends the TTL of her
+//! session. To the full node A the session looks unused, so A evicts it first. A delete would win
+//! over B's TTL updates, and the heal would log the user out.
+//!
+//! So A only *reclaims* the fields: it frees them without declaring them deleted for other nodes. A
+//! also deletes the TTL record that it has, and every node with only that record frees the fields
+//! too. B has a newer TTL record, keeps the fields, and gives them back
+//! (rule "Expired collections").
+//!
+//! # During a sync
 //!
 //! A collection is not evicted while a sync has brought only a part of it, because the rest would
 //! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
@@ -26,14 +40,16 @@ use std::vec::IntoIter;
 use tombolo_core::{Dot, Evict, Millis, Store, Table, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
+/// The number of keys in one sample, of which a quarter become victims. That is four sampled keys
+/// for each victim; Redis uses five.
 const SAMPLE_KEYS: usize = 128;
 
 /// Number of samples after which a search makes do with [`MIN_CANDIDATES`] candidates. Eligible
 /// keys may be rare if the policy evicts only keys with an expiry.
 const USUAL_SAMPLES: usize = 32;
 
-/// Number of candidates for which a search takes up to [`MAX_SAMPLES`] samples.
+/// The number of candidates that a search tries to find, even if that takes [`MAX_SAMPLES`]
+/// samples.
 const MIN_CANDIDATES: usize = 8;
 
 /// Maximum number of samples that a search takes.
@@ -42,8 +58,8 @@ const MAX_SAMPLES: usize = 256;
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MAX_CANDIDATES_PER_TRANSACTION: usize = 10_000;
 
-/// Size of the largest collection that expires early. That takes a write for each element, whereas
-/// one write deletes a collection of any size.
+/// The most elements of a collection that is evicted by an early expiry. That takes a write for
+/// each element, whereas one range tombstone deletes a collection of any size.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
 /// Bytes that a record takes beside its key and value.
@@ -60,27 +76,29 @@ impl NeighbourTables for () {
     fn for_each(&self, _: &mut dyn FnMut(TableId, Evict, &dyn Records)) {}
 }
 
-/// The keys that are to be evicted next.
+/// The state of one table's search for victims.
 #[derive(Default)]
 pub(crate) struct Evictor {
     chosen: IntoIter<Candidate>,
     /// Victims in other tables, which the caller evicts once it has released this table's lock.
     pub(crate) displaced: Vec<(TableId, Victim)>,
-    /// Place at which the next search begins. It goes round all tables at once.
+    /// The slot at which the next search begins. The same hand sweeps this table and its
+    /// neighbours.
     hand: u64,
-    /// True if LFU halves the uses in this round of the hand.
+    /// True if the present sweep halves the use counts of LFU tables.
     halves: bool,
-    /// Beginning of the last such round, or of the first round.
+    /// When the last halving sweep began, or else the first sweep.
     halved: Option<Millis>,
-    /// Number of places that the hand has passed since the last candidate.
+    /// The number of slots that the hand has passed since it last found a candidate.
     fruitless_slots: u64,
-    /// The time in which no search begins.
+    /// The period in which no search begins, because a full sweep has found nothing.
     pause: Range<Millis>,
 }
 
 impl Evictor {
-    /// Evicts keys of about `bytes` bytes, none of which `is_protected`. Without `neighbours`, all
-    /// are of the transaction's table.
+    /// Evicts about `bytes` bytes in `transaction`, skipping keys for which `is_protected` returns
+    /// true. Victims in `neighbours` are only added to `displaced`, because their tables are not
+    /// locked.
     pub(crate) fn evict(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -120,7 +138,8 @@ impl Evictor {
         Ok(evicted)
     }
 
-    /// Returns true if a victim was chosen before. That happens once the hand has gone round.
+    /// Returns true if `victim` is among the latest displaced keys. In small tables the hand comes
+    /// round again before the caller has evicted them.
     fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
         let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
         latest.any(|(other, known)| *other == table && known.key == victim.key)
@@ -131,15 +150,16 @@ impl Evictor {
         self.chosen.len() > 0 || !self.pause.contains(&now)
     }
 
-    /// Ends the pause of the searches, because a key gets an expiry.
+    /// Ends a pause early. A key has got a TTL, so a `volatile-…` policy may find a victim again.
     pub(crate) fn wake(&mut self) {
         self.fruitless_slots = 0;
         self.pause = Range::default();
     }
 
-    /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
-    /// key is visited once in a round of the hand, so levels of different tables can be compared.
-    /// Returns the number of places that it has searched.
+    /// Samples the next keys of all tables, and stores the best victims in `chosen`. Returns the
+    /// number of slots searched.
+    ///
+    /// Each sweep ages every key once, so the usage levels of different tables can be compared.
     fn search(
         &mut self,
         transaction: &Transaction<'_>,
@@ -200,7 +220,7 @@ impl Evictor {
         SAMPLE_SLOTS - left
     }
 
-    /// Returns the level of use that a key has after a visit.
+    /// Returns the usage level that a key has after the hand has passed it.
     fn aged(&self, policy: Evict, usage: UsageLevel) -> UsageLevel {
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         match goes_by_number {
@@ -210,7 +230,9 @@ impl Evictor {
         }
     }
 
-    /// Moves the hand. LFU forgets by time, so that no flood of writes displaces the popular keys.
+    /// Moves the hand to `slot`, and decides at the start of a sweep whether it halves the LFU
+    /// counts. That depends on time, and not on sweeps, so that a flood of writes cannot displace
+    /// popular keys.
     fn advance(&mut self, slot: u64, now: Millis) {
         self.hand = slot % SAMPLE_SLOTS;
         let halved = self.halved.get_or_insert(now);
@@ -230,7 +252,7 @@ pub(crate) struct EvictionProgress {
     pub(crate) keys: u64,
     /// Bytes of the victims in other tables.
     pub(crate) displaced: usize,
-    /// Number of places that were searched.
+    /// The number of slots that were searched.
     pub(crate) searched: u64,
 }
 
@@ -243,7 +265,7 @@ struct Candidate {
     victim: Victim,
 }
 
-/// A function that is passed a table: a neighbour's id, the policy, and the records.
+/// A callback for one table: its id (`None` for the written table), its policy and its records.
 type TableVisitor<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
 
 /// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
@@ -257,7 +279,7 @@ fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
         Evict::AllKeysLru | Evict::VolatileLru | Evict::AllKeysLfu | Evict::VolatileLfu => {
             Some((key.usage, key.written))
         }
-        // The hand goes by the hashes of the keys, so the sample is random.
+        // Slots follow from the hashes of the keys, so the sample is already random.
         Evict::AllKeysRandom | Evict::VolatileRandom => Some((UsageLevel::NEW, Millis(0))),
         Evict::VolatileTtl => Some((UsageLevel::NEW, key.expires?)),
         _ => unreachable!("clippy refuses an eviction policy without an arm"),
@@ -282,7 +304,8 @@ fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
 #[derive(Debug)]
 pub struct Victim {
     key: Box<[u8]>,
-    /// The level of use when the key was chosen.
+    /// The usage level when the key was chosen. A higher level later means that the key was used
+    /// since.
     usage: UsageLevel,
     /// True if the key had a TTL then.
     expires: bool,
@@ -309,7 +332,8 @@ impl Victim {
         if !is_eligible || is_used {
             return Ok(false);
         }
-        // Only victims are checked for writes that are ahead, because that reads every element.
+        // The search does not call `is_ahead_of_sync`, because that reads every element. So check
+        // here.
         if replication.is_cut_by_sync(&self.key)
             || replication.is_ahead_of_sync(transaction.records, &self.key, transaction.start.now)
         {
@@ -344,7 +368,8 @@ impl Victim {
             (None, Some(found)) => found,
             _ => return Ok(false),
         };
-        // An element of another leader may be on its way, and needs the TTL record.
+        // With several writers, another one's new element may be on its way. Without the TTL
+        // record, that element would never expire.
         let has_one_writer = rules.is_ordered && !rules.is_zonal;
         // A key returns entirely or not at all, so the other nodes must have every element.
         let can_return = |element: CollectionRecord<'_>| {
@@ -368,7 +393,8 @@ impl Victim {
 
     /// Deletes the key as `DEL` does. Returns false if it is missing.
     fn delete(&self, transaction: &mut Transaction<'_>) -> Result<bool, TransactionError> {
-        // Upkeep frees no emptied lifetime while the table is catching up.
+        // The garbage collector frees no TTL record of an empty collection while the table is
+        // catching up. So delete that record here, or the eviction would leave it behind.
         let found = transaction.records.is_catching_up().then(|| transaction.collection(&self.key));
         let is_plain = |found: &Arc<dyn Collection>| found.garbage().next().is_none();
         let has_ttl_record =
@@ -419,8 +445,9 @@ impl<S: Store> ReplicationState for Table<S> {
     }
 }
 
-/// Removes the `chosen` collections whose eviction would win over the other side's TTL updates, if
-/// a quarter of the candidates remain. So every victim is still among the least used keys.
+/// Removes those `chosen` collections that could only be deleted, and not expired early, because a
+/// delete would win over the other side's TTL updates. Does so only if a quarter of the candidates
+/// remain, so that every victim is still among the least used keys.
 ///
 /// For example, a client sets one field of a session just before a network partition. Node A does
 /// not know whether the other side has that field, so A could only delete the session.

@@ -1,16 +1,41 @@
-//! The data types of Tombolo, its transactions and its upkeep, as pure rules.
+//! The data types, transactions, garbage collection and eviction of Tombolo, without any I/O.
 //!
-//! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
-//! is a string, a hash, a set, a sorted set, a list or a stream (`docs/reference/data-types.md`).
+//! The crate `tombolo-core` replicates *records*: byte keys with byte values, whose meaning it does
+//! not know. This crate gives them a meaning. For example, `HSET h a 1 b 2` writes two records, one
+//! for each field, and a reader of `h` gets one [`Value::Hash`]. Each field is replicated and
+//! merged separately, so a field that another node adds concurrently is not lost.
+//! `docs/reference/data-types.md` has the merge rules of all types.
 //!
-//! Every write is made by a [`Transaction`], which reads the table at one given time. A short one
-//! runs in [`Writer::transact`], and edits the table's keys in place. Any other one is *staged*: it
-//! edits clones of the keys and lists its changes, and [`Writer::commit`] validates the reads and
-//! replays the list. Both write through one layer above the core, and hand the ops to an
-//! [`Outbox`]. Requests to the leader, expiry and eviction are transactions too.
+//! # The way of a write
 //!
-//! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
-//! ships.
+//! Every write is made by a [`Transaction`], including requests to the leader, garbage collection
+//! and eviction. A [`Writer`] is a table whose lock is held, and commits the transactions.
+//!
+//! 1. A short transaction is *direct*. It runs in [`Writer::transact`], under the table's lock, and
+//!    edits the table's keys in place.
+//! 2. Any other transaction is *staged*. It lists its changes, and [`Writer::commit`] validates its
+//!    reads and replays the list.
+//! 3. In both cases the core assigns the dots, and the resulting ops go to an [`Outbox`], which
+//!    sends them to the peers.
+//!
+//! # Modules
+//!
+//! Each module uses only modules that stand above it, or in the same row.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`encoding`], [`time`] | how a collection is laid out as records; conversions of times |
+//! | `records`, `subject` | the traits through which the store is read; the meaning of one record |
+//! | `error`, `rules`, `meter`, `timeouts` | errors, table settings, limits on work, intervals |
+//! | `transaction` | [`Transaction`]: reading and writing records, and validating reads |
+//! | `types` | the operations of strings, counters, hashes, sets, lists, streams and leases |
+//! | `operation`, [`saved`], [`stored`] | operations as data; keys in a backup; raw records for tools |
+//! | `call`, `watch` | the content of a request to the leader; `WATCH` |
+//! | `gc`, `eviction` | choosing the records to free |
+//! | `writer` | [`Writer`]: commits, memory limits, requests, and the log of a strict table |
+//!
+//! Like the core, this crate has no clock, lock, task or source of randomness: callers pass in the
+//! time and the seeds. So the simulator can run the same code that ships.
 
 mod call;
 pub mod encoding;

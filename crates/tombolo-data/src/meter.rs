@@ -1,33 +1,40 @@
-//! The meter of a transaction's work.
+//! Counts the work of a transaction, and stops it at a limit.
 //!
-//! Every lookup, every member that is visited and every write is charged where it happens, so no
-//! caller can forget it. Once the meter has halted, keys look missing, members run out, and writes
-//! fail. The caller then drops the result and the writes.
+//! A command runs on a thread that serves other clients too, often under the table's lock. So a
+//! long command, such as `SMEMBERS` of a million members, must be moved elsewhere. Its cost is not
+//! known in advance, and this crate has no clock. A [`Meter`] therefore counts *units* of work,
+//! each of about 16 nanoseconds.
 //!
-//! A unit of work stands for about 16 nanoseconds (`docs/internals/decisions/work-is-metered.md`).
+//! A command begins with [`Allowance::SHORT`]. If it uses that up, the meter *halts*: from then on
+//! keys look missing, iterators end early, and writes fail. The caller discards the result and the
+//! writes, and runs the command again on another thread with [`Allowance::LONG`].
+//!
+//! Every lookup, visited element and write is charged where it happens, so no command can forget to
+//! charge them.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// Units for visiting one member in a walk.
+/// Units for visiting one element in a walk.
 pub(crate) const VISIT: u64 = 2;
-/// Units for finding one key or member.
+/// Units for finding one key or element.
 pub(crate) const LOOKUP: u64 = 16;
 /// Units for one write.
 pub(crate) const WRITE: u64 = 64;
 /// Number of bytes that are read or copied for one unit.
 const BYTES_PER_UNIT: usize = 32;
 
-/// Units that a transaction earns for each key, member or word of a request that it works on.
+/// Units that a proportional allowance gains for each key, element or argument that the transaction
+/// works on.
 const UNITS_EARNED_PER_ITEM: u64 = 256;
-/// Units that it earns for each byte of these.
+/// Units that a proportional allowance gains for each byte of those items.
 const UNITS_EARNED_PER_BYTE: u64 = 2;
 
 /// Units for about a second.
 const UNITS_PER_SECOND: u64 = 1 << 26;
 
-/// Units between two questions to the [`Supervisor`].
+/// Units between two calls of [`Supervisor::allows`].
 const CHECK_PERIOD_UNITS: u64 = 4_096;
 
 /// Returns the units for reading or copying `bytes` bytes.
@@ -39,10 +46,11 @@ pub(crate) fn of_bytes(bytes: usize) -> u64 {
 /// The work that a transaction may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allowance {
-    /// So many units, whatever the transaction works on.
+    /// This many units, whatever the transaction works on.
     Fixed(u64),
-    /// So many units, and more in proportion to its request and to the keys that it uses. A key
-    /// that is used many times counts once.
+    /// This many units, plus more in proportion to the size of the request and of the keys that it
+    /// uses. So `SMEMBERS` of a huge set can finish, but an endless loop cannot. A key that is used
+    /// many times counts once.
     Proportional(u64),
 }
 
@@ -62,19 +70,21 @@ pub enum HaltReason {
     Denied,
 }
 
-/// The party that watches over a long transaction, and grants it memory.
+/// Grants memory to a long transaction, and can cancel it. The node implements this trait.
 pub trait Supervisor: Send + Sync {
-    /// Notes that the transaction makes progress, and is about to allocate `ahead` bytes. Returns
-    /// false if it must end.
+    /// Reports that the transaction is making progress, and is about to allocate `ahead` bytes.
+    /// Returns false if the transaction must end.
     fn allows(&self, ahead: usize) -> bool;
 
-    /// Number of further bytes that the transaction could allocate at nobody's expense.
+    /// Returns the bytes that the transaction could still allocate without taking memory from
+    /// others.
     fn free_memory(&self) -> usize;
 
     /// Notes that further allocations serve to remove data, which a full node must allow.
     fn begin_removal(&self) {}
 
-    /// Notes the end of a removal. `kept` bytes of its memory are for the client, as a reply is.
+    /// Ends what `begin_removal` began. `kept` bytes of the memory allocated since then stay in use
+    /// for the client, for example as a reply.
     fn end_removal(&self, _kept: usize) {}
 }
 
@@ -82,11 +92,12 @@ pub trait Supervisor: Send + Sync {
 #[derive(Clone)]
 pub struct Meter(Arc<MeterState>);
 
-// The fields are atomic only so that members can be sent to other threads. One thread changes them.
+// Only one thread changes the fields. They are atomic so that `Members`, which holds a meter, can
+// be sent to other threads.
 struct MeterState {
     spent: AtomicU64,
     limit: AtomicU64,
-    /// The count up to which [`Meter::spend`] has nothing to check.
+    /// While `spent` is below this count, neither the limit nor the supervisor needs checking.
     unchecked: AtomicU64,
     is_proportional: AtomicBool,
     is_denied: AtomicBool,
@@ -100,7 +111,7 @@ impl fmt::Debug for Meter {
 }
 
 impl Meter {
-    /// Creates a meter that allows any amount of work.
+    /// Creates a meter that allows any amount of work until [`Meter::begin`] is called.
     pub fn new(supervisor: Option<Box<dyn Supervisor>>) -> Meter {
         Meter(Arc::new(MeterState {
             spent: 0.into(),
@@ -123,7 +134,8 @@ impl Meter {
         state.is_proportional.store(allowance != Allowance::Fixed(limit), Relaxed);
     }
 
-    /// Begins a long allowance anew if it is due. Returns true then.
+    /// Restarts a proportional allowance if half a second of work was spent, and the meter has not
+    /// halted. Returns true if it did.
     pub(crate) fn renew(&self) -> bool {
         let is_due =
             self.is_proportional() && self.spent() > UNITS_PER_SECOND / 2 && self.halt().is_none();
@@ -145,7 +157,7 @@ impl Meter {
         self.0.is_proportional.load(Relaxed)
     }
 
-    /// Raises a proportional allowance for so many items, which have so many bytes in all.
+    /// Raises a proportional allowance for `items` items with `bytes` bytes in all.
     #[inline]
     pub fn earn(&self, items: usize, bytes: usize) {
         if self.is_proportional() && self.halt().is_none() {
@@ -171,7 +183,8 @@ impl Meter {
         spent < self.0.unchecked.load(Relaxed) || self.check(bytes)
     }
 
-    /// Asks for `bytes` bytes of memory without work. Returns false if the meter has halted.
+    /// Requests `bytes` bytes of memory from the supervisor, without charging work. Returns false
+    /// if the meter has halted.
     #[cold]
     pub fn check(&self, bytes: usize) -> bool {
         let state = &*self.0;
@@ -188,12 +201,12 @@ impl Meter {
         goes_on
     }
 
-    /// Number of further bytes that the transaction could allocate at nobody's expense.
+    /// Returns [`Supervisor::free_memory`], or `usize::MAX` without a supervisor.
     pub fn free_memory(&self) -> usize {
         self.0.supervisor.as_ref().map_or(usize::MAX, |supervisor| supervisor.free_memory())
     }
 
-    /// Returns the overseer, which only a long transaction has.
+    /// Returns the supervisor, which only a long transaction has.
     #[inline]
     pub fn supervisor(&self) -> Option<&dyn Supervisor> {
         self.0.supervisor.as_deref()

@@ -1,4 +1,10 @@
-//! Operations as data, so that a program can send them to the leader.
+//! Operations on one key as serializable data.
+//!
+//! A Rust application on a follower cannot send a closure to the leader, but it can send an
+//! [`AtomicOp`]. For example, "set `k` to `v` if `k` is missing" is [`Expect::Absent`] with
+//! [`Edit::Put`]. [`Transaction::apply`] executes an operation, on whichever node does the write.
+//!
+//! The order of the variants and fields is part of the wire format.
 
 use crate::encoding::{Bytes, StreamId, bytes};
 use crate::error::TransactionError;
@@ -85,7 +91,8 @@ pub enum Edit {
     Push(End, #[serde(with = "bytes")] Box<[u8]>),
     /// Removes the element at one end of a list, and returns it if there was any.
     Pop(End),
-    /// Does the same as `Pop(End::Left)`, and pushes the element on the right of this list.
+    /// Pops the leftmost element, and pushes it on the right of the list with this key. Returns the
+    /// element, if there was any.
     MoveTo(#[serde(with = "bytes")] Box<[u8]>),
     /// Removes the leftmost equal element of a list. Returns 1 if there was one, else 0.
     RemoveElement(#[serde(with = "bytes")] Box<[u8]>),
@@ -93,7 +100,7 @@ pub enum Edit {
     AddEntry(Vec<Box<[u8]>>),
     /// Removes an entry of a stream. Returns true if it was there.
     RemoveEntry(StreamId),
-    /// Leaves this many of a stream's last entries. Returns the number of the others.
+    /// Trims a stream to its last so many entries. Returns the number of entries removed.
     TrimEntries(usize),
     /// Creates a consumer group at the beginning of a stream. Returns true if it is new.
     CreateGroup(String),
@@ -163,11 +170,12 @@ impl AtomicOp {
 }
 
 impl Transaction<'_> {
-    /// Executes an operation.
+    /// Executes `op`, if its condition holds.
     ///
     /// # Errors
     ///
-    /// [`TransactionError`].
+    /// The error of the edit, for example [`TransactionError::WrongType`]. A condition that does
+    /// not hold is no error, but [`AtomicResult::Unmet`].
     pub fn apply(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
         let AtomicOp { key, expect, edit, tell_previous } = op;
         let mut previous = None;
@@ -192,7 +200,8 @@ impl Transaction<'_> {
         Ok(AtomicResult::Done(self.edit_unless_protected(key, edit)?.map(Vec::into).or(previous)))
     }
 
-    /// Makes a change. It has no result if it has left a record in place that it was to remove.
+    /// Does [`Transaction::edit`], but returns no result for a removal that was skipped because the
+    /// record is [protected](Transaction::protect). So a pop never returns an element that stays.
     fn edit_unless_protected(
         &mut self,
         key: &[u8],

@@ -1,4 +1,19 @@
-//! The interface by which the rules read a table. The store implements it.
+//! The traits through which this crate reads a table. The crate `tombolo-store` implements them.
+//!
+//! This crate defines what records mean, but not how they are kept in memory. It needs these views:
+//!
+//! - [`Records`] is the entire table, as any reader sees it: only committed writes.
+//! - [`Collection`] is the records of one key, with an index by name and by rank.
+//! - [`BagSnapshot`] is the index of a bag table.
+//! - [`OpenKeys`] is the table as a direct transaction sees it, with its uncommitted edits.
+//! - [`KeyClone`] is a staged transaction's private copy of one collection.
+//!
+//! For example, `HGET h f` finds the collection of `h` by [`Records::key`], and the field by
+//! [`Collection::get`]. Writes do not use these traits, except those to a clone: they go through
+//! the core's `Table`.
+//!
+//! A record *shows* a value if readers see it: the value has not expired, its owner is not hidden,
+//! and the conflict policy has chosen it among its siblings.
 
 use crate::encoding::{
     BagFormat, Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
@@ -13,25 +28,25 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, Store, VisibleOwners};
 
-/// Number of members up to which Redis keeps a hash, or a set of integers, in order.
+/// Number of elements up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
-/// Number of places over which [`Records::sample`] spreads the keys.
+/// The number of slots over which [`Records::sample`] spreads the keys.
 pub const SAMPLE_SLOTS: u64 = 1 << 32;
 
 /// A function that gets the string and the collection of a key. To keep the collection, it takes a
 /// [snapshot](Collection::snapshot).
 pub type KeyVisitor<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
 
-/// The deadline of a collection, and its key.
+/// The deadline of a collection, and its key. These pairs sort by deadline.
 pub type DueCollection = (Millis, Box<[u8]>);
 
-/// A key, as a search for victims sees it.
+/// A key that the search for eviction victims has sampled.
 #[derive(Clone, Copy, Debug)]
 pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
-    /// The level of use before this visit.
+    /// The usage level before this sample has aged it.
     pub usage: UsageLevel,
     /// The time of the latest write.
     pub written: Millis,
@@ -41,7 +56,7 @@ pub struct SampledKey<'a> {
     pub bytes: usize,
 }
 
-/// Members that one transaction will write with consecutive dots, for [`Records::build_pages`].
+/// Elements that one transaction will write with consecutive dots, for [`Records::build_pages`].
 pub struct NewRows<'r, 'm> {
     /// The key of the collection.
     pub key: &'r [u8],
@@ -49,9 +64,9 @@ pub struct NewRows<'r, 'm> {
     pub of: CollectionType,
     /// The process that will make the writes.
     pub origin: Incarnation,
-    /// The mark of each write.
+    /// The metadata of each write, such as its owner and configuration version.
     pub mark: Mark,
-    /// The name and the stored value of each member, ascending by [`CollectionType::page_order`]
+    /// The name and the stored value of each element, ascending by [`CollectionType::page_order`]
     /// and then by name. No name is repeated.
     pub elements: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
 }
@@ -68,22 +83,23 @@ pub trait Records {
     /// `key`. Needs only one lookup for both.
     fn key(&self, key: &[u8], now: Millis, visit: &mut KeyVisitor<'_>);
 
-    /// The siblings of `key`, newest last, if only a function of the program can tell what they
-    /// show. [`Records::read`] would call that function; this method and the scans never do.
+    /// Returns the siblings of `key`, newest last, if only the table's conflict function can choose
+    /// among them. [`Records::read`] would call that function; this method and the scans never do.
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>>;
 
     /// Returns false if no key has several entries, so that none can have a conflict.
     fn has_siblings(&self) -> bool;
 
-    /// Asks the function for the entry that the siblings of a conflict show. It may take any time.
+    /// Calls the table's conflict function on `siblings`, and returns the entry that readers see.
+    /// `None` means that the function deletes the key. The call may take any time.
     ///
     /// # Errors
     ///
-    /// [`TransactionError::Unresolved`].
+    /// [`TransactionError::Unresolved`] if the function is missing here, or does not decide.
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
-    /// Returns the entry that `key` would show if it had only these siblings. Never calls a
-    /// function of the program.
+    /// Returns the entry that the table's policy would choose if `key` had only these siblings.
+    /// Never calls a conflict function.
     fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry>;
 
     /// Calls `visit` with each entry of a record, hidden and expired ones too.
@@ -92,13 +108,13 @@ pub trait Records {
     /// The owners whose records are shown. `None` if the table hides none.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
-    /// The form of the records, if the table is a bag.
+    /// Returns how the objects are stored, if the table is a bag.
     fn objects(&self) -> Option<BagFormat>;
 
-    /// Returns a snapshot of the index of a bag, or `None` in another table.
+    /// Returns a snapshot of a bag's index, or `None` if the table is no bag.
     ///
     /// If owners were just hidden or shown, their records may have to be indexed again first. That
-    /// is done in steps, and `may_continue` gets the number of records of each. If it returns
+    /// is done in steps, and `may_continue` gets the number of records of each step. If it returns
     /// false, the result is `None`, and a later call continues the work.
     fn bag(&self, may_continue: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
@@ -112,19 +128,19 @@ pub trait Records {
     );
 
     /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
-    /// whose fields have all expired has no members.
+    /// whose fields have all expired has no elements.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
     /// Returns a clone of `found` to edit, which shares its pages until they are edited. `found`
     /// must be a result of [`Records::collection`]. `None` gives a clone without records.
     fn clone_of(&self, found: Option<&dyn Collection>) -> Box<dyn KeyClone>;
 
-    /// Packs members into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
+    /// Packs elements into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
     /// not read or change the table.
     fn build_pages(&self, rows: NewRows<'_, '_>) -> Vec<ChunkPage>;
 
-    /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
-    /// table evicts by use.
+    /// Notes for LRU and LFU eviction that a client has used a collection. For a string,
+    /// [`Records::read`] does that by itself.
     fn note_use(&self, found: &dyn Collection);
 
     /// Passes about `count` keys to `visit`, each with true if it has a visible string. The other
@@ -156,12 +172,14 @@ pub trait Records {
     /// `after`, only those that follow it.
     fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
-    /// The level of use of a key, if it exists.
+    /// Returns the usage level of `key`, if the key exists.
     fn usage(&self, key: &[u8]) -> Option<UsageLevel>;
 
-    /// Passes the keys at these `slots` to `visit`, and changes their levels of use by `age`. The
-    /// keys are spread evenly over the places below [`SAMPLE_SLOTS`], whatever they hold. Returns
-    /// the end of the places that were visited: an earlier one if they have very many deleted keys.
+    /// Passes the keys in `slots` to `visit`, and replaces the usage level of each by the result of
+    /// `age`. Keys of all types are spread evenly over the slots below [`SAMPLE_SLOTS`].
+    ///
+    /// Returns the end of the visited slots. That is before `slots.end` if they have very many
+    /// deleted keys.
     fn sample(
         &self,
         slots: Range<u64>,
@@ -170,10 +188,11 @@ pub trait Records {
         visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64;
 
-    /// A key that `random` selects, if there is any. It may be a collection's that has expired.
+    /// Returns the key that the number `random` selects, if there is any. It may be the key of an
+    /// expired collection.
     ///
-    /// The search passes over hidden records in steps, and `may_continue` gets the number of
-    /// records of each step. If it returns false, the result is `None`.
+    /// The search skips hidden records in steps, and `may_continue` gets the number of records of
+    /// each step. If it returns false, the result is `None`.
     fn any_key(
         &self,
         random: u64,
@@ -184,8 +203,8 @@ pub trait Records {
     /// A number that changes whenever a record does. `None` during a change, or if unknown.
     fn version(&self) -> Option<u64>;
 
-    /// Returns true while the table is catching up (rule 16): it may lack earlier writes of those
-    /// that it has.
+    /// Returns true while the table is catching up (rule "Catching up"). It may then have a write,
+    /// but lack earlier ones.
     fn is_catching_up(&self) -> bool;
 
     /// Number of keys that hold a value. One that has expired counts until it is removed.
@@ -222,7 +241,7 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the objects of `key` that are visible at `now`, as a set. `None` if there are none.
     fn objects(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// Passes the records of these objects to `visit`, until it returns false.
+    /// Passes the record keys of the visible objects of `key` to `visit`, until it returns false.
     fn records(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Passes the records that begin with `prefix`, and in which `owner` has a stored copy, to
@@ -235,7 +254,7 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the number of keys that have a visible object at `now`.
     fn keys(&self, now: Millis) -> usize;
 
-    /// Returns the one of these keys that `random` selects.
+    /// Returns the key that the number `random` selects among the keys with a visible object.
     fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>>;
 
     /// Passes about `count` of these keys to `visit`, in an order that all nodes share. Returns the
@@ -256,39 +275,45 @@ pub(crate) fn each_object(
     records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, visit);
 }
 
-/// An immutable view of the records of one collection, with an index of its members.
+/// An immutable view of the records of one collection, with an index of its elements.
 ///
-/// Members that the [`TtlRecord`] hides, and sums that were reset, are *remains*. The other members
-/// may be of several types after a split. The methods on members concern the first type.
+/// Elements that the [`TtlRecord`] hides, and shards that were reset, are
+/// [garbage](Collection::garbage), and the methods on elements ignore them. After a partition, the
+/// other elements may be of several types. The methods on elements then see only the type that
+/// [`Collection::of`] returns.
+///
+/// An element's *rank* is its index in the collection's order, from 0.
 pub trait Collection: Any + Send + Sync {
     /// The key of the collection.
     fn key(&self) -> &[u8];
 
-    /// The lifetime, if the key has or had an expiry.
+    /// The TTL record, if the key has or had an expiry.
     fn ttl_record(&self) -> Option<TtlRecord>;
 
-    /// The time of the oldest member, or an earlier one. `None` if there was no member.
+    /// Returns the write time of the oldest element, or an earlier time. `None` if there was no
+    /// element.
     fn oldest(&self) -> Option<Millis>;
 
-    /// The first type that has members.
+    /// Returns the type that readers see: the first [`CollectionType`] that has elements.
     fn of(&self) -> Option<CollectionType>;
 
-    /// Number of types that have members.
+    /// Number of types that have elements.
     fn types(&self) -> usize;
 
-    /// Number of members, those whose own expiry has passed included.
+    /// Number of elements, those whose own expiry has passed included.
     fn count(&self) -> usize;
 
-    /// Number of members whose own expiry has passed at `now`.
+    /// Number of elements whose own expiry has passed at `now`.
     fn expired(&self, now: Millis) -> usize;
 
-    /// The highest position of a member. Takes time in proportion to the number of members.
+    /// Returns the highest [position](CollectionType::has_positions) of an element. Takes linear
+    /// time.
     fn last_position(&self) -> u64;
 
-    /// The member with this name, its increments added.
+    /// The element with this name, its increments added.
     fn get(&self, name: &[u8]) -> Option<Member<'_>>;
 
-    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    /// Returns the rank of an element. A sorted set is ordered by score, and a list by position.
     fn rank(&self, name: &[u8]) -> Option<usize>;
 
     /// Number of members of a sorted set that sort before `score` and `name`.
@@ -297,8 +322,8 @@ pub trait Collection: Any + Send + Sync {
     /// Number of the records of a stream whose names sort before `name`.
     fn count_below(&self, name: &[u8]) -> usize;
 
-    /// The records of a stream that are [filed](crate::encoding::stream_index_key) under `number`,
-    /// from the name `from` to just before `to`, with their count.
+    /// Returns the stream's records whose [index key](crate::encoding::stream_index_key) is
+    /// `number`, and whose names are in `from..to`. Also returns their count.
     fn indexed_by(
         &self,
         number: u64,
@@ -309,72 +334,76 @@ pub trait Collection: Any + Send + Sync {
     /// The runs that the entries of a stream belong to.
     fn extents(&self) -> Cow<'_, RunExtents>;
 
-    /// The one member of [`Collection::range`] that has this rank.
+    /// The one element of [`Collection::range`] that has this rank.
     fn nth(&self, rank: usize) -> Option<Member<'_>>;
 
     /// Passes the values of a list's elements with these ranks to `visit`, until it returns false.
     fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool);
 
-    /// The members with these ranks, from the first to the last.
+    /// The elements with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
-    /// The members with these ranks, from the last to the first.
+    /// The elements with these ranks, from the last to the first.
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
-    /// Passes about `count` members to `visit`, in an order that all nodes share. Returns the next
+    /// Passes about `count` elements to `visit`, in an order that all nodes share. Returns the next
     /// cursor.
     fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64;
 
-    /// The value that a member was set to, without its increments.
+    /// The value that an element was set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
 
-    /// Returns true if a member has increments.
+    /// Returns true if an element has increments.
     fn has_shards(&self) -> bool;
 
-    /// Returns false if it is known without a search that no member has increments, and that no
+    /// Returns false if it is known without a search that no element has increments, and that no
     /// field has [remnants](Collection::remnants).
     fn may_have_shards(&self) -> bool;
 
-    /// Passes each sum of a member to `visit`, the oldest first, except those that were reset.
-    /// The sums of a counter belong to the empty name. Returns the [base](Collection::base) of a
-    /// member that has increments.
+    /// Passes each shard of an element to `visit`, the oldest first, except those that were reset.
+    /// The shards of a counter belong to the empty name. Returns the [base](Collection::base) of an
+    /// element that has increments.
     fn shards<'c>(
         &'c self,
         name: &[u8],
         visit: &mut dyn FnMut(&CollectionRecord<'c>),
     ) -> Option<Bytes<'c>>;
 
-    /// The records with which a field that has expired at `now` would return: an increment, or the
-    /// value below one, that was written concurrently with the expiry and outlives it.
+    /// For a hash field that has expired at `now`, returns its records that have not expired
+    /// themselves. For example, one node ran `HEXPIRE` while another ran `HINCRBY`, whose shard has
+    /// no expiry. A write that creates the field again must remove these records first.
     fn remnants(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
-    /// The records that have expired at `now`, and still count for their field: a concurrent write
-    /// keeps it alive. They would stop counting with its next write.
+    /// For a hash field that is still visible, returns its records that have expired at `now`, but
+    /// still count towards its value, because a concurrent write keeps the field alive. The next
+    /// write of the field must give them a new expiry, or they would stop counting.
     fn lapsed(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
-    /// The records of the members of all types.
+    /// The records of the elements of all types.
     fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// The records that readers do not see any more.
+    /// Returns the records that readers no longer see: expired elements, and resets.
     fn garbage(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         self.garbage_from(0)
     }
 
-    /// The remains from the member at `rank` on. The rank is taken modulo the number of members
-    /// among the remains, and is found in logarithmic time.
+    /// Does [`Collection::garbage`], beginning at the hidden element with this `rank`. The rank is
+    /// taken modulo the number of hidden elements, and is found in logarithmic time.
     fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// The writers of the stored records. `None` for a small collection, which keeps no tally.
+    /// Returns the tally from which a range tombstone is made. `None` for a small collection, which
+    /// keeps no tally.
     fn tally(&self) -> Option<&OriginTally>;
 
-    /// A hash of the members of all types, equal on nodes with the same writes. 0 without members.
+    /// A hash of the elements of all types, equal on nodes with the same writes. 0 without
+    /// elements.
     fn fingerprint(&self) -> u64;
 
     /// Approximate memory of the collection, in bytes.
     fn bytes(&self) -> usize;
 
-    /// The share of [`Records::bytes`] that a collection without members has for itself, its
-    /// lifetime and its resets.
+    /// For a collection without elements, returns the part of [`Records::bytes`] that freeing its
+    /// TTL record and its resets would release.
     fn garbage_bytes(&self) -> usize;
 
     /// Raises the collection's usage level: see [`Records::note_use`].
@@ -387,11 +416,12 @@ pub trait Collection: Any + Send + Sync {
 /// A staged transaction's private clone of one key's collection. The store edits it with the same
 /// code as a key of the table.
 pub trait KeyClone: Send + Sync {
-    /// Returns the collection as it is at `now`. `None` if it has neither members nor a lifetime.
+    /// Returns the collection as it is at `now`. `None` if it has neither elements nor a TTL
+    /// record.
     fn collection(&mut self, now: Millis) -> Option<&dyn Collection>;
 
     /// Makes `version` the only version of the record `part`. `None` removes the record. A range
-    /// tombstone removes all members.
+    /// tombstone removes all elements.
     fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>);
 }
 
@@ -423,7 +453,7 @@ impl CollectionRef<'_> {
     }
 }
 
-/// A record of a collection, with an event.
+/// One stored version of one record of a collection: its key, its metadata and its value.
 #[derive(Clone, Debug)]
 pub struct CollectionRecord<'a> {
     role: RecordRole,
@@ -434,7 +464,8 @@ pub struct CollectionRecord<'a> {
 }
 
 impl<'a> CollectionRecord<'a> {
-    /// The record `name` of the collection `key`, with the event `version` and its `value`.
+    /// Builds the record `name` of the collection `key`. `version` has the metadata, such as the
+    /// dot, and its own value is ignored in favour of `value`.
     #[inline]
     pub fn new(
         role: RecordRole,
@@ -470,20 +501,21 @@ impl<'a> CollectionRecord<'a> {
         PartKey { role: self.role, key: self.key, name: &self.name }
     }
 
-    /// The event.
+    /// Returns the version with its value.
     #[inline]
     pub fn entry(&self) -> EntryRef<'_> {
         EntryRef { value: self.value.as_deref(), ..self.version }
     }
 
-    /// The event without its value.
+    /// Returns the version's metadata, without the value.
     #[inline]
     pub fn version(&self) -> EntryRef<'static> {
         self.version
     }
 }
 
-/// A member of a collection: a field with its value, a member with its score, or an element.
+/// One element of any collection: a hash field with its value, a set member, a member with its
+/// score, a list item, or a record of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member<'a> {
     name: Bytes<'a>,
@@ -495,7 +527,7 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// The member of a collection of the type `of` whose record has this name and this value.
+    /// The element of a collection of the type `of` whose record has this name and this value.
     #[inline]
     pub fn new(
         of: CollectionType,
@@ -511,7 +543,7 @@ impl<'a> Member<'a> {
         Member::with_position(name, position, stored.skipped(skipped), expires)
     }
 
-    /// The member with this name, position and value.
+    /// The element with this name, position and value.
     #[inline]
     pub fn with_position(
         name: Bytes<'a>,
@@ -522,13 +554,13 @@ impl<'a> Member<'a> {
         Member { name, value, expires, position, offset: ClockOffset::NONE }
     }
 
-    /// The field, or the member itself. For an element of a list, bytes that identify it.
+    /// Returns the hash field or the member. For a list item, returns its encoded list position.
     #[inline]
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
-    /// The value of a field, or the element of a list.
+    /// Returns the value of a hash field, or the content of a list item.
     #[inline]
     pub fn value(&self) -> &[u8] {
         &self.value
@@ -550,13 +582,15 @@ impl<'a> Member<'a> {
         (self.name, self.value)
     }
 
-    /// The name of a stream's record that is no entry. A store keeps it as it is.
+    /// Returns the name of a stream's record other than an entry. The store never packs such a
+    /// name, so it can be borrowed for as long as the collection lives.
     #[inline]
     pub(crate) fn stored_name(&self) -> &'a [u8] {
         self.name.lent().expect("only the names of entries are packed")
     }
 
-    /// The value of a stream's record. A store keeps it as it is.
+    /// Returns the value of a stream's record. The store never packs such a value, so it can be
+    /// borrowed for as long as the collection lives.
     #[inline]
     pub(crate) fn stored_value(&self) -> &'a [u8] {
         self.value.lent().expect("no value of a stream is packed")
@@ -573,7 +607,7 @@ impl<'a> Member<'a> {
         self.expires.map(|at| self.offset.shown(at))
     }
 
-    /// Returns true unless the member's own expiry has passed at `now`, a time of the table.
+    /// Returns true unless the element's own expiry has passed at `now`, a time of the table.
     #[inline]
     pub fn is_visible(&self, now: Millis) -> bool {
         self.expires.is_none_or(|at| now < at)
@@ -586,13 +620,11 @@ impl<'a> Member<'a> {
     }
 }
 
-// MERGED: The interface by which the writer of a table reads the keys that it is editing.
-//
-// Other readers use [`Records`](crate::Records), and see a key only after the commit. The writer
-// must see its own edits, and must not wait for them. So it reads through [`OpenKeys`], which the
-// store implements.
-
 /// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
+///
+/// Other readers use [`Records`], and wait for the commit before they see an edited key. A direct
+/// transaction must see its own edits, and must not wait for itself. So it reads through this
+/// trait.
 pub trait OpenKeys: Store {
     /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
     /// commit. Asking for the same key again needs no lookup.
@@ -612,16 +644,16 @@ pub struct KeyView<'a> {
     pub string: Option<EntryRef<'a>>,
     /// True if the string has siblings. Only the table's policy can tell what they show.
     pub has_siblings: bool,
-    /// The collection. `None` if the key has neither members nor a lifetime.
+    /// The collection. `None` if the key has neither elements nor a TTL record.
     pub collection: Option<&'a dyn Collection>,
 }
 
-// MERGED: The level of use of a key, by which LRU and LFU choose what to evict.
-
-/// The level of use of a key, in four bits. Uses raise it, and searches for victims lower it.
+/// How recently or how often a key was used, in four bits. LRU and LFU evict the keys with the
+/// lowest levels. Uses raise the level, and each sweep of the eviction search may lower it.
 ///
-/// Above [`UsageLevel::ONCE`], each level stands for twice as many uses as the one below. Below
-/// [`UsageLevel::NEW`], each stands for one more search that has found the key unused.
+/// The scale is logarithmic, like the LFU counter of Redis. Above [`UsageLevel::ONCE`], each level
+/// stands for twice as many uses as the level below. Below [`UsageLevel::NEW`], each level stands
+/// for one more sweep that has found the key unused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct UsageLevel(u8);
 
@@ -646,8 +678,9 @@ impl UsageLevel {
         self.0
     }
 
-    /// Returns the level that stands for the uses of both. The result is rounded up or down by
-    /// `random`, a random number. So the level of a key that is read all the time seldom changes.
+    /// Returns the level that stands for the uses of `self` and `other` together. The number
+    /// `random` decides whether the result is rounded up or down. So the level of a hot key seldom
+    /// changes, and its readers seldom have to write.
     #[inline]
     #[must_use]
     pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {

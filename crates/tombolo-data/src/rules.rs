@@ -1,11 +1,12 @@
-//! The conditions under which a table is written.
+//! The table settings that transactions obey, and the two conditions of a write that callers pass
+//! in: where it must run ([`Order`]), and how scarce memory is ([`MemoryPressure`]).
 
 use crate::error::StringsOnly;
 use crate::time::ClockOffset;
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Consistency, Evict, Kind, Millis, OwnerDown, Policy, TableConfig};
 
-/// The settings of a table that transactions obey. Most come from its declaration.
+/// The settings of a table that transactions obey. Most come from its configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct TableRules {
     /// True if the table can have collections and counters.
@@ -14,34 +15,35 @@ pub struct TableRules {
     ///
     /// Invariant: `strings_only.is_none() == has_collections`.
     pub strings_only: Option<StringsOnly>,
-    /// True if the table is a bag, and one transaction reaches all its keys.
+    /// True if the table is a bag: each key has several objects.
     pub is_bag: bool,
     /// True if each owner that adds an object to a bag gets a copy of its own. Otherwise the last
     /// write of an object replaces all earlier ones.
     pub keeps_copies: bool,
-    /// True if the records can have [conflicts](crate::Records::conflict). Only a caller that gives
-    /// them a function sets this: that of a program, or `merge_only`, which never decides.
+    /// True if reads must check for [conflicts](crate::Records::conflict) that need a conflict
+    /// function. [`TableRules::of`] leaves this false. The caller sets it if it gives the records
+    /// such a function, or the policy `merge_only`, which never decides.
     pub has_function: bool,
     /// True if the table's conflict function can decide that a key is deleted.
     pub function_may_delete: bool,
-    /// True if the leader orders every write.
+    /// True if a leader executes every write: in all consistency modes but `eventual`.
     pub is_ordered: bool,
     /// True if each site has a leader of its own. Such a table is ordered too.
     pub is_zonal: bool,
-    /// True if the writes come from a log. Such a table is ordered too.
+    /// True if the writes come from the Raft log. Such a table counts as ordered too.
     pub is_strict: bool,
     /// The offset of the table's time. The log of a strict table sets it.
     pub clock_offset: ClockOffset,
     /// Time to live of values without an expiry of their own, in milliseconds.
     pub ttl: Option<u64>,
-    /// The keys that may be deleted to make room.
+    /// The eviction policy.
     pub evict: Evict,
     /// Number of bytes that the records may take; `usize::MAX` without a limit.
     pub max_bytes: usize,
 }
 
 impl TableRules {
-    /// Returns the rules of a table with this declaration.
+    /// Returns the rules of a table with this configuration.
     pub fn of(config: &TableConfig) -> TableRules {
         TableRules {
             has_collections: config.takes_collections(),
@@ -68,7 +70,8 @@ impl TableRules {
         order == Order::Leader || self.is_ordered
     }
 
-    /// Returns the expiry of a value that is written at `now` with the expiry `own`, or without.
+    /// Returns the expiry of a value that is written at `now`: `own` if given, or else that of the
+    /// table's default TTL.
     #[inline]
     pub(crate) fn expiry(self, own: Option<Millis>, now: Millis) -> Option<Millis> {
         own.or_else(|| self.ttl.map(|ttl| now.plus(ttl)))
@@ -78,16 +81,17 @@ impl TableRules {
 /// The node that must execute a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
-    /// As the table's consistency says: the leader if it is `ordered`, else any node.
+    /// The table's consistency mode decides: any node in an `eventual` table, and otherwise the
+    /// leader.
     Table,
-    /// The leader, in any table. For writes that must happen once in an island, such as a pop.
+    /// The leader, in any table. For writes that only one client may win, such as a pop.
     Leader,
 }
 
-/// Shortage of a node's memory, from none to the worst.
+/// How close a node is to its memory limit. Later variants are worse, and compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum MemoryPressure {
-    /// There is room.
+    /// There is enough free memory.
     #[default]
     None,
     /// The limit is near. A write evicts if its table allows that, and passes in any case.

@@ -1,7 +1,12 @@
-//! Keys as a backup holds them: type, value and expiry, and nothing of the records behind them.
+//! Keys in the format of a backup: type, value and expiry, without dots, shards or garbage.
 //!
-//! A key is saved in pieces. A string or a small collection is one piece; a large collection is
-//! several, in the order of its members. All times in a piece are cluster times.
+//! A restore uses ordinary transactions, so a backup can be restored into any cluster. To bound the
+//! size of those transactions, a key is saved in [`Piece`]s. A string or a small collection is one
+//! piece. A hash with 3,000 short fields is three pieces, in the order of its fields.
+//!
+//! [`CollectionSaver`] writes the pieces, and [`restore`] writes them back into a table. A
+//! [`Comparison`] lets a restore skip the keys that the table already has. All times in a piece are
+//! cluster times.
 
 use crate::encoding::stream::{RunId, copied, is_name, with_times};
 use crate::encoding::{Bytes, CollectionType};
@@ -17,14 +22,15 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 use tombolo_core::Millis;
 
-/// The salt of the runs of a restored stream, which another island must not be extending. It keeps
-/// their order, so that a second restore finds them the same.
+/// The salt for the run ids of a restored stream. The runs need new ids, because their old writers
+/// may be extending them on another side of a partition. The salt is constant and almost zero, so
+/// that the runs keep their order, and a second restore can recognize them.
 const RESTORED_RUN_SALT: RunId = [0, 0, 0, 0, 0, 0, 0, 1];
 
-/// Largest number of members in a piece.
+/// Largest number of elements in a piece.
 const MAX_PIECE_ELEMENTS: usize = 1_024;
 
-/// Bytes of members at which a piece ends.
+/// A piece ends once its elements have this many bytes.
 const MAX_PIECE_BYTES: usize = 64 << 10;
 
 /// A key, or a part of a large collection.
@@ -56,11 +62,12 @@ enum SavedType {
     Set,
     SortedSet,
     List,
-    /// The items are the records of `encoding/stream.rs`: one id cannot tell what a group has read.
+    /// The elements are the raw records of `encoding/stream.rs`. Redis's form, with one id for each
+    /// group, could not express what a group has read after a partition.
     Stream,
 }
 
-/// A field with its value and expiry, a member with its score, or an element, which has no name.
+/// One saved element, such as a hash field with its value and expiry. A list item has no name.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct SavedElement<'a> {
     #[serde(borrow, with = "crate::encoding::bytes")]
@@ -87,7 +94,7 @@ fn has_passed(expires: Option<u64>, now: Millis) -> bool {
     expires.is_some_and(|at| at <= now.0)
 }
 
-/// The members of a collection from some rank on.
+/// The elements of a collection from some rank on.
 #[derive(Clone, Debug)]
 struct RemainingElements {
     of: SavedType,
@@ -109,7 +116,7 @@ impl RemainingElements {
         Some(RemainingElements { of, members, rank: 0 })
     }
 
-    /// The members that have not expired, each with the rank after it.
+    /// The elements that have not expired, each with the rank after it.
     fn items(&self) -> impl Iterator<Item = (usize, SavedElement<'_>)> {
         let ranked = (self.rank + 1..).zip(self.members.range(self.rank..self.members.ranks()));
         let shown = ranked.filter(|(_, member)| self.members.shows(member));
@@ -141,7 +148,8 @@ pub struct CollectionSaver {
 }
 
 impl CollectionSaver {
-    /// Appends the first piece of a key to `out`. Returns the rest, if there is more.
+    /// Appends the first piece of a key to `out`. If more pieces follow, returns the saver for
+    /// them.
     pub fn begin(key: &[u8], value: Value<'_>, out: &mut Vec<u8>) -> Option<CollectionSaver> {
         let (content, expires) = match value {
             Value::Missing => (Content::Missing, None),
@@ -158,7 +166,7 @@ impl CollectionSaver {
         None
     }
 
-    /// Appends the next piece to `out`. Returns the rest, if there is more.
+    /// Appends the next piece to `out`. Returns the saver again if more pieces follow.
     pub fn save_next(mut self, out: &mut Vec<u8>) -> Option<CollectionSaver> {
         let RemainingElements { of, ref members, rank } = self.remaining;
         let mut items = Vec::new();
@@ -182,8 +190,8 @@ impl CollectionSaver {
 }
 
 impl<'a> Piece<'a> {
-    /// Decodes the first piece in `bytes`. Returns it with the remaining bytes, or `None` if no
-    /// backup has such a piece.
+    /// Decodes the first piece in `bytes`, and returns it with the remaining bytes. Returns `None`
+    /// if the piece is malformed.
     pub fn decode(bytes: &'a [u8]) -> Option<(Piece<'a>, &'a [u8])> {
         let (piece, rest): (Piece<'a>, _) = postcard::take_from_bytes(bytes).ok()?;
         let is_valid = match &piece.content {
@@ -197,7 +205,7 @@ impl<'a> Piece<'a> {
         is_valid.then_some((piece, rest))
     }
 
-    /// Returns the number of records in the piece: one for a string, and one for each member.
+    /// Returns the number of records in the piece: one for a string, and one for each element.
     pub fn records(&self) -> usize {
         match &self.content {
             Content::Missing => 0,
@@ -329,7 +337,7 @@ pub struct Comparison {
     state: KeyState,
     /// True if anything in the pieces so far has not expired.
     is_alive: bool,
-    /// The members in the table that were not compared yet.
+    /// The elements in the table that were not compared yet.
     remaining: Option<RemainingElements>,
 }
 
@@ -351,8 +359,8 @@ impl Comparison {
         Comparison { subject: (piece.key.into(), of), now, state, is_alive: false, remaining }
     }
 
-    /// Compares the next piece, which at first is the one that began the comparison. Returns false,
-    /// and does nothing, if it is of another key or type.
+    /// Compares the next piece. The first call must pass the piece that began the comparison.
+    /// Returns false, and does nothing, if the piece is of another key or type.
     pub fn add(&mut self, piece: &Piece<'_>) -> bool {
         if (&*self.subject.0, self.subject.1) != (piece.key, piece.of()) {
             return false;

@@ -1,4 +1,5 @@
-//! Records as they are stored, for the tools that copy them: scans, dumps, captures and the ledger.
+//! Access to raw records, for tools that work below the data types: scans, dumps, snapshots and the
+//! conflict log.
 
 use crate::encoding::{CollectionType, PartKey, RecordRole};
 use crate::error::TransactionError;
@@ -10,8 +11,11 @@ use crate::types::{Value, show};
 use std::sync::Arc;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
 
-/// Passes a scanned record to `visit` with a counter's increments folded in: its records together
-/// are passed once, as a string. All other records are passed as they are.
+/// Passes a scanned record to `visit`, but shows each counter as one string.
+///
+/// A counter consists of an optional string and several shards. Call this for every record of a
+/// scan: one of a counter's records yields the counter's total, and the others yield nothing. All
+/// other records are passed unchanged.
 pub fn visit_merging_counters(
     records: &dyn Records,
     record: &[u8],
@@ -26,7 +30,7 @@ pub fn visit_merging_counters(
     let key = part.map_or(record, |part| part.key);
     let found = records.collection(key, now);
     if let Some(part) = part {
-        // The string that was set stands for the counter. Without one, its first sum does.
+        // The string that was set stands for the counter. Without one, its first shard does.
         let mut is_set = false;
         records.read(key, now, &mut |_| is_set = true);
         let first = found.as_ref().and_then(|found| found.entries().next());
@@ -34,7 +38,7 @@ pub fn visit_merging_counters(
             return;
         }
     }
-    // An entry has the table's time, so the offset does not matter.
+    // `visit` gets an entry, whose expiry stays in the table's time. So no offset is needed.
     show(
         part.is_none().then_some(&entry),
         found.map(CollectionRef::Shared),
@@ -48,7 +52,7 @@ pub fn visit_merging_counters(
     );
 }
 
-/// Returns the records of the members under `key`, each with its entry.
+/// Returns the records of the elements under `key`, each with its entry.
 pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, Entry)> {
     let found = records.collection(key, now);
     let entries = found.iter().flat_map(|found| found.entries());
@@ -57,13 +61,14 @@ pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>,
     elements.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
-/// Makes the commit depend on what a record holds, without asking the table's function.
+/// Makes the commit depend on what a record holds, without asking the table's conflict function.
 pub fn depend_on(transaction: &mut Transaction<'_>, record: &[u8]) {
     transaction.read_to_replace(record);
 }
 
-/// Writes a value from the conflict ledger to a record again, for `owner`. Without a value it
-/// deletes the record. `expires` may look at the record: the commit fails if that changes later.
+/// Writes a value from the conflict log back to `record`, owned by `owner`. Without a value,
+/// deletes the record. The record counts as read before `expires` is called, so `expires` may base
+/// its result on the record: the commit fails if the record has changed.
 ///
 /// # Errors
 ///

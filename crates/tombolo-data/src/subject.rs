@@ -1,4 +1,8 @@
-//! The meaning of a stored record, for code that reports changes and must not know the encoding.
+//! Tells what a stored record means, for code that must not know the encoding.
+//!
+//! Watchers and keyspace notifications get changes of raw records. [`Subject::of`] turns a record's
+//! key into terms that a user knows. For example, the record that `HSET h f 1` writes has the key
+//! `h` and the aspect "element `f` of a hash".
 
 use crate::encoding::stream::{Run, Section};
 use crate::encoding::{
@@ -10,7 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::KeyChange;
 
-/// Bytes of a member's name that [`Subject::strip_payload`] keeps.
+/// Bytes of an element's name that [`Subject::strip_payload`] keeps.
 const KEPT_NAME_BYTES: usize = 64;
 
 /// The key that a stored record belongs to, and the part of its value that the record holds.
@@ -29,12 +33,12 @@ pub enum Aspect<'a> {
     String,
     /// The expiry of a collection or a counter.
     Ttl,
-    /// The delete of a large collection. Each member that it has removed is then reported as
-    /// hidden, when the node frees it.
+    /// The delete of a large collection. Later, when the node frees the deleted elements, it
+    /// reports each of them to watchers as hidden.
     RangeTombstone,
-    /// The member with this name.
+    /// The element with this name.
     Element(CollectionType, &'a [u8]),
-    /// One writer's increments of the member with this name, or of a counter.
+    /// One writer's increments of the element with this name, or of a counter.
     Increments(CollectionType, &'a [u8]),
 }
 
@@ -77,9 +81,12 @@ impl<'a> Subject<'a> {
         key.starts_with(&crate::encoding::RESERVED_PREFIX)
     }
 
-    /// Returns the key that gains something when `record` gets `value`: a string, a member, an
-    /// increment or an expiry. `None` for removals, for folds, which the upkeep writes, and for
-    /// the records of a stream's groups.
+    /// Returns the user's key, if writing `value` to `record` is an *arrival*: the key gains a
+    /// string, an element, an increment or an expiry. Arrivals break a `WATCH`, and wake blocked
+    /// clients.
+    ///
+    /// Removals, the compaction of counter shards, and changes of a stream's groups are no
+    /// arrivals.
     #[inline(always)]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         use CollectionType::{Hash, List, Set, SortedSet};
@@ -108,7 +115,7 @@ impl<'a> Subject<'a> {
         !matches!(self.stream_part(), None | Some(StreamPart::Entry(_) | StreamPart::Run))
     }
 
-    /// Returns true if this value of the record comes from setting the last id of a stream.
+    /// Returns true if this value of the record was written by `XSETID`.
     pub fn sets_last_id(self, value: &[u8]) -> bool {
         self.stream_part() == Some(StreamPart::Run) && Run::parse(value).is_set
     }
@@ -126,8 +133,8 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Returns true if the record holds increments of an ended process, which the upkeep moves
-    /// between records without changing the number.
+    /// Returns true if `value` is a frozen counter shard. Compaction writes those, without changing
+    /// the number that readers see.
     #[inline]
     pub fn is_compaction(self, value: &[u8]) -> bool {
         matches!(self.aspect, Aspect::Increments(..)) && CounterShard::is_frozen(value)
@@ -138,8 +145,8 @@ impl<'a> Subject<'a> {
         matches!(self.aspect, Aspect::Increments(..)) && !self.is_removal(value)
     }
 
-    /// Returns true if this value of the record stands for a removal: increments that were taken
-    /// away, or a clear marker.
+    /// Returns true if this value of the record stands for a removal: the reset of a counter shard,
+    /// or a range tombstone.
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
@@ -155,7 +162,7 @@ impl<'a> Subject<'a> {
         of.split(stored).1
     }
 
-    /// Returns the expiry that this value of a lifetime's record sets, in the table's time.
+    /// Returns the deadline in `value`, in the table's time, if the record is a TTL record.
     pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
         let ttl_record = TtlRecord::parse(value).filter(|_| self.aspect == Aspect::Ttl)?;
         ttl_record.expires().map(moment)
@@ -168,9 +175,9 @@ impl<'a> Subject<'a> {
         ListPosition::was_pushed_right(name)
     }
 
-    /// Removes from a change what a client has stored: the value, and the end of a long field or
-    /// member. The key and the kind of the change stay, and so do the small values that describe a
-    /// change, such as announcements, increments and expiries.
+    /// Removes the client's data from a change, so that a backlog of changes takes little memory.
+    /// The value goes, and a long field or member name is cut to 64 bytes. Small values that
+    /// describe the change stay, such as announcements, increments and expiries.
     pub fn strip_payload(change: &mut KeyChange) {
         use CollectionType::{Hash, Set, SortedSet};
         let subject = Subject::of(&change.key);

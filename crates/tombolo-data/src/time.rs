@@ -65,7 +65,8 @@ pub fn after_epoch(span: Duration) -> SystemTime {
     UNIX_EPOCH.checked_add(span).unwrap_or_else(|| UNIX_EPOCH + Duration::from_micros(LATEST_START))
 }
 
-/// Encodes a `SystemTime` as its milliseconds, which every time has.
+/// Serde helpers that encode a `SystemTime` as milliseconds. Unlike serde's own encoding, this does
+/// not fail for a time before 1970.
 pub(crate) mod in_millis {
     use serde::{Deserialize, Deserializer, Serializer};
     use std::time::SystemTime;

@@ -1,27 +1,43 @@
-//! Timeouts.
+//! The intervals and timeouts of garbage collection and eviction.
+//!
+//! Garbage collection works in rounds of [`round_interval`], normally one second, and its timeouts
+//! are counted in rounds:
+//!
+//! ```text
+//! 1 round  <  ABSENT_AFTER_ROUNDS  <  MAX_LAG_ROUNDS
+//! ```
+//!
+//! Each round checks whether a node has confirmed the writes of the round before. So a healthy node
+//! needs one round, and must not count as absent after only one. A node that has missed writes
+//! requests a sync after about one round, and [`MAX_LAG_ROUNDS`] leaves time for that sync.
+//!
+//! The times of eviction are independent of these.
 
 use tombolo_core::Limits;
 
-/// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
+/// The longest time between two rounds of garbage collection, in milliseconds.
 pub(crate) const MAX_GC_ROUND_MS: u64 = 1_000;
 
-/// Returns the time between two rounds, in milliseconds.
+/// Returns the time between two rounds, in milliseconds. It is at most `max_drift`, the tolerated
+/// difference between clocks.
 pub(crate) fn round_interval(limits: Limits) -> u64 {
     MAX_GC_ROUND_MS.min(limits.max_drift).max(1)
 }
 
-/// Number of rounds for which a member may leave writes unconfirmed before it counts as absent.
+/// The number of rounds for which a node may leave writes unconfirmed before it counts as absent.
 pub(crate) const ABSENT_AFTER_ROUNDS: u64 = 2;
 
-/// Number of rounds for which an absent member still counts as a [recipient](DeliveryProgress), if
-/// its link has stayed up. A member that lacks writes requests a sync after one round.
+/// The number of rounds for which garbage still waits for a lagging node whose link has stayed up.
+/// Beyond that, such a node could fill the memory of the others.
 pub(crate) const MAX_LAG_ROUNDS: u64 = 30;
 
-/// Least pause after the hand has gone round without a candidate, in milliseconds.
+/// The shortest pause of the eviction search after a full sweep without a candidate, in
+/// milliseconds.
 pub(crate) const MIN_EVICTION_PAUSE_MS: u64 = 10;
 
-/// Number of keys for which that pause lasts a millisecond. The round takes a 20th of that.
+/// In large tables, that pause lasts one millisecond for this many keys. A sweep takes about a
+/// twentieth of its pause.
 pub(crate) const KEYS_PER_PAUSE_MS: u64 = 1_000;
 
-/// Shortest time in which LFU halves the uses of a key, in milliseconds.
+/// The shortest time between two halvings of a key's LFU count, in milliseconds.
 pub(crate) const LFU_HALF_LIFE_MS: u64 = 60_000;

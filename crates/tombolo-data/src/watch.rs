@@ -1,9 +1,19 @@
-//! Watched keys, as with WATCH in Redis: a request is executed only if nothing has happened to
-//! them.
+//! `WATCH`: a request is executed only if nothing has happened to some keys.
 //!
-//! Fingerprints tell if a key holds something else. They miss a key that came and went, which takes
-//! an arrival. The watcher's node counts the arrivals among the writes that it has taken in, and
-//! the leader checks its own later writes.
+//! The fingerprints of a [`ReadSet`] detect that a key has another value. But they miss a key that
+//! came and went. For example, a client watches the missing key `k`, and another client runs
+//! `SET k 1` and `DEL k`. The fingerprint is the same as before, yet `EXEC` must fail.
+//!
+//! A key can return to an earlier state only through an [arrival](Subject::arrival): a write that
+//! gives it a value or an element. So two nodes also look for arrivals:
+//!
+//! 1. The watcher's node counts the arrivals under watched keys among all writes that it applies
+//!    ([`Arrivals`]). At `EXEC`, [`WatchedKeys::condition`] checks these counts, and notes which
+//!    writes that check has covered.
+//! 2. The leader checks the later writes, which had not reached the watcher's node. For its own
+//!    writes it keeps [`RecentArrivals`]. If it cannot tell, the keys count as changed.
+//!
+//! [`Arrivals`] also wakes the clients that are blocked on a key, as in `BLPOP`.
 
 use crate::records::Records;
 use crate::subject::{Aspect, StreamPart, Subject};
@@ -64,7 +74,8 @@ impl WatchedKeys {
         if self.has_arrivals(table) || !self.is_unchanged(records, now) {
             return None;
         }
-        // A sync does not bring a key that came and went. So the leader checks those writes too.
+        // A sync advances the version vector, but does not bring a key that came and went. So after
+        // a sync, the leader must check all writes since the watch began.
         let checked = if table.claims() == self.claims { table.seen() } else { self.seen.clone() };
         Some(self.reads.clone().checked_up_to(&checked))
     }
@@ -75,17 +86,12 @@ impl WatchedKeys {
     }
 }
 
-// MERGED: Arrivals under watched keys: for WATCH, and for clients that wait for an element.
-
-/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch. The
-/// store reports every value that it takes in, whoever wrote it.
-///
-/// A key can return to an earlier state only if something arrived in between. So a watcher that
-/// sees the same fingerprints and no arrival knows that nothing has happened.
+/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch, or are
+/// blocked on. The store reports every value that it applies, whichever node wrote it.
 #[derive(Default, Debug)]
 pub struct Arrivals {
     watched: BTreeMap<Box<[u8]>, WatchedKey>,
-    /// The watched keys whose waiting clients have news, and that were not taken yet.
+    /// The watched keys that have changed, and that [`Arrivals::take`] has not returned yet.
     fresh: Vec<Box<[u8]>>,
 }
 
@@ -93,7 +99,8 @@ pub struct Arrivals {
 struct WatchedKey {
     watchers: usize,
     arrivals: u64,
-    /// `None` without news, and false if elements were only taken.
+    /// `None` if the key has not changed since [`Arrivals::take`]. Otherwise the flag that `take`
+    /// will return.
     fresh: Option<bool>,
 }
 
@@ -125,7 +132,7 @@ impl Arrivals {
         self.watched.is_empty()
     }
 
-    /// Notes that the store takes in `value` for `record`, or removes the record.
+    /// Notes that the store writes `value` to `record`, or removes the record if `value` is `None`.
     #[inline]
     pub fn note(&mut self, record: &[u8], value: Option<&[u8]>) {
         if self.watched.is_empty() {
@@ -148,8 +155,9 @@ impl Arrivals {
         }
     }
 
-    /// Takes the next key that has changed since it was taken last. Also returns true if it has had
-    /// arrivals or may have lost a group, and false if others have only taken from it.
+    /// Returns the next watched key that has changed since it was last returned, so that its
+    /// blocked clients can be woken. The flag is true if the key has had arrivals, or may have lost
+    /// a consumer group. It is false if elements were only removed or delivered.
     #[inline]
     pub fn take(&mut self) -> Option<(Box<[u8]>, bool)> {
         let key = self.fresh.pop()?;
@@ -158,14 +166,14 @@ impl Arrivals {
     }
 }
 
-// MERGED: The keys under which something was put recently. A leader checks watched keys against
-// them.
-
 /// Number of arrivals that are remembered, in 256 KiB. They must cover the time that a request
-/// takes from its asker to its execution.
+/// takes from its requester to its execution.
 const MAX_RECENT_ARRIVALS: usize = 16_384;
 
-/// The latest [arrivals](crate::Subject::arrival) among the writes of this node.
+/// The latest [arrivals](Subject::arrival) among this node's own writes. A leader checks the
+/// watched keys of a request against them.
+///
+/// Invariant: the sequence numbers in `arrivals` ascend.
 #[derive(Default)]
 pub(crate) struct RecentArrivals {
     /// Sequence number and hash of the key, the oldest first.

@@ -1,4 +1,11 @@
-//! Byte strings that a store lends if it holds them as they are, and unpacks otherwise.
+//! Byte strings and numbers, from which all other encodings are built.
+//!
+//! The store keeps some values as they are, and packs others, such as counter shards. A read can
+//! borrow the former, but must unpack the latter into new memory. [`Bytes`] covers both cases, and
+//! needs no allocation for short values.
+//!
+//! The module also has variable-length integers (LEB128), zigzag encoding, and helpers that let
+//! serde copy a byte string at once.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
@@ -7,7 +14,8 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-/// Number of bytes that need no allocation: enough for a place, a number or a plain sum.
+/// The most bytes that are stored inline: enough for a list position, the digits of an integer, or
+/// a plain counter shard.
 const INLINE_BYTES: usize = 38;
 
 /// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.
@@ -22,7 +30,7 @@ enum Form<'a> {
 }
 
 impl<'a> Bytes<'a> {
-    /// Returns no bytes.
+    /// Returns an empty byte string.
     #[inline]
     pub const fn new() -> Bytes<'a> {
         Bytes(Form::Inline(0, [0; INLINE_BYTES]))
@@ -50,7 +58,7 @@ impl<'a> Bytes<'a> {
         joined
     }
 
-    /// Returns a copy of `head`, followed by the bytes of `numbers`, the highest first.
+    /// Returns a copy of `head`, followed by each of `numbers` in eight big-endian bytes.
     #[inline(always)]
     pub fn with_numbers<const N: usize>(head: &[u8], numbers: [u64; N]) -> Bytes<'a> {
         if head.len() + 8 * N > INLINE_BYTES {
@@ -137,7 +145,7 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// Parses a 64-bit integer in its canonical form.
+/// Parses a 64-bit integer as strictly as Redis does: without `+`, spaces or leading zeros.
 #[inline]
 pub fn as_integer(text: &[u8]) -> Option<i64> {
     let (sign, digits) = match text {
@@ -150,7 +158,8 @@ pub fn as_integer(text: &[u8]) -> Option<i64> {
     })
 }
 
-/// Takes a number that [`Bytes::push_number`] has written.
+/// Removes a LEB128 number from the front of trusted `bytes`, and returns it. The inverse of
+/// [`Bytes::push_number`].
 ///
 /// # Panics
 ///
@@ -189,14 +198,16 @@ fn split_long_number(mut bytes: &[u8]) -> (u64, &[u8]) {
     }
 }
 
-/// Returns a number that is small if `number` is close to `near`, on either side (zigzag encoding).
+/// Returns the difference between `number` and `near` in zigzag encoding, so that a small
+/// difference of either sign gives a small result. For example, the differences 0, -1, 1 and -2
+/// give 0, 1, 2 and 3.
 #[inline]
 pub fn distance(number: u64, near: u64) -> u64 {
     let difference = number.wrapping_sub(near);
     difference << 1 ^ (difference.cast_signed() >> 63).cast_unsigned()
 }
 
-/// Returns the number that has this [`distance`] from `near`.
+/// The inverse of [`distance`]: returns the original number.
 #[inline]
 pub fn at_distance(distance: u64, near: u64) -> u64 {
     near.wrapping_add(distance >> 1 ^ (distance & 1).wrapping_neg())
@@ -279,12 +290,10 @@ impl fmt::Debug for Bytes<'_> {
     }
 }
 
-// MERGED: Numbers in groups of seven bits, the lowest first (LEB128), as postcard encodes them.
-//
-// Every `XADD` decodes and encodes the record of its run, which has 17 numbers. Going through
-// serde takes twice as long for that, so runs and links are written with these functions.
-
-/// Appends `number` to `bytes`.
+/// Appends `number` to `bytes` in LEB128, as postcard would.
+///
+/// Every `XADD` decodes and encodes the record of its run, which has 17 numbers. Serde takes twice
+/// as long for that, so runs and entry headers use this function and [`take_varint`].
 #[inline(always)]
 pub(super) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
@@ -309,7 +318,8 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     }
 }
 
-// MERGED: Bytes for `#[serde(with)]`: one copy, where serde would visit each byte.
+// For `#[serde(with = "crate::encoding::bytes")]`. These functions copy a byte string at once,
+// whereas serde by default visits each byte.
 
 pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
@@ -323,7 +333,7 @@ where
     <&[u8]>::deserialize(deserializer).map(T::from)
 }
 
-/// The same for bytes that may be missing.
+/// The same serde helpers for an `Option` of bytes.
 pub(crate) mod optional {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

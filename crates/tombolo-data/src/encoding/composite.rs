@@ -1,12 +1,14 @@
-//! The keys of bag tables.
+//! The record keys of bag tables (rule "Bags").
 //!
-//! A bag holds several values under one key. It is a set table whose keys are composites of two
-//! parts: the key that the caller knows, and an identity that tells the values under it apart.
+//! A bag has several values, called *objects*, under one key, but the core knows only one value for
+//! each record. So each object gets a record of its own, whose key is a *composite* of two parts:
+//! the key that the user knows, and an *identity* that tells the key's objects apart. For example,
+//! the object `ada` under the key `lobby` has the record key `lobby 00 00 ada`.
 //!
-//! Composites compare like the pairs (key, identity). So the objects under one key are a range of
-//! the set table, and a range of keys is a range of composites. To preserve this order, a zero byte
-//! in the key is written as `00 FF`, and `00 00` ends the key: a key that ends is less than a
-//! longer one that begins with it, even if a zero byte comes next. The identity follows unchanged.
+//! Invariant: composites sort like the pairs (key, identity). So the objects of one key are one
+//! range of records, and so is a range of keys. To keep this order, a zero byte in the key is
+//! written as `00 FF`, and `00 00` ends the key. A key then sorts before every longer key that
+//! begins with it. The identity follows unchanged.
 
 use std::borrow::Cow;
 use std::ops::Bound;
@@ -83,14 +85,14 @@ fn split(bytes: &[u8]) -> Option<(&[u8], u8, &[u8])> {
     Some((&bytes[..at], *after, rest))
 }
 
-// MERGED: The records of a bag (rule 11).
-
-/// Returns the bytes of the field that tells an object from the others of its key, if it has one.
-/// They never begin with 0.
+/// A function that extracts the field which identifies an object within its key, such as a user id.
+/// It returns `None` if the object lacks that field. A result never begins with the byte 0.
 pub type SecondKey = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
-/// The form in which a bag stores its objects. Without a second key, an object is a part of its
-/// record's key, and the value is empty.
+/// How a bag stores an object as a record.
+///
+/// Without a [`SecondKey`], the object itself is the identity in the record's key, and the record's
+/// value is empty. With one, the extracted field is the identity, and the object is the value.
 #[derive(Clone)]
 pub struct BagFormat(pub Option<SecondKey>);
 
@@ -108,7 +110,7 @@ impl BagFormat {
         (record, object)
     }
 
-    /// Returns the object of a record, given the part of its key behind the bag's key.
+    /// Returns the object that a record stores, given the record's `identity` and `value`.
     pub fn object<'r>(&self, identity: &'r [u8], value: &'r [u8]) -> &'r [u8] {
         if self.0.is_some() { value } else { identity }
     }

@@ -1,66 +1,87 @@
-//! Sums: the increments of one writer, so that the increments of two islands add up.
+//! Counter shards, by which concurrent increments add up.
 //!
-//! A counter's value is the value that was set last, plus the sums of all nodes that have been
-//! leader. Only its own writer extends a sum. Setting or deleting the counter writes a reset into
-//! each visible sum of another writer, and only later increments of that sum still count. After a
-//! reset the writer starts a new sum. So a reset can be dropped once every member has it, and
-//! the increments that it cancels.
+//! If `INCR` stored the new total, one of two concurrent increments would be lost. So each writer
+//! keeps its own increments in a record of its own, a *shard*, as Cassandra does. A counter's value
+//! is the string that was last set, plus the totals of all shards. For example, `k` was set to 5.
+//! During a partition, node A adds 2 and node B adds 1. After the merge, `k` has the string `5` and
+//! two shards, and readers see 8. Hash fields and scores have shards in the same way.
 //!
-//! The sums of processes that have ended are [sealed and folded](crate::gc::compaction) into one.
+//! # Resets
 //!
-//! Nearly every sum is *plain*: it has met no reset and no seal, and has no decimal places. Each
-//! conversion handles a plain sum inline, and leaves all others to a function of its own.
+//! `SET` and `DEL` must cancel only the increments that they have seen. Deleting another writer's
+//! shard would not do that: if that writer increments concurrently, its new version brings the
+//! entire total back. So they write a *reset* into the shard, which notes the total that was seen.
+//! For example, A resets B's shard at 3 while B raises it to 4. The [merged](CounterShard::merge)
+//! shard counts 4 - 3 = 1. A writer that sees its shard fully reset begins a new one. So a reset
+//! can be freed once every node has the reset, and the increments that it cancels.
+//!
+//! # Compaction
+//!
+//! Every restart of a writer adds a shard. The leader therefore *freezes* the shards of processes
+//! that have ended, and then *compacts* them into one (`gc/compaction.rs`).
+//!
+//! # Plain shards
+//!
+//! Nearly every shard is *plain*: it was never reset or frozen, and has no decimal places. Each
+//! conversion handles a plain shard inline, and passes all others to a slower `…_any` function.
 
 use super::{Bytes, CollectionType, PartKey, at_distance, distance, take_number, try_take_number};
 use std::fmt;
 use std::ops::{Add, Neg, Sub};
 use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 
-/// Length of the name of a sum.
+/// The length of the id at the end of a shard's name, in bytes: see [`CounterShard::name`].
 pub const SHARD_ID_BYTES: usize = 24;
 
-/// Length of the value of a plain sum: the number of members, and the latest total.
+/// The length of a plain shard's value, in bytes: the cluster size, and one [`VersionedTotal`].
 const PLAIN_BYTES: usize = 2 + 32;
 
-/// The lowest bits of the first packed number of a plain sum: one total, and no folds.
+/// The low three bits of the first number of a packed plain shard. They mean: one total, and no
+/// count of compactions.
 const PACKED_PLAIN: u64 = 1 << 1;
 
-/// The first half of a fraction's places counts in this unit.
+/// A fraction has 36 digits, and is packed as two numbers of 18 digits. This is the divisor.
 const FRACTION_HALF_UNIT: u128 = 10_u128.pow(18);
-
-// MERGED: Decimal numbers with a fixed point. Their sums are exact, and so do not depend on their
-// order.
 
 /// Number of digits after the point.
 const DECIMAL_PLACES: usize = 36;
 
-/// The number 1, in units of the last digit.
+/// The number 1 in the unit of [`Decimal::fraction`].
 const SCALED_ONE: u128 = 10_u128.pow(DECIMAL_PLACES as u32);
 
-/// The increments of one writer, and the share of those increments that resets have cancelled.
+/// One writer's increments of a counter, a hash field or a score. This is the value of a record.
+///
+/// The shard contributes `compacted + latest - reset` to the number, or nothing if the reset has
+/// seen the latest version.
+///
+/// Invariant: only the shard's own writer raises `latest`, and each increment raises its version.
+/// So a merge can simply keep the higher version of `latest`, and of `reset`.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct CounterShard {
-    /// The sum at its latest version.
+    /// The total of all increments that the writer has made in this shard.
     latest: VersionedTotal,
-    /// The sum as the latest reset saw it.
+    /// The value of `latest` that the most recent reset has seen, and so cancels.
     reset: VersionedTotal,
-    /// The total of the sums that were folded into this one, with the version that was sealed.
+    /// The total of other shards that were compacted into this one. Its version is the version of
+    /// `latest` at which the shard was frozen, or 0 if it never was.
     compacted: VersionedTotal,
-    /// Number of folds into this sum. Of two seals of one version, that with more folds counts.
+    /// How often other shards were compacted into this one. A merge prefers the higher count, so
+    /// that a compaction wins over a concurrent freeze.
     compactions: u32,
-    /// Number of members that the cluster had at the latest increment or seal.
+    /// The number of nodes in the cluster at the latest increment or freeze. If the cluster is
+    /// smaller now, a forgotten node may still have this shard.
     cluster_size: u16,
 }
 
 impl CounterShard {
-    /// Parses the value of a record. Returns `None` if the value is not a sum.
+    /// Parses the value of a record. Returns `None` if the value is not a shard.
     #[inline(always)]
     pub fn parse(value: &[u8]) -> Option<CounterShard> {
         CounterShard::with_parsed(value, |shard| shard)
     }
 
-    /// Calls `inspect` with the sum in `value`. The compiler makes a copy of `inspect` for plain
-    /// sums, from which it leaves out all that concerns resets and seals.
+    /// Calls `inspect` with the shard in `value`. The compiler inlines a separate copy of `inspect`
+    /// for plain shards, and removes all code for resets and compaction from that copy.
     #[inline(always)]
     fn with_parsed<R>(value: &[u8], inspect: impl FnOnce(CounterShard) -> R) -> Option<R> {
         match parse_plain_shard(value) {
@@ -71,14 +92,14 @@ impl CounterShard {
         }
     }
 
-    /// Returns the version and the total of a plain sum of integers.
+    /// Returns the version and the total, if `value` is a plain shard with a 64-bit integer.
     #[inline(always)]
     pub(crate) fn integer_in(value: &[u8]) -> Option<(u64, i64)> {
         let (_, VersionedTotal { version, total }) = parse_plain_shard(value)?;
         Some((version, total.as_integer()?)).filter(|_| version > 0)
     }
 
-    /// Returns the value of a plain sum of integers, in a cluster of `cluster_size` members.
+    /// Encodes a plain shard with an integer total, in a cluster of `cluster_size` nodes.
     #[inline(always)]
     pub(crate) fn of_integer(total: i64, version: u64, cluster_size: u16) -> Bytes<'static> {
         VersionedTotal { version, total: total.into() }.encode_as_latest(cluster_size)
@@ -111,25 +132,26 @@ impl CounterShard {
         Some(shard)
     }
 
-    /// Returns the increments in the value of a sum's record that no reset has seen.
+    /// Does [`CounterShard::total`] for an encoded shard. A missing or malformed value counts as 0.
     pub fn total_in(value: Option<&[u8]>) -> CounterTotal {
         value
             .and_then(|value| CounterShard::with_parsed(value, CounterShard::total)?)
             .unwrap_or_default()
     }
 
-    /// Returns true if the value of a record is a sum with increments that no reset has seen.
+    /// Returns true if the value of a record is a shard with increments that no reset has seen.
     #[inline]
     pub fn has_total(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(true)
     }
 
-    /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
+    /// Returns true if `value` is a shard whose increments were all reset. It stands for a delete.
     pub fn is_reset(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(false)
     }
 
-    /// Returns the dot of the reset that has seen most, if `record` is a sum's and holds any.
+    /// Returns the dot of the reset with the highest version among the siblings of `record`.
+    /// Returns `None` if the record is no shard, or has no reset.
     pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
         PartKey::parse(record).filter(|part| part.role.is_shard())?;
         let mut latest = None;
@@ -141,13 +163,13 @@ impl CounterShard {
         latest.map(|(_, dot)| dot)
     }
 
-    /// Returns true if the value of a sum's record was sealed, and not increased since.
+    /// Returns true if `value` is a shard that was frozen, and has not been incremented since.
     pub fn is_frozen(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.compacted.version == shard.latest.version)
             == Some(true)
     }
 
-    /// Returns true if `value` comes from an increment: it is neither a reset nor sealed.
+    /// Returns true if `value` was written by an increment, and not by a reset or by compaction.
     #[inline]
     pub(crate) fn has_increments(value: &[u8]) -> bool {
         let is_increment = |shard: CounterShard| {
@@ -156,7 +178,7 @@ impl CounterShard {
         CounterShard::with_parsed(value, is_increment) != Some(false)
     }
 
-    /// Number of members that the cluster had at the latest increment or seal.
+    /// Returns the number of nodes that the cluster had at the latest increment or freeze.
     pub fn cluster_size(self) -> u16 {
         self.cluster_size
     }
@@ -166,20 +188,23 @@ impl CounterShard {
         self.latest.version
     }
 
-    /// The name of a sum that `writer` begins for `element`, with a number that it uses only once.
-    /// The name holds the member's position too, because a field may consist of sums alone.
+    /// Returns the record name for a new shard of `element`. `unique` is a number that `writer`
+    /// uses only once.
+    ///
+    /// The name includes the field's `position` in its hash, because a field that was only ever
+    /// incremented has no other record that could store the position.
     #[inline]
     pub fn name(element: &[u8], position: u64, writer: Incarnation, unique: u64) -> Bytes<'static> {
         Bytes::with_numbers(element, [position, writer.0, unique])
     }
 
-    /// The position of the member that the sum with this name belongs to.
+    /// The position of the element that the shard with this name belongs to.
     pub fn position(name: &[u8]) -> u64 {
         let own = &name[name.len().saturating_sub(SHARD_ID_BYTES)..];
         own.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
     }
 
-    /// Encodes the sum as the value of its record.
+    /// Encodes the shard as the value of its record.
     #[inline(always)]
     pub fn to_bytes(self) -> Bytes<'static> {
         if self.has_only_latest() && self.latest.total.exact.fraction == 0 {
@@ -204,8 +229,8 @@ impl CounterShard {
         bytes
     }
 
-    /// Returns a short form of the value of a record, for a sum whose versions are close to `near`.
-    /// `None` if the value has none.
+    /// Returns a compact form of an encoded shard, which the store keeps in memory. Versions are
+    /// stored as their distance from `near`. Returns `None` if the value cannot be packed.
     #[inline]
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
         match parse_plain_shard(value) {
@@ -237,7 +262,7 @@ impl CounterShard {
             packed.push_number(distance(version, near));
             packed.push_number(integer.checked_mul(2)? | u64::from(has_float));
             if has_float {
-                // The last bytes of a float are mostly 0.
+                // The low bytes of a float are usually 0, so the swapped number is short.
                 packed.push_number(total.float.to_bits().swap_bytes());
             }
         }
@@ -246,7 +271,7 @@ impl CounterShard {
             .into_iter()
             .for_each(|it| packed.push_number(u32::from_be_bytes(it).into()));
         for fraction in fractions.iter().copied().map(u128::from_be_bytes) {
-            // The later half of the places is mostly 0.
+            // The last 18 decimal places are usually 0, and then take one byte.
             packed.push_number((fraction / FRACTION_HALF_UNIT).try_into().ok()?);
             packed.push_number((fraction % FRACTION_HALF_UNIT) as u64);
         }
@@ -271,14 +296,14 @@ impl CounterShard {
             && packed.is_empty()
     }
 
-    /// Returns the value of which [`CounterShard::pack`] has made `packed`.
+    /// The inverse of [`CounterShard::pack`], with the same `near`.
     #[inline]
     pub fn unpack(packed: &[u8], near: u64) -> Bytes<'static> {
         let mut rest = packed;
         let head = take_number(&mut rest);
         let version = at_distance(take_number(&mut rest), near);
         let integer = take_number(&mut rest);
-        // A floating-point part, another total, folds or a fraction would follow.
+        // More bytes mean that the shard is not plain, or has a floating-point part.
         if !rest.is_empty() {
             return CounterShard::unpack_any(packed, near);
         }
@@ -309,7 +334,7 @@ impl CounterShard {
         value
     }
 
-    /// Merges two concurrent versions of one sum.
+    /// Merges two concurrent versions of one shard.
     #[must_use]
     pub fn merge(self, other: CounterShard) -> CounterShard {
         let latest = self.latest.later(other.latest);
@@ -317,7 +342,8 @@ impl CounterShard {
         let (_, cluster_size) =
             (self.version(), self.cluster_size).max((other.version(), other.cluster_size));
         let open = CounterShard { latest, reset, cluster_size, ..CounterShard::default() };
-        // A fold waits until every member has its sums. So a reset of its target had seen them too.
+        // Compaction waits until every node has all shards concerned. So a node that has reset this
+        // shard had seen the compacted shards too, and its reset cancels their total.
         let freezes =
             [self, other].into_iter().filter(|shard| shard.compacted.version > reset.version);
         let freeze = freezes.max_by_key(|shard| (shard.compactions, shard.compacted.version));
@@ -335,7 +361,7 @@ impl CounterShard {
             return None;
         }
         let CounterTotal { exact, float } = self.latest.total;
-        // Adding zero turns -0 into 0, as the sum of the three totals does.
+        // Adding zero turns -0 into 0, so that the result equals that of `net`.
         Some(if self.has_only_latest() {
             CounterTotal { exact, float: nan_to_zero(float) + 0.0 }
         } else {
@@ -354,14 +380,14 @@ impl CounterShard {
         self.latest.version > self.reset.version
     }
 
-    /// Returns true if the sum has met neither a reset nor a seal.
+    /// Returns true if the shard was never reset or frozen.
     #[inline(always)]
     fn has_only_latest(&self) -> bool {
         self.reset.version == 0 && self.compacted.version == 0
     }
 
-    /// The sum after another increment by its own writer, in a cluster of `cluster_size` members.
-    /// `version` is higher than any before.
+    /// Returns the shard after its own writer has added `by`, in a cluster of `cluster_size` nodes.
+    /// `version` must be higher than the shard's present version.
     #[must_use]
     #[inline(always)]
     pub fn increased(self, by: CounterTotal, version: u64, cluster_size: u16) -> CounterShard {
@@ -370,7 +396,8 @@ impl CounterShard {
         CounterShard { latest: VersionedTotal { version, total }, cluster_size, ..self }
     }
 
-    /// The sum once its writer is known to have ended, in a cluster of `cluster_size` members.
+    /// Returns the shard marked as final, because its writer has ended. The cluster now has
+    /// `cluster_size` nodes.
     #[must_use]
     pub fn frozen(self, cluster_size: u16) -> CounterShard {
         CounterShard {
@@ -380,7 +407,8 @@ impl CounterShard {
         }
     }
 
-    /// The sealed sum after it took over `total` from sums that are deleted.
+    /// Returns this frozen shard with `total` added. The caller deletes the shards from which
+    /// `total` comes, in the same transaction.
     #[must_use]
     pub fn compacted(self, total: CounterTotal) -> CounterShard {
         debug_assert_eq!(self.compacted.version, self.version(), "only sealed sums are folded");
@@ -388,27 +416,31 @@ impl CounterShard {
         CounterShard { compacted, compactions: self.compactions.saturating_add(1), ..self }
     }
 
-    /// The writer of the sum with this name.
+    /// The writer of the shard with this name.
     #[inline]
     pub fn writer(name: &[u8]) -> Incarnation {
         let writer = name[..name.len().saturating_sub(8)].last_chunk();
         Incarnation(writer.map_or(0, |writer| u64::from_be_bytes(*writer)))
     }
 
-    /// Returns true if `remover` must reset the sum in `entry`, because another process may write
-    /// it meanwhile. Otherwise a plain delete does, which leaves nothing behind.
+    /// Returns true if the process `remover` must write a reset to remove the shard in `entry`,
+    /// because another process may be writing that shard concurrently. Otherwise a plain delete is
+    /// enough, and leaves no garbage.
     pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
-        // The sum of a proposal is written by a leader, so its origin is never the remover.
+        // The name alone is not enough: a proposal's shard is stored by the leader, and so has the
+        // leader's dot.
         let is_own = CounterShard::writer(name) == remover && entry.dot.origin == remover;
-        // Only renewals follow a seal, and a clear marker removes those with their original.
+        // A frozen shard is only rewritten by TTL updates, and a range tombstone removes a TTL
+        // update together with the value that it updates.
         let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
-        // A sum that has met a reset may have siblings, which another node replaces by an outcome.
+        // A shard that was reset before may have siblings. Another node may be replacing those by a
+        // merged value, which a plain delete would miss.
         let has_met_reset =
             |value| CounterShard::with_parsed(value, |shard| shard.reset.version > 0);
         !is_final || entry.value.and_then(has_met_reset) == Some(true)
     }
 
-    /// The sum after a client set or deleted the counter.
+    /// Returns the shard with all increments so far cancelled, as `SET` or `DEL` writes it.
     #[must_use]
     pub fn reset(self) -> CounterShard {
         let seen = self.latest.later(self.reset);
@@ -429,14 +461,14 @@ struct VersionedTotal {
 }
 
 impl VersionedTotal {
-    /// The numbers of its encoding.
+    /// Returns the four numbers that encode the total, without its decimal fraction.
     #[inline]
     fn numbers(self) -> [u64; 4] {
         let CounterTotal { exact: Decimal { integer, .. }, float } = self.total;
         [self.version, (integer >> 64) as u64, integer as u64, float.to_bits()]
     }
 
-    /// Returns the encoding of a sum up to its latest total, which this is.
+    /// Returns the start of a shard's encoding: the cluster size, and `self` as the latest total.
     #[inline(always)]
     fn encode_as_latest(self, cluster_size: u16) -> Bytes<'static> {
         Bytes::with_numbers(&cluster_size.to_be_bytes(), self.numbers())
@@ -447,7 +479,7 @@ impl VersionedTotal {
     }
 }
 
-/// Returns the number of members and the latest total, if `value` is that of a plain sum.
+/// Returns the cluster size and the latest total, if `value` is a plain shard.
 #[inline(always)]
 fn parse_plain_shard(value: &[u8]) -> Option<(u16, VersionedTotal)> {
     let [high, low, latest @ ..] = <&[u8; PLAIN_BYTES]>::try_from(value).ok()?;
@@ -468,8 +500,9 @@ fn write_total(value: VersionedTotal, bytes: &mut Bytes<'_>) {
     bytes.extend(value.numbers().map(u64::to_be_bytes).as_flattened());
 }
 
-/// Splits the value of a record into its fixed-size part, and the fractions of its totals. A
-/// value with fractions ends with their number, so its length is odd.
+/// Splits an encoded shard into its main part and the decimal fractions of its totals. The main
+/// part has an even length. Fractions are followed by one byte with their count, so an odd length
+/// shows that there are any.
 #[inline]
 fn split_fractions(value: &[u8]) -> Option<(&[u8], &[[u8; 16]])> {
     if value.len().is_multiple_of(2) {
@@ -491,18 +524,18 @@ fn write_fractions(fractions: impl Iterator<Item = u128>, bytes: &mut Bytes<'_>)
 /// A sum of increments: an exact part and a floating-point part.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct CounterTotal {
-    /// Sum of the exact increments.
+    /// The sum of the increments that fit into a [`Decimal`].
     pub exact: Decimal,
-    /// Sum of the others: those beyond the range of a [`Decimal`].
+    /// The sum of the increments that are too large for a [`Decimal`].
     pub float: f64,
 }
 
 impl CounterTotal {
-    /// Returns the increment that leads from the digits `before` to `after`. `None` if they are
-    /// too far apart.
+    /// Returns the increment that turns the number `before` into `after`, both given as text. A
+    /// missing `before` counts as 0. Returns `None` if the difference is not a finite number.
     pub(crate) fn step_between(before: Option<&[u8]>, after: &str) -> Option<CounterTotal> {
         let both = [before.unwrap_or(b"0"), after.as_bytes()];
-        // Readers limit an integer to 64 bits.
+        // Readers clamp an exact integer to 64 bits, so larger numbers must use the float.
         let exact =
             both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.integer).is_ok()));
         CounterTotal::exact_step(exact).or_else(|| {
@@ -523,8 +556,8 @@ impl CounterTotal {
         i64::try_from(self.exact.integer).ok().filter(|_| is_integer)
     }
 
-    /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
-    /// text that is no number stays as it is.
+    /// Returns the text that readers see: the number `base` plus this total. A missing base counts
+    /// as 0. If `base` is not a number, it is returned unchanged.
     #[inline]
     pub fn added_to(self, base: Option<&[u8]>) -> Bytes<'static> {
         let is_integer = base.is_none() && self.float == 0.0 && self.exact.fraction == 0;
@@ -554,7 +587,8 @@ impl CounterTotal {
         }
     }
 
-    /// Returns the value of a member that was set to `base`, with this total added.
+    /// Does [`CounterTotal::added_to`] for an element of the type `of`. In a sorted set, `base` and
+    /// the result are scores in eight big-endian bytes, instead of text.
     pub fn added_to_element(self, of: CollectionType, base: Option<&[u8]>) -> Bytes<'static> {
         if of != CollectionType::SortedSet {
             return self.added_to(base);
@@ -612,12 +646,18 @@ fn nan_to_zero(float: f64) -> f64 {
     if float.is_nan() { 0.0 } else { float }
 }
 
-/// A number with 36 decimal places. Sums saturate at about 10³⁸.
+/// A fixed-point number with 36 decimal places. Additions saturate at about 10³⁸.
+///
+/// Unlike floats, these numbers add up exactly. So all nodes get the same total, in whatever order
+/// they add the shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Decimal {
     /// The greatest integer that is not above the number.
     pub integer: i128,
-    /// The rest, in units of the last digit. It is below 10³⁶.
+    /// The part after the point, in units of 10⁻³⁶.
+    ///
+    /// Invariant: `fraction` is below 10³⁶. For example, -0.25 has the integer -1 and the fraction
+    /// 0.75.
     pub fraction: u128,
 }
 
@@ -656,7 +696,7 @@ impl Decimal {
         }
     }
 
-    /// Returns the number with these parts, whatever the size of `fraction`.
+    /// Builds a number from untrusted parts. A `fraction` that is too large is clamped.
     fn new(integer: i128, fraction: u128) -> Decimal {
         Decimal { integer, fraction: fraction.min(SCALED_ONE - 1) }
     }

@@ -1,16 +1,27 @@
-//! Places: the names of a list's elements, whose byte order is the order of the list.
+//! List positions: record names whose byte order is the order of a list.
 //!
-//! No place is used twice, so a removed element never returns, and two nodes that push at the same
-//! end lose nothing. Elements that one node pushes in a row share one anchor, and so stay together.
+//! An index cannot be the name of a list's element. Two nodes that push concurrently would choose
+//! the same index, and one element would be lost. So each element gets a unique name that sorts
+//! between the names of its neighbours.
+//!
+//! A pushed element is named (anchor, writer, number). For example, a list ends at anchor 4. During
+//! a partition, node A pushes `a` and `b`, which get (5, A, 1) and (5, A, 2). Node B pushes `x` and
+//! `y`, which get (5, B, 1) and (5, B, 2). The merged list ends with `a b x y`: elements that one
+//! node has pushed in a row share an anchor, and so stay together.
+//!
+//! An inserted element (`LINSERT`) has a longer name: see [`ListPosition::between`].
+//!
+//! Invariant: no name is used twice, so a new element never collides with a removed one.
 
 use super::Bytes;
 use tombolo_core::Incarnation;
 
-/// Length of the place of a pushed element. The place of an inserted element is longer: it begins
-/// with that of a pushed one, and has one or more levels.
+/// The length of a pushed element's name, in bytes. An inserted element's name begins with such a
+/// name, and continues with one or more *levels*.
 const PUSHED_BYTES: usize = 24;
 
-/// Length of a level: a digit, the process that chose it, and a number that it uses only once.
+/// The length of a level, in bytes: a 64-bit digit that orders it, the process that chose the
+/// digit, and a number that this process uses only once.
 const LEVEL_BYTES: usize = 24;
 
 /// Distance between the digits of elements that are inserted in a row.
@@ -19,7 +30,8 @@ const STRIDE: u64 = 1 << 32;
 /// The position of an element that was pushed onto a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ListPosition {
-    /// Distance from the first element that was ever pushed; negative on the left.
+    /// The main sort key. The first element gets 1 or -1. A push continues its own writer's anchor
+    /// at that end, or else takes the next anchor outwards.
     pub anchor: i64,
     /// The process that pushed the element.
     pub writer: Incarnation,
@@ -28,8 +40,8 @@ pub struct ListPosition {
 }
 
 impl ListPosition {
-    /// Parses the place of an element. For an inserted element, returns the place of the pushed
-    /// element that it was inserted behind. `None` if the name is no place.
+    /// Parses an element's name. For an inserted element, returns the position of the pushed
+    /// element after which it was inserted. Returns `None` if the name is too short.
     #[inline]
     pub fn parse(name: &[u8]) -> Option<ListPosition> {
         let (anchor, rest) = name.split_first_chunk()?;
@@ -47,8 +59,9 @@ impl ListPosition {
             .map(|position| position.number > 0)
     }
 
-    /// The name of an element that `writer` pushes beside `end`, the name of the last element on
-    /// that side. `unique` is an increasing number that the process has not used for any list.
+    /// Returns the name for an element that `writer` pushes on the `right` or on the left. `end` is
+    /// the name of the outermost element on that side, if the list has any. `unique` must be higher
+    /// than all numbers that the process has used before.
     pub fn pushed(
         end: Option<&[u8]>,
         writer: Incarnation,

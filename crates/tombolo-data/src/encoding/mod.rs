@@ -1,10 +1,27 @@
-//! The encoding of collections: one record for each member. Only a store needs it.
+//! How a collection is laid out as records. Only this crate and the store need to know.
 //!
-//! The core replicates these records like any others, in tables whose policy keeps siblings. So a
-//! member stays if the delete of its collection had not seen it. This module defines how records
-//! form a collection: the keys of the members, the lifetime of the whole, and the places of a
-//! list's elements. All of these are pure functions of the records, so every node shows the same
-//! collection.
+//! If a hash were one record, one of two concurrent `HSET`s would be lost, and each would send the
+//! entire hash. So every element is a record of its own, which the core replicates like a string.
+//! The key of such a record is a [`PartKey`]:
+//!
+//! ```text
+//! FF 54 FF | role | length of the key | key of the collection | name
+//! ```
+//!
+//! For example, after `HSET h f 1`, `HINCRBY h f 2` and `EXPIRE h 60`, the hash has three records:
+//!
+//! | [role](RecordRole) | name | value |
+//! |---|---|---|
+//! | element of a hash | `f` | the field's position, and `1` |
+//! | increments in a hash | `f` and a shard id | a [`CounterShard`] with the total 2 |
+//! | TTL | empty | a [`TtlRecord`] |
+//!
+//! The merge rules follow from this layout. A delete removes only the records that it has seen, so
+//! a concurrently added element survives. [`RecordRole::merge`] decides between concurrent values
+//! of one record.
+//!
+//! Invariant: what readers see is a pure function of the records and the time. So nodes with the
+//! same records show the same collection.
 
 pub(crate) mod bytes;
 pub mod composite;
@@ -32,8 +49,8 @@ pub const RESERVED_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
 /// Keys of this length or more store their length in four extra bytes.
 const LONG_KEY: u8 = u8::MAX;
 
-/// The type of a collection. If a key has members of several types, readers see the first type of
-/// this order.
+/// The type of a collection. After a partition, a key may have elements of several types. Readers
+/// then see the type that comes first here.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CollectionType {
     /// The increments of a counter. The counter's base value is a string under the same key.
@@ -50,28 +67,28 @@ pub enum CollectionType {
     Stream,
 }
 
-// MERGED: Positions: the order in which small hashes and sets are listed, which is that of Redis.
-//
-// The value of a member's record begins with the member's position, mostly in one byte. A new
-// member gets the next position, and later writes repeat it. So the order travels with the
-// records, and is the same on every node.
-
 impl CollectionType {
-    /// Returns the number by which pages sort the member `name`. Members with the same number are
-    /// sorted by their names. It is 0 in the types whose names have a meaningful order.
+    /// Returns the number by which the store's pages sort the element `name`. Elements with the
+    /// same number are sorted by name. The number is a hash of the name, except in lists, streams
+    /// and counters, whose names are already in the right order: there it is 0.
     #[inline]
     pub fn page_order(self, name: &[u8]) -> u64 {
         use CollectionType::{Hash, Set, SortedSet};
         if matches!(self, Hash | Set | SortedSet) { xxh3_64(name) } else { 0 }
     }
 
-    /// Returns true if the members of this type have positions.
+    /// Returns true if the elements of this type have *positions*.
+    ///
+    /// Redis lists a small hash or set in the order of insertion. To match that, the value of each
+    /// element's record begins with a position, usually in one byte. A new element gets the next
+    /// position, and later writes keep it. So the order is replicated with the records, and is the
+    /// same on every node.
     #[inline]
     pub fn has_positions(self) -> bool {
         matches!(self, CollectionType::Hash | CollectionType::Set)
     }
 
-    /// Encodes the position and the value of a member as the value of its record.
+    /// Encodes the position and the value of an element as the value of its record.
     #[inline]
     pub fn stored(self, position: u64, value: &[u8]) -> Bytes<'_> {
         if !self.has_positions() {
@@ -84,7 +101,7 @@ impl CollectionType {
         }
     }
 
-    /// Splits the value of a member's record into the member's position and its value.
+    /// Splits the value of an element's record into the element's position and its value.
     #[inline(always)]
     pub fn split(self, stored: &[u8]) -> (u64, &[u8]) {
         if !self.has_positions() {
@@ -105,14 +122,16 @@ fn split_long_position(stored: &[u8]) -> (u64, &[u8]) {
 /// Role of a record in its collection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum RecordRole {
-    /// The [`TtlRecord`] of the whole collection.
+    /// The [`TtlRecord`], which says when the entire collection expires.
     Ttl,
-    /// A clear marker. The record's name is its [`TombstoneRange`].
+    /// A range tombstone, which deletes all elements of a large collection with one write. The
+    /// record's name is its [`TombstoneRange`].
     RangeTombstone,
-    /// A member of the collection.
+    /// An element of the collection.
     Element(CollectionType),
-    /// Increments of a member. The record's name is the member's name plus [`SHARD_ID_BYTES`] more
-    /// bytes.
+    /// A [`CounterShard`] of a hash field or a score. The record's name is the element's name plus
+    /// [`SHARD_ID_BYTES`] more bytes. The shards of a top-level counter are elements of the type
+    /// [`CollectionType::Counter`] instead.
     Increments(CollectionType),
 }
 
@@ -131,7 +150,7 @@ impl RecordRole {
         RecordRole::Increments(CollectionType::SortedSet),
     ];
 
-    /// The type of the collection that the record is a part of. None for a lifetime or a marker.
+    /// Returns the type of the collection, or `None` for a TTL record or a range tombstone.
     #[inline]
     pub fn of(self) -> Option<CollectionType> {
         match self {
@@ -146,13 +165,18 @@ impl RecordRole {
         matches!(self, RecordRole::Increments(_) | RecordRole::Element(CollectionType::Counter))
     }
 
-    /// Merges the concurrent values of a record, the newest last. There is at least one.
+    /// Merges the concurrent `values` of one record. There must be at least one, and the newest
+    /// must come last.
+    ///
+    /// Counter shards are [merged](CounterShard::merge), the greatest TTL record wins, and for all
+    /// other records the newest value wins.
     pub fn merge<'v>(self, values: impl ExactSizeIterator<Item = &'v [u8]>) -> MergedSiblings {
         let newest = values.len().saturating_sub(1);
         if self.is_shard() {
             let shards: Vec<CounterShard> = values.filter_map(CounterShard::parse).collect();
             let merged = shards.iter().copied().reduce(CounterShard::merge).unwrap_or_default();
-            // A value that is written anew would escape a concurrent delete, or a deadline.
+            // Keep an existing sibling if possible. A merged value is a new write, which a
+            // concurrent delete has not seen, and which an earlier deadline would not cover.
             if shards.get(newest) == Some(&merged) {
                 return MergedSiblings::Keep(newest);
             }
@@ -186,7 +210,7 @@ impl RecordRole {
     }
 }
 
-/// The role with each tag.
+/// Maps a tag back to its role.
 const ROLE_BY_TAG: [Option<RecordRole>; 32] = {
     let mut roles = [None; 32];
     let mut at = 0;
@@ -197,7 +221,7 @@ const ROLE_BY_TAG: [Option<RecordRole>; 32] = {
     roles
 };
 
-/// Result of concurrent writes of one record.
+/// The result of merging the concurrent values of one record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MergedSiblings {
     /// The sibling with this index wins.
@@ -206,38 +230,38 @@ pub enum MergedSiblings {
     Value(Vec<u8>),
 }
 
-/// The key of a record that belongs to a collection.
+/// The parsed key of a record that is a *part* of a collection. The [module](self) shows the
+/// encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartKey<'a> {
     /// The role of the record in its collection.
     pub role: RecordRole,
     /// The key of the collection, as users know it.
     pub key: &'a [u8],
-    /// The name of the member: its field, its bytes or its [`ListPosition`]. Empty for a lifetime.
+    /// The name of the record within the collection, such as a hash field, a set member or a
+    /// [`ListPosition`]. It is empty for a TTL record.
     pub name: &'a [u8],
 }
 
-// MERGED: Conversions between a [`PartKey`] and the form in which the core passes it to the store.
-
 impl<'a> PartKey<'a> {
-    /// Builds the key of a member's record.
+    /// Builds the key of an element's record.
     #[inline]
     pub fn element(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
         PartKey { role: RecordRole::Element(of), key, name }
     }
 
-    /// The key of a record with increments of a member.
+    /// The key of a record with increments of an element.
     pub fn increments(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
         PartKey { role: RecordRole::Increments(of), key, name }
     }
 
-    /// The key of the record with a collection's lifetime.
+    /// Returns the key of a collection's TTL record.
     #[inline]
     pub fn ttl(key: &'a [u8]) -> PartKey<'a> {
         PartKey { role: RecordRole::Ttl, key, name: &[] }
     }
 
-    /// The name of the member that the record belongs to. One member may have several records.
+    /// The name of the element that the record belongs to. One element may have several records.
     pub fn element_name(self) -> &'a [u8] {
         match self.role {
             RecordRole::Increments(_) => {
@@ -247,13 +271,13 @@ impl<'a> PartKey<'a> {
         }
     }
 
-    /// Returns true if this record with `value` is the reset of a sum, which stands for a delete.
+    /// Returns true if this record with `value` is the reset of a shard, which stands for a delete.
     #[inline]
     pub fn is_reset(self, value: &[u8]) -> bool {
         self.role.is_shard() && CounterShard::is_reset(value)
     }
 
-    /// Returns true if this record with `value` is a sum that the upkeep has sealed or folded.
+    /// Returns true if this record with `value` is a counter shard that compaction has frozen.
     pub fn is_frozen(self, value: &[u8]) -> bool {
         self.role.is_shard() && CounterShard::is_frozen(value)
     }
@@ -267,7 +291,8 @@ impl<'a> PartKey<'a> {
         let (length, rest) = match *short {
             LONG_KEY => {
                 let (long, rest) = rest.split_first_chunk()?;
-                // A key has one encoding, or two records would share a row of a page.
+                // Refuse the long form for a short key. Otherwise two different record keys would
+                // map to the same row in the store.
                 let length =
                     Some(u32::from_be_bytes(*long)).filter(|it| *it >= u32::from(LONG_KEY))?;
                 (length as usize, rest)
@@ -308,21 +333,21 @@ impl<'a> PartKey<'a> {
         bytes.extend_from_slice(name);
     }
 
-    /// Splits the encoded key of any record into its parts.
+    /// Parses any record key into the form in which the core passes it to the store.
     #[inline]
     pub fn locate(encoded: &'a [u8]) -> RecordKey<'a> {
         PartKey::parse(encoded)
             .map_or(RecordKey::string(encoded), |part| part.with_encoded(encoded))
     }
 
-    /// Returns the key of the record for the core. `buffer` takes its encoded form.
+    /// Encodes the key into `buffer`, and returns it in the form that the core takes.
     #[inline]
     pub fn to_record(self, buffer: &'a mut Vec<u8>) -> RecordKey<'a> {
         self.encode(buffer);
         self.with_encoded(buffer)
     }
 
-    /// Returns the parts of `record`, or `None` for a string.
+    /// The inverse of [`PartKey::to_record`]. Returns `None` if `record` is the key of a string.
     #[inline]
     pub fn of_record(record: &RecordKey<'a>) -> Option<PartKey<'a>> {
         let (tag, name) = record.part?;
@@ -366,7 +391,7 @@ mod tests {
     fn concurrent_versions_of_a_shard_are_merged() {
         let one = CounterTotal::from(1);
         let seen = CounterShard::default().increased(one, 1, 3);
-        // One node counts on while another sets the number.
+        // One node increments, while another node sets the counter.
         let counted = seen.increased(one, 2, 3);
         for values in [[counted, seen.reset()], [seen.reset(), counted]] {
             let values = values.map(CounterShard::to_bytes);

@@ -1,12 +1,21 @@
-//! Reaches: the version vectors by which one record deletes all members of a large collection.
+//! Range tombstones, which delete a large collection with one write (rule "Range tombstones").
 //!
-//! Such a record is a *clear marker*. Its name is the reach of the members that the deleter had, so
-//! it removes what the deleter saw, and nothing that was written concurrently.
+//! Deleting a million elements one by one would block the table, and flood the links. But a flag
+//! that says "this key is deleted" would also remove elements that another node adds concurrently.
+//!
+//! So `DEL` writes one record whose name is a version vector of the elements that the deleter had:
+//! a [`TombstoneRange`]. For example, node A deletes a set whose latest elements have the dots
+//! A.900 and B.40. The tombstone removes all elements of that set with dots up to these two. An
+//! element that node B adds concurrently as B.41 survives.
+//!
+//! To know that range without reading all elements, the store keeps an [`OriginTally`] for each
+//! large collection.
 
 use super::{CounterShard, PartKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Stamp};
 
-/// For each origin, its latest write to the members of one collection.
+/// The writes that a range tombstone deletes: for each origin, all writes to the collection up to
+/// the latest one named here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TombstoneRange(Vec<LatestWrite>);
 
@@ -14,7 +23,8 @@ pub struct TombstoneRange(Vec<LatestWrite>);
 struct LatestWrite {
     origin: Incarnation,
     seq: u64,
-    /// The stamp of the latest value, by which renewals name it.
+    /// The HLC timestamp of the origin's latest value. A TTL update has a new dot, and refers to
+    /// the value that it updates by this timestamp.
     stamp: Stamp,
 }
 
@@ -25,7 +35,7 @@ impl LatestWrite {
 }
 
 impl TombstoneRange {
-    /// Parses the name of a clear marker. Bytes that are no reach cover nothing.
+    /// Parses the name of a range tombstone. Malformed bytes at the end are ignored.
     pub fn parse(name: &[u8]) -> TombstoneRange {
         let (numbers, _) = name.as_chunks::<8>();
         let latest = numbers.as_chunks::<3>().0.iter().map(|latest| {
@@ -35,18 +45,18 @@ impl TombstoneRange {
         TombstoneRange(latest.collect())
     }
 
-    /// Encodes the reach as the name of a clear marker.
+    /// Encodes the range as the name of a range tombstone.
     pub fn to_bytes(&self) -> Vec<u8> {
         let numbers = self.0.iter().flat_map(|it| [it.origin.0, it.seq, it.stamp.0]);
         numbers.flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Returns true if the reach covers nothing.
+    /// Returns true if the range covers no write.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The last dot of each origin that the reach covers.
+    /// Returns the last covered dot of each origin.
     pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.0.iter().map(|it| Dot { origin: it.origin, seq: it.seq })
     }
@@ -55,20 +65,22 @@ impl TombstoneRange {
         self.0.iter().copied().find(|it| it.origin == origin).unwrap_or(LatestWrite::none(origin))
     }
 
-    /// Returns true if a clear marker with this reach removes `version` of the record `part`.
+    /// Returns true if a tombstone with this range removes `version` of the record `part`.
     pub fn covers(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-        // A renewal goes with its value (rule 9). A stamp far after the renewal's own came from a
-        // wrong clock, and would cover values that were written since.
+        // A TTL update is deleted with the value that it updates (rule "Expiry and clocks"). But a
+        // timestamp far after the update's own came from a wrong clock. Ignore it, or the tombstone
+        // would cover values that were written after the delete.
         let updates_covered_value = version.mark.original.is_some_and(|original| {
             let latest = self.of(original.origin).stamp;
             original.stamp <= latest && !latest.millis().is_far_after(version.stamp.millis())
         });
-        // The writes of an open transaction have the number 0.
+        // Uncommitted writes of a staged transaction have the sequence number 0, and are never
+        // covered.
         let is_covered = (1..=self.of(version.dot.origin).seq).contains(&version.dot.seq);
         (is_covered || updates_covered_value) && is_removable(part, version)
     }
 
-    /// Returns true if this reach covers the dots of all events that `other` covers.
+    /// Returns true if this range covers every write that `other` covers.
     pub fn includes(&self, other: &TombstoneRange) -> bool {
         other.0.iter().all(|theirs| {
             let mine = self.of(theirs.origin);
@@ -76,7 +88,7 @@ impl TombstoneRange {
         })
     }
 
-    /// Extends the reach so that it includes `other`.
+    /// Extends the range so that it includes `other`.
     pub fn merge(&mut self, other: &TombstoneRange) {
         for theirs in &other.0 {
             match self.0.iter_mut().find(|mine| mine.origin == theirs.origin) {
@@ -90,33 +102,37 @@ impl TombstoneRange {
     }
 }
 
-/// Returns true for the events that a marker can remove. A reset must outlast the marker, to cancel
-/// the increments in a later version of its sum.
+/// Returns true if a range tombstone can remove this version: it is an element, or a shard with
+/// increments. A reset must stay, because it cancels increments in later versions of its shard.
 #[inline]
 fn is_removable(part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
     part.role.of().is_some() && version.value.is_some_and(|value| !part.is_reset(value))
 }
 
-/// Keeps the [`TombstoneRange`] of a collection while its records change. It has an entry only for
-/// the processes whose writes the collection still holds.
+/// Tracks the [`TombstoneRange`] of a collection while its records change, so that `DEL` need not
+/// read them. The store reports every version that it adds or removes.
+///
+/// Invariant: `origins` has an entry exactly for those processes that have a counted version or
+/// shard in the collection. So it does not grow with every restart.
 #[derive(Clone, Debug, Default)]
 pub struct OriginTally {
     origins: Vec<OriginCounts>,
-    /// Number of sums that every process must reset to remove them.
+    /// Number of shards that every process must reset to remove them.
     shared_shards: u32,
 }
 
-/// The part of a [`OriginTally`] that removing an event does not restore; from
-/// [`OriginTally::savepoint`].
+/// The state for [`OriginTally::roll_back`]. Removing a version restores the counts, but does not
+/// lower the origin's latest write, so that write is saved here.
 #[derive(Clone, Copy, Debug)]
 pub struct TallySavepoint(Option<LatestWrite>);
 
 #[derive(Clone, Copy, Debug)]
 struct OriginCounts {
     latest: LatestWrite,
-    /// Number of events whose dot or original is of this origin.
+    /// How often a stored version names this origin, in its dot or as the writer of its original
+    /// value.
     versions: u32,
-    /// Number of sums that all processes but this origin must reset to remove them.
+    /// Number of shards that all processes but this origin must reset to remove them.
     shards: u32,
 }
 
@@ -133,13 +149,13 @@ fn adjust(count: &mut u32, by: i32) {
 }
 
 impl OriginTally {
-    /// Counts an event that the record `part` has gained.
+    /// Counts a version that was added to the record `part`.
     #[inline]
     pub fn add(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
         self.count(&part, version, 1);
     }
 
-    /// Stops counting an event that the record `part` has lost.
+    /// Stops counting a version that was removed from the record `part`.
     #[inline]
     pub fn remove(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
         self.count(&part, version, -1);
@@ -154,7 +170,7 @@ impl OriginTally {
     }
 
     fn count(&mut self, part: &PartKey<'_>, version: &EntryRef<'_>, by: i32) {
-        // The writes of an open transaction have the number 0, and no marker can name them.
+        // Uncommitted writes have the sequence number 0, and no tombstone can name them.
         if version.dot.seq == 0 {
             return;
         }
@@ -193,7 +209,7 @@ impl OriginTally {
 
     #[cold]
     fn add_origin(&mut self, origin: Incarnation) -> &mut OriginCounts {
-        // Nearly every collection has one writer, and a `Vec` would reserve room for four.
+        // Nearly every collection has one writer, and a `Vec` would allocate for four.
         self.origins.reserve_exact(1);
         self.origins.push(OriginCounts {
             latest: LatestWrite::none(origin),
@@ -203,29 +219,29 @@ impl OriginTally {
         self.origins.last_mut().expect("it was just added")
     }
 
-    /// Returns what [`OriginTally::roll_back`] needs to undo an edit that adds the event `new`.
+    /// Returns what [`OriginTally::roll_back`] needs to undo an edit that adds the version `new`.
     #[inline]
     pub fn savepoint(&self, new: Option<&EntryRef<'_>>) -> TallySavepoint {
         let mut all = self.origins.iter().map(|it| it.latest);
         TallySavepoint(new.and_then(|new| all.find(|it| it.origin == new.dot.origin)))
     }
 
-    /// Lowers the reach to what it was at `savepoint`. The tally must count the same events again
-    /// as it did then.
+    /// Lowers the range to what it was at `savepoint`. The caller must first undo its calls of
+    /// `add` and `remove`.
     pub fn roll_back(&mut self, savepoint: TallySavepoint) {
         if let Some(latest) = savepoint.0 {
             self.of(latest.origin).latest = latest;
         }
     }
 
-    /// Returns a reach that covers all events.
+    /// Returns a range that covers all counted versions.
     pub fn range(&self) -> TombstoneRange {
         TombstoneRange(
             self.origins.iter().filter(|it| it.versions > 0).map(|it| it.latest).collect(),
         )
     }
 
-    /// Returns false if [`CounterShard::needs_reset`] holds for none of the sums.
+    /// Returns false if [`CounterShard::needs_reset`] holds for none of the shards.
     pub(crate) fn may_need_resets(&self, remover: Incarnation) -> bool {
         self.shared_shards > 0
             || self.origins.iter().any(|it| it.shards > 0 && it.latest.origin != remover)

@@ -1,17 +1,23 @@
-//! The records of a stream. All are members of one collection, in the order of their names.
+//! The records of a stream. `types/stream/mod.rs` explains runs and marks, and has the operations.
+//!
+//! Entries, groups, consumers and pending entries are all elements of one collection, sorted by
+//! name. The first byte of a name is its [`Section`]:
 //!
 //! | name | value |
 //! |---|---|
 //! | `0`, run | [`Run`] |
 //! | `1`, group | [`GroupDefinition`] |
 //! | `2`, group, generation, run | [`GroupMark`] |
-//! | [`PRODUCERS`], … | the messages that producers have named, in `stream/producers.rs` |
+//! | [`PRODUCERS`], … | state for idempotent `XADD`: see `types/stream/producers.rs` |
 //! | `3`, group, consumer | [`ConsumerTimes`] |
 //! | `4`, group, id | [`Delivery`] |
-//! | `5`, id | [`EntryHeader`], then the fields, each behind its length |
+//! | `5`, id | [`EntryHeader`], then the fields, each after its length |
 //!
-//! The values are in the format of postcard. Runs and entries have their own code for that format,
-//! because every `XADD` writes one of each.
+//! For example, the first `XADD s 5-1 f v` writes two records: the entry `5-1`, and its writer's
+//! run.
+//!
+//! The values are in the format of postcard. Runs and entries have hand-written code for that
+//! format, because every `XADD` writes one of each.
 
 use super::bytes::{Bytes, push_varint, take_varint};
 use postcard::ser_flavors::Flavor;
@@ -21,8 +27,6 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use tombolo_core::Millis;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-// MERGED: The ids of a stream's entries.
 
 /// The id of an entry of a stream. It is written as `1700000000000-0`.
 #[derive(
@@ -64,8 +68,8 @@ impl StreamId {
         StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
     }
 
-    /// Returns `other` with its `ms` counted back from this id's, which makes a recent id short.
-    /// A second call undoes that.
+    /// Returns `other` with its `ms` replaced by the distance back from this id's `ms`. A recent id
+    /// then takes few bytes. Calling this again with the result gives `other` back.
     pub(crate) fn back_to(self, other: StreamId) -> StreamId {
         StreamId { ms: self.ms.saturating_sub(other.ms), ..other }
     }
@@ -108,7 +112,7 @@ pub(crate) enum Section {
 /// The first byte of the name of an entry. Its id follows.
 pub const STREAM_ENTRY: u8 = Section::Entries as u8;
 
-/// The beginning of the names of the records on producers. They lie behind the marks of all groups.
+/// The name prefix of the records for idempotent `XADD`. It sorts after the marks of all groups.
 pub(crate) const PRODUCERS: [u8; 5] = [Section::Marks as u8, 0xff, 0xff, 0xff, 0xff];
 
 impl Section {
@@ -154,8 +158,9 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
     name
 }
 
-/// Returns the number under which a store files a record of a stream in a second index. That of a
-/// pending entry stands for its consumer; other records have none.
+/// Returns the key of a stream's record in the store's secondary index, which lets `XPENDING` find
+/// the entries of one consumer. For a pending entry the key is a hash of the consumer's name.
+/// Released entries and all other records are not indexed.
 pub fn stream_index_key(name: &[u8], value: &[u8]) -> Option<u64> {
     let delivery = Section::Deliveries.has(name).then(|| decode::<Delivery<'_>>(value))?;
     (!delivery.is_released()).then(|| consumer_index_key(delivery.consumer))
@@ -168,7 +173,8 @@ pub(crate) fn consumer_index_key(consumer: &[u8]) -> u64 {
 /// The identity of a [`Run`].
 pub(crate) type RunId = [u8; 8];
 
-/// The identity of a [`GroupDefinition`].
+/// Ties marks to one [`GroupDefinition`]. Marks from before `XGROUP SETID`, or from an earlier
+/// group of the same name, normally have another generation and are ignored.
 pub(crate) type Generation = [u8; 8];
 
 /// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
@@ -178,8 +184,10 @@ pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Byt
     name
 }
 
-/// Returns the name and the value of a record in a copy of its stream. The copy's runs get other
-/// ids and writers by `salt`: the writer of a run may be extending it on another island.
+/// Returns the name and the value that a record gets in a copy of its stream.
+///
+/// All ids of runs and writers are XORed with `salt`. The copy must not share a run with the
+/// original, because that run's writer may be extending it on another side of a partition.
 pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8>) {
     let change = |id: Option<&mut RunId>| {
         id.into_iter().flatten().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
@@ -212,20 +220,22 @@ pub(crate) fn with_times<'v>(
     value.into()
 }
 
-/// The entries that one writer has added, whose ids ascend. Only that writer changes the record, so
-/// two islands never write different values to it.
+/// Describes a *run*: the entries that one writer has added, with ascending ids.
+///
+/// Invariant: only `writer` changes the record, so it never has concurrent values.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Run {
     pub(crate) writer: [u8; 8],
-    /// The ids of the first and the last entry. Both are the lowest id before the first entry.
+    /// The ids of the run's first and last entry. Both are [`StreamId::MIN`] until it has one.
     pub(crate) first: StreamId,
     pub(crate) last: StreamId,
-    /// The share in the number of entries that were ever added. The shares add up with wrapping.
+    /// This run's share of the stream's `entries-added`. The shares are added with wrapping, so
+    /// that `XSETID` can lower the total.
     pub(crate) added: u64,
     pub(crate) head: StreamHead,
     pub(crate) batch: TrimBatch,
-    /// True if the last change has set the ids, for those who are told of changes.
+    /// True if the last write of this record came from `XSETID`. Keyspace notifications need that.
     pub(crate) is_set: bool,
 }
 
@@ -266,14 +276,18 @@ impl Run {
     }
 }
 
-/// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
+/// The ids that a stream remembers beyond its entries, such as the last generated id.
+///
+/// Each run stores a copy. The stream's head is the maximum of those copies that have the most
+/// `lowerings`.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct StreamHead {
-    /// Number of times that one of the ids was lowered.
+    /// How often `XSETID` has lowered one of the ids. Without this count, the higher ids in other
+    /// runs would always win.
     pub(crate) lowerings: u64,
     pub(crate) last: StreamId,
-    /// The highest id that was removed by itself, and the highest that a trim has removed.
+    /// The highest id that `XDEL` has removed. `trimmed` is the same for `XTRIM`.
     pub(crate) deleted: StreamId,
     pub(crate) trimmed: StreamId,
 }
@@ -297,14 +311,15 @@ impl StreamHead {
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct EntryHeader {
     pub(crate) run: RunId,
-    /// The last id of the stream before this entry.
+    /// The stream's last id before this entry was added. Readers can tell from it that an earlier
+    /// entry has not arrived yet.
     pub(crate) previous: StreamId,
     /// The first id of the entry's [`TrimBatch`].
     pub(crate) batch: StreamId,
 }
 
 impl EntryHeader {
-    /// Appends the value of an entry to `bytes`: this link, and then `fields`.
+    /// Appends the value of an entry to `bytes`: this header, and then `fields`.
     #[inline]
     pub(crate) fn append_to<'f>(
         &self,
@@ -320,7 +335,7 @@ impl EntryHeader {
         }
     }
 
-    /// Takes the link from the front of an entry's value, which leaves the fields.
+    /// Removes the header from the front of an entry's value, which leaves the fields.
     #[inline]
     pub(crate) fn take(value: &mut &[u8]) -> Option<EntryHeader> {
         Some(EntryHeader {
@@ -331,30 +346,34 @@ impl EntryHeader {
     }
 }
 
-/// The state of a group that Redis reports. The greatest among a group's records counts.
+/// A group's `last-delivered-id` and `entries-read`, as `XINFO GROUPS` reports them. The group's
+/// definition and each of its marks store a copy, and the greatest copy counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupProgress {
     pub(crate) delivered: StreamId,
     pub(crate) read: Option<u64>,
 }
 
-/// A group, as it was created or last moved.
+/// A consumer group, as `XGROUP CREATE` or `XGROUP SETID` last wrote it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupDefinition {
-    /// No entry up to this id is delivered. Set only for a group that is ahead of its stream.
+    /// No entry up to this id is delivered, in any run. It is [`StreamId::MIN`] unless the group
+    /// was set to an id beyond the stream's last one.
     pub(crate) floor: StreamId,
-    /// The generation of the marks that count. Another island may go on with earlier ones.
+    /// Only marks of this generation count. Another side of a partition may still be writing marks
+    /// of an earlier one.
     pub(crate) generation: Generation,
     pub(crate) progress: GroupProgress,
 }
 
-/// The place of a group in one run.
+/// A group's read position in one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupMark {
-    /// The group is done with the run's entries up to this id.
+    /// The group has delivered or skipped the run's entries up to this id.
     pub(crate) passed: StreamId,
     pub(crate) progress: GroupProgress,
-    /// Ids that the mark has passed although entries were missing, in ascending order.
+    /// Ranges below `passed` in which entries were missing when the group passed, in ascending
+    /// order.
     pub(crate) gaps: Vec<Gap>,
 }
 
@@ -365,17 +384,20 @@ impl GroupMark {
     }
 }
 
-/// Ids at which a run had no entry when a group passed them. Their entries were removed, or only a
-/// node that had ended had them. Only their return tells which.
+/// A range of ids in which a run had no entry when a group passed it.
+///
+/// Usually the entries were deleted. But they may also have been lost in an interrupted sync, and
+/// arrive later. The group then goes back and delivers them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Gap {
-    /// The id to which the mark goes back if the gap fills.
+    /// The value that [`GroupMark::passed`] gets if an entry arrives in the gap.
     pub(crate) back_to: StreamId,
     pub(crate) first: StreamId,
     pub(crate) last: StreamId,
 }
 
-/// The last attempt and the last success of a consumer, in milliseconds of the table's time.
+/// When a consumer last tried to read (`seen`), and last got an entry (`active`), in milliseconds
+/// of the table's time.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConsumerTimes {
     pub(crate) seen: u64,
@@ -390,7 +412,8 @@ impl ConsumerTimes {
     }
 }
 
-/// The last delivery of an entry that was not acknowledged.
+/// The value of a pending entry: its consumer, the time of its last delivery, and the number of
+/// deliveries.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Delivery<'a> {
     #[serde(with = "crate::encoding::bytes")]
@@ -409,7 +432,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// Returns true if the consumer has given the entry back.
+    /// Returns true if the consumer has given the entry back with `XNACK`.
     fn is_released(self) -> bool {
         self.consumer.is_empty() && self.time == 0
     }
@@ -453,19 +476,19 @@ pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
     postcard::from_bytes(value).unwrap_or_default()
 }
 
-// MERGED: The entries of a stream that an approximate trim removes together.
-//
-// Redis removes whole nodes of its tree, so their size decides how long a capped stream gets.
-// A batch ends where such a node does with Redis's default settings.
-
 /// Redis's `stream-node-max-entries`.
 const MAX_BATCH_ENTRIES: u8 = 100;
 /// Redis's `stream-node-max-bytes`.
 const MAX_BATCH_BYTES: usize = 4_096;
-/// Bytes of a node besides its entries and the names of their fields.
+/// The bytes that a listpack node of Redis takes besides its entries and their field names.
 const BATCH_HEADER_BYTES: usize = 13;
 
-/// The batch that a writer is filling.
+/// The entries that an approximate trim (`MAXLEN ~`) removes together.
+///
+/// Redis stores a stream in nodes, and an approximate trim removes only entire nodes. Their size
+/// therefore decides how long a capped stream gets. To behave alike, each writer tracks the size
+/// that Redis's current node would have with default settings, and begins a new batch where Redis
+/// would begin a new node.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct TrimBatch {
@@ -474,7 +497,8 @@ pub(crate) struct TrimBatch {
     entries: u8,
     /// The size that Redis's node would have.
     bytes: usize,
-    /// A hash of the names of the first entry's fields. An entry with the same names omits them.
+    /// A hash of the first entry's field names. Redis does not store the names again for an entry
+    /// that has the same ones.
     names: u16,
 }
 
@@ -524,7 +548,8 @@ impl TrimBatch {
         let fits =
             (1..MAX_BATCH_ENTRIES).contains(&self.entries) && self.bytes + length < MAX_BATCH_BYTES;
         let new = TrimBatch { first: id, entries: 0, bytes: BATCH_HEADER_BYTES + of_names, names };
-        // The id is lower than the first if that entry was removed, and the last id set back.
+        // `id` can be below `first` if that entry was deleted, and `XSETID` then lowered the last
+        // id.
         let batch = if fits && self.first < id { self } else { new };
         let (own, elements) = if names == batch.names { (0, 3) } else { (of_names, count + 4) };
         let StreamId { ms, seq } = batch.first;
@@ -538,7 +563,8 @@ impl TrimBatch {
     }
 }
 
-/// Returns the bytes that a word takes in a listpack. Exact up to the size of a node.
+/// Returns the bytes that a field name or value takes in a Redis listpack. The result is exact for
+/// items that fit into a node.
 fn size_of_item(item: &[u8]) -> usize {
     let may_be_number = matches!(item, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     let number = || str::from_utf8(item.get(..21).unwrap_or(item)).ok()?.parse().ok();
@@ -562,13 +588,11 @@ fn size_of_number(number: i64) -> usize {
     }
 }
 
-// MERGED: The runs of a stream, as its entries name them.
-//
-// A sync that breaks off may bring entries without the record of their run, and a delete amid a
-// sync may remove only that record. So the records of the runs do not lead to every entry.
-
-/// For each run that has entries, the ids between which they lie. A store keeps this while the
-/// records of a stream change. Removals do not narrow the ids.
+/// For each run that has entries, the range of ids in which those entries lie. The store updates
+/// this while the records of a stream change. Removals do not narrow a range.
+///
+/// The records of the runs cannot be relied on for this. An interrupted sync may bring entries
+/// without their run's record, and a delete during a sync may remove only that record.
 #[derive(Clone, Debug, Default)]
 pub struct RunExtents(Vec<Extent>);
 
@@ -580,7 +604,7 @@ struct Extent {
     last: StreamId,
 }
 
-/// Returns the run of a record that is an entry.
+/// Returns the run to which an entry belongs, or `None` if the record is not an entry.
 fn run_of(name: &[u8], value: &[u8]) -> Option<RunId> {
     value.first_chunk().copied().filter(|_| Section::Entries.has(name))
 }

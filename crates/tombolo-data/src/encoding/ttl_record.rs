@@ -1,25 +1,33 @@
-//! The lifetime of a collection: one record says when all members expire.
+//! The TTL record of a collection, which says when all its elements expire
+//! (rule "Expired collections").
 //!
-//! A change of the expiry is one write, however many members there are, and it also covers members
-//! that arrive later. The latest of several concurrent changes wins.
+//! If each element had its own expiry, `EXPIRE` would rewrite them all, and would miss elements
+//! that another node adds concurrently. So a collection has one extra record with a *deadline*.
+//! Once the deadline has passed, readers ignore every element whose HLC timestamp is before it.
+//!
+//! For example, `h` expires at second 60. At second 90 a client runs `HSET h c 1`, before the old
+//! fields were freed. The write replaces the TTL record by one without a deadline, whose *floor* is
+//! 60. The floor keeps the old fields hidden, so `h` has only the field `c`.
+//!
+//! Of concurrent TTL records the greatest wins, which is normally that of the latest command.
 
 use super::{Bytes, PartKey, RecordRole, at_distance, distance, take_number, try_take_number};
 use tombolo_core::{Dot, Millis, Original, Store};
 
-/// Milliseconds by which a version may be ahead of its command.
+/// The most milliseconds by which [`TtlRecord::version`] may be ahead of its command's time.
 const MAX_VERSION_LEAD_MS: u64 = 16;
 
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TtlRecord {
-    /// The time of the command that set the deadline, or up to 16 ms later. The lead keeps a
-    /// lifetime from ranking below the one that it replaces. This field comes first, because the
-    /// greatest of several concurrent lifetimes wins.
+    /// The time of the command that set the deadline, or up to 16 ms later. The lead keeps a TTL
+    /// record from ranking below the one that it replaces. This field comes first, because the
+    /// greatest of several concurrent TTL records wins.
     pub version: Millis,
-    /// Expiry time of the collection: from then on, members written before the deadline are hidden.
-    /// [`TtlRecord::NEVER`] if the collection does not expire.
+    /// Expiry time of the collection: from then on, elements written before the deadline are
+    /// hidden. [`TtlRecord::NEVER`] if the collection does not expire.
     pub deadline: Millis,
-    /// Members that were written before this time are hidden for good: an earlier collection under
+    /// Elements that were written before this time are hidden for good: an earlier collection under
     /// the same key expired then.
     pub floor: Millis,
 }
@@ -35,7 +43,7 @@ impl TtlRecord {
     /// The deadline of a collection that does not expire.
     pub const NEVER: Millis = Millis(u64::MAX);
 
-    /// Parses the value of a record. Returns `None` if the value is not a lifetime.
+    /// Parses the value of a record. Returns `None` if the value is not a TTL record.
     #[inline]
     pub fn parse(value: &[u8]) -> Option<TtlRecord> {
         let ([version, deadline, floor], []) = value.as_chunks::<8>() else { return None };
@@ -43,7 +51,9 @@ impl TtlRecord {
         Some(TtlRecord { version: time(version), deadline: time(deadline), floor: time(floor) })
     }
 
-    /// Returns the lifetime that counts among the entries of `record`, with its dot and its birth.
+    /// Returns the greatest TTL record among the siblings of `record`, which is the one in effect.
+    /// Also returns its dot, and its original write, whose timestamp is the collection's creation
+    /// time.
     pub fn effective(store: &dyn Store, record: &[u8]) -> Option<(TtlRecord, Dot, Original)> {
         let mut best = None;
         store.entries(record, &mut |entry| {
@@ -53,7 +63,7 @@ impl TtlRecord {
         best
     }
 
-    /// Returns the dot of the lifetime that counts, if `record` holds several.
+    /// Returns the dot of the TTL record in effect, if `record` is a TTL record with siblings.
     pub fn winner(store: &dyn Store, record: &[u8]) -> Option<Dot> {
         let mut values = 0;
         let is_ttl_record = PartKey::parse(record).is_some_and(|part| part.role == RecordRole::Ttl);
@@ -63,7 +73,7 @@ impl TtlRecord {
         (values > 1).then(|| TtlRecord::effective(store, record))?.map(|(_, dot, _)| dot)
     }
 
-    /// Encodes the lifetime as the value of its record.
+    /// Encodes the TTL record as the value of its record.
     #[inline]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
@@ -73,11 +83,11 @@ impl TtlRecord {
         bytes
     }
 
-    /// Returns a short form of the value of a record, for a lifetime whose version is close to
-    /// `near`. `None` if the value has none.
+    /// Returns a compact form of an encoded TTL record, which the store keeps in memory. Returns
+    /// `None` if the value cannot be packed.
     ///
-    /// The short form has the distance of the version from `near`, and then those of the deadline
-    /// and the floor from the version. Most lifetimes have no floor, and leave that out.
+    /// The compact form has the distance of the version from `near`, and then the distances of the
+    /// deadline and the floor from the version. Most TTL records have no floor, and omit it.
     pub fn pack(value: &[u8], near: Millis) -> Option<Bytes<'static>> {
         let TtlRecord { version, deadline, floor } = TtlRecord::parse(value)?;
         let lead = distance(version.0, near.0);
@@ -118,7 +128,7 @@ impl TtlRecord {
         Some(self.deadline).filter(|deadline| *deadline != TtlRecord::NEVER)
     }
 
-    /// Returns the cutoff at `now`: members that were written before the cutoff are hidden.
+    /// Returns the cutoff at `now`: elements that were written before the cutoff are hidden.
     #[inline]
     pub fn cutoff(self, now: Millis) -> Millis {
         // Ignore a floor far in the future: a wrong clock set it, and it would hide all new writes
@@ -127,13 +137,15 @@ impl TtlRecord {
         if self.deadline <= now { floor.max(self.deadline) } else { floor }
     }
 
-    /// The lifetime after a command at `now` that sets or clears the deadline. Hidden members stay
-    /// hidden, even if the new deadline is later.
+    /// Returns the TTL record that a command at `now` writes to set or clear the deadline. Elements
+    /// that are hidden now stay hidden, even if the new deadline is later.
     pub fn updated(self, now: Millis, deadline: Option<Millis>) -> TtlRecord {
         let deadline = deadline.unwrap_or(TtlRecord::NEVER);
-        // Another node may repeat this lifetime meanwhile, so the new one must not rank below it.
+        // Another node may write `self` again concurrently, so the new record must not rank below
+        // it. With an equal version the later deadline wins, so a shorter TTL needs a higher
+        // version.
         let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
-        // A version stays before its deadline.
+        // The version may run ahead of the clock only a little, and must stay before the deadline.
         let is_near = least <= now.0.saturating_add(MAX_VERSION_LEAD_MS) && least < deadline.0;
         let version = if is_near { now.max(Millis(least)) } else { now };
         TtlRecord { version, deadline, floor: self.cutoff(now) }

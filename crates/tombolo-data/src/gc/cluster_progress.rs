@@ -1,14 +1,30 @@
-//! The members that lag behind, and the keys that they may know.
+//! Tracks which nodes keep up with this node's writes, for the garbage collector.
+//!
+//! Garbage can be freed safely once it is stable: every node has it. But while one node is down,
+//! nothing becomes stable, and memory would fill up. So the collector needs finer information. For
+//! example, node C has been down since 12:00. A session that was created at 12:05 and has expired
+//! is unknown to C, so its garbage need not wait for C.
+//!
+//! Once in each round of garbage collection, [`Contacts::observe`] compares the version vectors
+//! that the other nodes have reported with this node's own. It sorts the nodes into groups:
+//!
+//! - A *present* node has confirmed this node's writes within the last [`ABSENT_AFTER_ROUNDS`]
+//!   rounds. Any other node is *absent*: it is down, cut off, or lagging.
+//! - The *recipients* are the present nodes, and those absent nodes that still have their link and
+//!   lag by less than [`MAX_LAG_ROUNDS`] rounds. They are still applying this node's ops.
+//!
+//! The result is a [`ClusterProgress`]. [`LeaseContacts`] derives similar facts for client leases.
 
 use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{ForgottenMember, Incarnation, Millis, Store, Table, VersionVector};
 
-/// The last contact with each other member.
+/// What this node knows about the progress of each other node, kept from round to round.
 #[derive(Default)]
 pub(crate) struct Contacts {
     nodes: BTreeMap<Incarnation, Contact>,
-    /// The stable writes of an earlier round, and all that this node had then.
+    /// The stable writes of an earlier round, and all writes that this node had in that round. Once
+    /// the latter are stable too, the former become `settled`.
     settling: (VersionVector, VersionVector),
     /// See [`ClusterProgress::settled`].
     settled: VersionVector,
@@ -18,7 +34,8 @@ pub(crate) struct Contacts {
 }
 
 impl Contacts {
-    /// Looks at the reports of the members. Call this once in each `round_ms` of milliseconds.
+    /// Reads the other nodes' latest reports, and returns their progress. Call this once in each
+    /// round, which lasts `round_ms` milliseconds.
     pub(crate) fn observe<S: Store>(
         &mut self,
         table: &Table<S>,
@@ -43,7 +60,9 @@ impl Contacts {
             }
         }
         let absence = last_contact.map(|time| Absence { since: time.plus(round_ms), present });
-        // Once a write is stable, this node has all that the members wrote without it (rule 6).
+        // When a write becomes stable, this node has everything that the other nodes wrote before
+        // they got it (rule "Stability"). Once those writes are stable too, the first write is
+        // settled.
         let stable = table.all_stable();
         if stable.includes(&self.settling.1) {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
@@ -77,16 +96,16 @@ impl Contacts {
 
 #[derive(Default)]
 struct Contact {
-    /// The writes that the member is to confirm next.
+    /// This node's version vector at `time`, which the other node must confirm next.
     awaited: VersionVector,
-    /// The writes that it has confirmed before.
+    /// The last `awaited` vector that the other node has confirmed.
     confirmed: VersionVector,
-    /// The member's last report.
+    /// The version vector that the other node had reported at its last confirmation.
     reported: Option<VersionVector>,
-    /// The round in which the member was last found to keep up, or was first met.
+    /// The round in which the node was last found to keep up, or was first met.
     time: Millis,
     has_confirmed: bool,
-    /// True if the member's link has been up in every round since `time`.
+    /// True if the node's link has been up in every round since `time`.
     has_stayed_linked: bool,
 }
 
@@ -99,7 +118,8 @@ impl Contact {
             return;
         }
         let reported = table.reported(node).map(|(seen, _)| seen);
-        // In a table without writes, even the old report of a dead member confirms all.
+        // In a table without new writes, even the old report of a dead node confirms everything. So
+        // a confirmation is a sign of life only if the report is current, or has changed.
         if table.is_current(node) || reported != self.reported {
             self.time = now;
             self.has_stayed_linked = table.is_attached(node);
@@ -110,28 +130,28 @@ impl Contact {
     }
 }
 
-/// The state of the other members at one round.
+/// The progress of the other nodes, as one round has observed it.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterProgress {
     pub(crate) absence: Option<Absence>,
-    /// Writes that this node had, with all of its own before them, when it last heard that every
-    /// present member has them too.
+    /// The writes that every present node is known to have.
     pub(crate) confirmed: VersionVector,
-    /// Writes that every member has, with all that any member wrote before it had them.
+    /// The *settled* writes. Every node has them, and also has everything that any node wrote
+    /// before it got them. So no concurrent write can still arrive anywhere.
     pub(crate) settled: VersionVector,
     pub(crate) delivery: DeliveryProgress,
 }
 
-/// The absence of at least one member: it is down, cut off, or far behind.
+/// Exists while at least one node is absent: down, cut off, or lagging.
 #[derive(Clone)]
 pub(crate) struct Absence {
-    /// No absent member knows a key that was born after this time.
+    /// No absent node knows a key that was created after this time.
     pub(crate) since: Millis,
-    /// This process, and the members that are not absent.
+    /// This process, and the nodes that are not absent.
     pub(crate) present: BTreeSet<Incarnation>,
 }
 
-/// The writes that this node had at some time.
+/// This node's version vector at some time.
 #[derive(Clone, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) writes: VersionVector,
@@ -143,39 +163,43 @@ pub(crate) struct Checkpoint {
 /// Suppose that node C increments a counter, and node B deletes it. Node A gets B's reset at once,
 /// while C's increments are delayed. If B now frees the reset, A applies that too, and then shows
 /// the late increments. A has reported the reset, so stability does not prevent that. Nor does it
-/// help to wait for the present members only: A counts as absent because of that very delay.
+/// help to wait for the present nodes only: A counts as absent because of that very delay.
 #[derive(Clone, Default)]
 pub(crate) struct DeliveryProgress {
-    /// The members that are present, or lag behind on a link that has not broken.
+    /// The nodes that are present, or lag behind on a link that has not broken.
     recipients: Vec<Incarnation>,
-    /// Every recipient has these writes, with all that any recipient wrote before it had them.
+    /// Every recipient has these writes, and everything that any recipient wrote before it got
+    /// them.
     pub(crate) settled: Checkpoint,
 }
 
 impl DeliveryProgress {
-    /// Returns true if every recipient has all writes of other processes that `table` has. Only
-    /// such writes can arrive after the ops that this process sends next.
+    /// Returns true if every recipient has all writes of other processes that `table` has. No late
+    /// write can then reach a recipient after this node's next ops, because this node's own earlier
+    /// ops arrive in order.
     pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
     }
 }
 
-/// The members that may be renewing client leases on another side of a network partition.
+/// Tracks the nodes that may be renewing client leases on another side of a network partition. The
+/// core keeps the records of a timed-out lease for such nodes (rule "Client leases").
 #[derive(Default)]
 pub(crate) struct LeaseContacts {
     contacts: Contacts,
-    /// The last round in which each member could be reached. A member that lags behind confirms no
+    /// The last round in which each node could be reached. A node that lags behind confirms no
     /// writes, but may still receive a new grant, and renew that lease after the link has broken.
     last_reached: BTreeMap<Incarnation, Millis>,
     last_round: Millis,
 }
 
 impl LeaseContacts {
-    /// Tells `table` which members are absent or forgotten, once in each `round_ms` of
-    /// milliseconds.
+    /// Tells `table` which nodes are absent or forgotten. Does so at most once in `round_ms`
+    /// milliseconds, unless a node was removed.
     pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round_ms: u64) {
-        // Stability follows a member's removal at once, so the table must learn of it at once.
+        // Stability stops waiting for a removed node at once, so the leases must learn of the
+        // removal at once too.
         let has_same_nodes = self.contacts.nodes.keys().all(|it| table.members().contains(it));
         if has_same_nodes && now.0.abs_diff(self.last_round.0) < round_ms {
             return;
@@ -194,8 +218,8 @@ impl LeaseContacts {
         table.set_absent_members(absent_since, forgotten);
     }
 
-    /// Returns the forgotten members. The table remembers the earlier ones, also across a restart,
-    /// so that a restart neither ends the wait for a member nor begins it again.
+    /// Returns the forgotten nodes. The table remembers the earlier ones, also across a restart, so
+    /// that a restart neither ends the wait for a node nor begins it again.
     fn forgotten_members<S: Store>(
         &self,
         table: &Table<S>,
@@ -214,8 +238,10 @@ impl LeaseContacts {
             if let Some(node) = known.get(&process) {
                 return Some((*node).clone());
             }
-            // A running sync may still describe the process. Otherwise the process may know every
-            // lease so far, and none of the writes. It is not awaited for the table's first leases.
+            // This node has never had contact with the process. If a sync is running, wait: it may
+            // bring a peer's record of the last contact. Otherwise assume the worst: the process
+            // may know every lease so far, and has confirmed no write. It is waited for only if the
+            // table had leases before the last two rounds.
             table.progress().next().is_none().then(|| ForgottenMember {
                 process,
                 since: now.plus(round_ms),

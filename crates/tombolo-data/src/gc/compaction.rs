@@ -1,9 +1,18 @@
-//! Folding: the sums that ended processes have left of a number become one.
+//! Compaction of the counter shards that ended processes have left.
 //!
-//! The leader first *seals* these sums. Once every member has the seals, it moves their totals into
-//! the newest sealed sum and deletes the others. Two leaders that do so at once write the same. A
-//! concurrent delete has seen all these sums, so its reset of the newest cancels the whole fold
-//! (`docs/internals/decisions/shards-are-frozen-then-compacted.md`).
+//! Every process that increments a counter adds a shard, so a counter would grow with each restart
+//! of the leader. For example, `hits` has the shards 10, 20 and 5 of three ended processes. The
+//! leader replaces them with one shard of 35, in two steps:
+//!
+//! 1. It *freezes* the three shards, which marks them as final.
+//! 2. Once every node has the frozen shards, it adds their totals to one of them, normally the
+//!    newest, and deletes the others.
+//!
+//! The wait between the steps makes a concurrent `DEL hits` safe. The deleter has seen all three
+//! shards, so its reset of the remaining shard may cancel the entire 35. And two leaders that
+//! compact at the same time write the same result.
+//!
+//! Invariant: readers see the same number before and after each step.
 
 use super::ClusterView;
 use crate::encoding::{CollectionType, CounterShard, CounterTotal, PartKey};
@@ -15,11 +24,12 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Incarnation, Roster, VersionVector};
 
-/// Progress of a table's folding. A pass over all sums follows each change of the members, and each
-/// sync that has brought writes.
+/// The progress of one table's compaction. It makes a pass over all shards after each change of the
+/// cluster's membership, and after each sync that has brought writes.
 #[derive(Default)]
 pub(crate) struct ShardCompactor {
-    /// The members and the number of claims for which the latest pass was planned.
+    /// The membership, and the table's count of syncs that brought writes, when the latest pass was
+    /// planned.
     planned_for: (Arc<Roster>, u64),
     /// True if another pass must follow.
     is_due: bool,
@@ -27,17 +37,18 @@ pub(crate) struct ShardCompactor {
 }
 
 struct CompactionPass {
-    /// The writes that must be stable before the pass begins. So an absent member stops folding.
+    /// The writes that must be stable before the pass begins. So no pass begins while a node is
+    /// absent that lacks them.
     after: Arc<VersionVector>,
     /// The cursor of the scan of collections. `None` at its end.
     cursor: Option<u64>,
-    /// The collections with sums that the scan has found, of which the last is being visited.
+    /// The collections with shards that the scan has found, of which the last is being visited.
     keys: Vec<Box<[u8]>>,
-    /// The cursor among the members of that collection.
+    /// The cursor among the elements of that collection.
     element: u64,
 }
 
-/// One of the sums of a number.
+/// One stored shard of a counter, a hash field or a score.
 struct StoredShard<'c> {
     part: PartKey<'c>,
     entry: EntryRef<'c>,
@@ -45,7 +56,7 @@ struct StoredShard<'c> {
 }
 
 impl ShardCompactor {
-    /// Plans a pass if the cluster has changed. Returns true unless all is folded.
+    /// Plans a pass if `roster` or `claims` has changed. Returns true if a pass is due or running.
     pub(crate) fn plan(&mut self, roster: &Arc<Roster>, claims: u64) -> bool {
         if (roster, claims) != (&self.planned_for.0, self.planned_for.1) {
             self.planned_for = (Arc::clone(roster), claims);
@@ -54,8 +65,11 @@ impl ShardCompactor {
         self.is_due || self.pass.is_some()
     }
 
-    /// Seals or folds the next sums in `transaction`. Returns true if another step can follow at
-    /// once. A node that does not lead stays at the first sum that needs a write.
+    /// Freezes or compacts the next shards in `transaction`. Returns true if another step can
+    /// follow at once.
+    ///
+    /// A node that does not lead only finds out whether there is work. It does not advance past a
+    /// shard that needs a write, and its caller does not commit.
     pub(crate) fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -101,7 +115,8 @@ impl ShardCompactor {
     }
 }
 
-/// Returns the names of about `count` numbers from `cursor` on, and the next cursor.
+/// Returns the names of about `count` elements from `cursor` on, which may have shards, and the
+/// next cursor. A top-level counter has one empty name.
 fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
     let Some(found) = found.filter(|found| found.has_shards()) else { return (Vec::new(), 0) };
     if found.of() == Some(CollectionType::Counter) {
@@ -112,7 +127,8 @@ fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (
     (names, next)
 }
 
-/// Seals or folds the sums of the number `name`. Returns true if a later pass has more to do.
+/// Freezes or compacts the shards of the element `name`. Returns true if a later pass must continue
+/// the work.
 fn freeze_or_compact(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
@@ -132,22 +148,26 @@ fn freeze_or_compact(
     let is_frozen = |it: &StoredShard<'_>| it.entry.value.is_some_and(CounterShard::is_frozen);
     let may_run = |writer: Incarnation| writer == me || roster.may_run.contains(&writer);
     let is_final = |it: &&StoredShard<'_>| {
-        // The sums of a process's proposals have its inverted id.
+        // The shards that a process writes in proposals have its id with all bits inverted.
         let writer = CounterShard::writer(it.part.name);
         let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
-        // If the cluster was larger, a node that stability does not wait for may have this sum.
+        // If the cluster was larger, a forgotten node may have this shard, and stability does not
+        // wait for that node.
         let is_accounted = it.shard.cluster_size() <= roster.accounted;
-        // The pass has not waited for a sum behind a gap. An absent node may have deleted it.
+        // The pass has waited only for writes in the version vector. A shard beyond a gap is not
+        // among them, and an absent node may have deleted it.
         let is_seen = cluster.covers(&cluster.seen, &it.part.to_bytes());
         has_ended && is_accounted && is_seen && it.entry.is_visible(now)
     };
     let ended: Vec<&StoredShard<'_>> = shards.iter().filter(is_final).collect();
     let has_several = ended.len() > 1;
-    // A seal also spares the delete of a large collection its resets.
+    // A single shard is frozen only in a large collection. A range tombstone can then delete it
+    // without a reset.
     if !has_several && found.count() <= max_single_deletes {
         return Ok(false);
     }
-    // Another node may replace siblings by an outcome, which would escape the fold's delete.
+    // Freezing also replaces siblings. Otherwise another node could replace them by a merged value,
+    // which compaction's delete would miss.
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.part.to_bytes());
     for it in ended.iter().filter(is_open) {
@@ -162,14 +182,16 @@ fn freeze_or_compact(
     compact(transaction, &shards, &ended).map(|()| false)
 }
 
-/// Folds the sums `ended`, which are among `all` sums of a number, if readers see no change.
+/// Compacts the shards `ended` into one of them. `all` has every shard of the same number. Does
+/// nothing if readers would see a change.
 fn compact(
     transaction: &mut Transaction<'_>,
     all: &[StoredShard<'_>],
     ended: &[&StoredShard<'_>],
 ) -> TxResult {
-    // The newest is the most likely to meet a later version of itself, which then still adds up.
-    // The lowest position is that of the field.
+    // Keep the shard with the lowest position, which decides the field's order in its hash. Among
+    // those keep the newest: it is the most likely to get a late increment, which then merges with
+    // it, instead of counting twice.
     let rank = |it: &&&StoredShard<'_>| {
         (Reverse(CounterShard::position(it.part.name)), it.entry.original())
     };
@@ -178,7 +200,7 @@ fn compact(
     let compacted = target.shard.compacted(total(others().map(|it| it.shard)));
     let kept = all.iter().filter(|it| others().all(|other| other.part != it.part));
     let after = total(kept.map(|it| if it.part == target.part { compacted } else { it.shard }));
-    // The last digit of a float depends on the order in which the sums are added.
+    // The last digit of a float depends on the order in which the shards are added.
     let is_same = after == total(all.iter().map(|it| it.shard));
     if !is_same || others().any(|it| it.entry.expires != target.entry.expires) {
         return Ok(());
@@ -191,7 +213,8 @@ fn total(shards: impl Iterator<Item = CounterShard>) -> CounterTotal {
     shards.filter_map(CounterShard::total).fold(CounterTotal::default(), |total, next| total + next)
 }
 
-/// Writes a sum as a renewal, so that a deadline that this node does not know of still covers it.
+/// Writes `shard` as a TTL update, which keeps the old value's timestamp. A new write could escape
+/// a deadline that this node does not know of yet.
 fn rewrite(
     transaction: &mut Transaction<'_>,
     found: &StoredShard<'_>,

@@ -1,7 +1,40 @@
-//! Upkeep of collections: the removal of records that readers do not see any more.
+//! Garbage collection: frees the records of collections that readers no longer see.
 //!
-//! These are the [leftovers](crate::gc) of expired and deleted keys, and members whose key
-//! shows another type. This file finds the keys to visit.
+//! # What garbage is
+//!
+//! Some invisible records cannot be freed at once, because a later merge may need them. Suppose
+//! that node A is cut off from node B:
+//!
+//! - A hash expires on A. B may have added a field before the deadline, and only A's **TTL record**
+//!   will hide that field.
+//! - A deletes a counter. B may go on incrementing its shard, and only A's **reset** will cancel
+//!   the old increments.
+//! - A added an **element** to a hash that then expired on A. If B has extended the TTL, the
+//!   element must come back, and only A has it.
+//!
+//! So such records wait until they are *stable*: every node has them. Expired elements are then
+//! *reclaimed*: freed without declaring them deleted, so that a node with a later TTL can give them
+//! back (rule "Expired collections").
+//!
+//! The collector also deletes the *losers* of a type conflict. For example, A made `k` a string and
+//! B made it a hash. Readers see the string, so the fields go to the conflict log.
+//!
+//! # Rounds
+//!
+//! The [`GarbageCollector`] works in *rounds*, about one each second. A round gathers keys from
+//! four sources: expired collections, keys that this node's writes have [noted](NotedKeys), keys
+//! that an earlier round left waiting, and a slow scan of all collections. Short steps then visit
+//! these keys, each step in one transaction. A [`KeyVisit`] decides for one key what can be freed.
+//!
+//! # Bounded memory
+//!
+//! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that
+//! this node may know then waits without a limit. The garbage of newer keys waits only while it
+//! fits into [`Limits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits for
+//! absent nodes, and the table raises an alarm if that frees garbage which they need.
+//!
+//! Exception: even then a record stays while a write that it must hide is still on its way between
+//! connected nodes. Such a key is *racing* ([`RacingKeys`]).
 
 pub(crate) mod cluster_progress;
 pub(crate) mod compaction;
@@ -18,51 +51,44 @@ use std::mem;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Limits, Millis, Store, Table, VersionVector};
 
-/// Number of expired keys that a round takes on, and of collections that it searches besides.
+/// The most expired keys that one round takes, and the number of collections that it scans besides.
 const KEYS_PER_ROUND: usize = 4_096;
 
-/// Number of changes of keys in a round after which the next round begins at once.
+/// If a round has changed this many keys, the next round begins without waiting for its interval.
 const BUSY_ROUND_CHANGES: usize = KEYS_PER_ROUND / 2;
 
-/// Maximum number of spared keys behind which a write that needs room finds expired ones.
+/// The most protected keys that are skipped when a write under memory pressure looks for expired
+/// keys.
 const MAX_SKIPPED_PROTECTED_KEYS: usize = 256;
 
-/// Maximum number of keys that are noted for the next round. The search finds further ones.
+/// The most keys in a [`NotedKeys`]. The scan finds further ones later.
 const MAX_NOTED_KEYS: usize = 100_000;
 
-// MERGED: Leftovers: the records of expired and deleted collections, which readers do not see.
-//
-// Expired members are reclaimed, which loses nothing that another node has (rule 18). The other
-// leftovers matter for writes that another island has made meanwhile. A lifetime covers the
-// members that the island has added, and a reset cancels a part of the sum that it has extended. A
-// member that only this island has returns if the other one renewed its collection. So these wait
-// until they are stable. While a member is absent, those of the keys that it cannot know wait only
-// as far as they fit [`Limits::waiting_bytes`](tombolo_core::Limits::waiting_bytes)
-// (`docs/internals/decisions/expiry-reclaims-and-does-not-delete.md`).
-
-/// Approximate memory of a leftover in bytes, beside its key and value. Most of it is its share of
-/// the collection's index.
+/// The approximate memory of a garbage record besides its key and value, in bytes. Most of it is
+/// the record's share of the collection's index.
 const GARBAGE_OVERHEAD: usize = 400;
 
-/// Number of waiting keys that a round visits while an absent member keeps stability from moving.
+/// The number of waiting keys that a round revisits while an absent node keeps writes from becoming
+/// stable.
 const MAX_REVISITED_KEYS: usize = 256;
 
-/// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
+/// The result of one step of [`Writer::collect_garbage`](crate::Writer::collect_garbage).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GcProgress {
     /// True if another step should follow at once.
     pub has_more: bool,
-    /// True if there is work that only the leader may do, and this node does not hold the leases.
+    /// True if there is work that only the leader may do, and this node is not acting as the
+    /// leader.
     pub needs_leader: bool,
-    /// The keys under which two islands wrote different types. The conflict ledger has the members
-    /// that this step dropped.
+    /// The keys under which two sides of a partition wrote different types. The conflict log has
+    /// the elements that this step dropped.
     pub conflicts: Vec<Box<[u8]>>,
 }
 
-/// Members that a step dropped because their key shows another type, with their records' keys.
+/// Elements that a step dropped because their key shows another type, with their records' keys.
 pub(crate) type LosingElements = Vec<(Vec<u8>, Entry)>;
 
-/// Progress of a table's upkeep.
+/// The state of one table's garbage collection on this node.
 #[derive(Default)]
 pub(crate) struct GarbageCollector {
     /// The keys that the present round has yet to visit.
@@ -70,13 +96,14 @@ pub(crate) struct GarbageCollector {
     /// Number of visits of the present round that have changed their key.
     changed: usize,
     last_round: Millis,
-    /// The cursor at which the next round goes on searching.
+    /// The cursor at which the next round continues the scan of all collections.
     cursor: u64,
-    /// The keys under which this node's writes have left something.
+    /// The keys in which this node's own writes have left garbage.
     noted: NotedKeys,
     racing: RacingKeys,
     pub(crate) evictions: RecentEvictions,
-    /// The last expired key that a round has taken on, and true if this node was the leader then.
+    /// The last expired key that a round has taken, so that the next round continues after it. The
+    /// flag is true if this node was the leader then.
     last_due: Option<(DueCollection, bool)>,
     waiting: WaitingKeys,
     contacts: Contacts,
@@ -85,7 +112,8 @@ pub(crate) struct GarbageCollector {
 }
 
 impl GarbageCollector {
-    /// Notes a key from which this node has removed a record, if it has leftovers now.
+    /// Notes `key` for the next round if it has garbage. Commits call this for each key from which
+    /// they have removed a record.
     pub(crate) fn note(&mut self, key: &[u8], found: Option<&dyn Collection>, now: Millis) {
         self.noted.remove(key);
         self.racing.remove(key);
@@ -98,18 +126,20 @@ impl GarbageCollector {
         self.noted.has(key) || self.racing.has(key)
     }
 
-    /// Approximate number of bytes that the next rounds free without a further delete.
+    /// Returns the approximate bytes of noted and racing garbage, which the next rounds will free.
+    /// Eviction counts these bytes as free already.
     pub(crate) fn noted_bytes(&self) -> usize {
         self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
     }
 
-    /// Number of keys that were put off to the next round.
+    /// Returns the number of racing keys, which were postponed to the next round.
     pub(crate) fn postponed_keys(&self) -> usize {
         self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
     }
 
-    /// Begins a round if one is due. A node that does not lead visits only the keys that it has
-    /// written itself. Returns true if there is work for the leader besides.
+    /// Begins a round, if the last one is finished and the next one is due. A node that does not
+    /// lead visits only the keys in which its own writes have left garbage. Returns true if such a
+    /// node has found work for the leader.
     pub(crate) fn begin_round<S: Store>(
         &mut self,
         table: &mut Table<S>,
@@ -127,7 +157,8 @@ impl GarbageCollector {
             self.progress = self.contacts.observe(table, now, round);
             self.evictions.forget(self.progress.delivery.settled.writes.reach(table.me()));
         }
-        // The keys that wait for an absent member would otherwise fill every round.
+        // Restart at the first expired key only if no node is absent. Otherwise the keys that wait
+        // for that node would fill every round.
         let begins_anew = is_time && self.progress.absence.is_none();
         let late = Millis(now.0.saturating_sub(max_drift));
         self.last_due.take_if(|((at, _), led)| begins_anew || *led != leads || *at > late);
@@ -155,9 +186,11 @@ impl GarbageCollector {
         needs_leader
     }
 
-    /// Adds a step's keys with leftovers to the round if it has none: first those that have expired
-    /// by `due`, then those that wait, then all noted ones if they exceed their budget. Returns
-    /// false if it finds none but spared ones.
+    /// Finds keys for one step under memory pressure, unless the round still has keys. Returns
+    /// false if there are none but protected ones.
+    ///
+    /// The sources are tried in order: keys that have expired by `due`, waiting keys, the noted
+    /// keys if they exceed their budget, and a scan if a node is absent.
     pub(crate) fn find_garbage(
         &mut self,
         records: &dyn Records,
@@ -179,8 +212,9 @@ impl GarbageCollector {
             let waiting = self.waiting.keys().filter(|key| !is_protected(key));
             self.keys.extend(waiting.take(limit).map(Box::from));
         }
-        // Resets are larger than their sums. If all waited for the next round, evictions would
-        // fill the memory, and so cause further ones.
+        // Evicting a counter writes resets, which are larger than the shards that they replace. If
+        // all of them waited for the next round, evictions would fill the memory, and cause more
+        // evictions.
         let are_many = self.noted.bytes > limits.waiting_bytes || self.noted.is_full();
         if !self.has_work() && are_many {
             self.keys.extend(self.noted.take(is_protected));
@@ -194,7 +228,8 @@ impl GarbageCollector {
         self.has_work()
     }
 
-    /// Returns the number of leftovers that were given up since the last call.
+    /// Returns the number of records since the last call that were freed although an absent node
+    /// may need them.
     pub(crate) fn take_freed_early(&mut self) -> u64 {
         mem::take(&mut self.waiting.freed_early)
     }
@@ -204,7 +239,7 @@ impl GarbageCollector {
         !self.keys.is_empty()
     }
 
-    /// Drops all work, because another node must do it.
+    /// Forgets all keys to visit, because this node may not write to the table.
     pub(crate) fn discard_work(&mut self) {
         self.keys.clear();
         self.racing = RacingKeys::default();
@@ -212,8 +247,8 @@ impl GarbageCollector {
         self.waiting = WaitingKeys::default();
     }
 
-    /// Cleans the next keys of the round in `transaction`, except those that are spared. Returns
-    /// the members that lost.
+    /// Visits the round's next keys, and frees their garbage in `transaction`. Protected keys are
+    /// skipped. Returns the losers of type conflicts that were deleted.
     pub(crate) fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -254,7 +289,7 @@ impl GarbageCollector {
     }
 }
 
-/// Deletes the members that readers cannot see, because the key shows a string or another type.
+/// Deletes the elements that readers cannot see, because the key shows a string or another type.
 fn drop_losers(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
@@ -262,7 +297,8 @@ fn drop_losers(
     losers: &mut LosingElements,
 ) -> Result<(), TransactionError> {
     let has_string = transaction.record(found.key(), |entry| entry.is_some());
-    // Drop nothing until every node has all records: one in transit could change the type.
+    // Delete nothing until every node has all records of the key. A write that is still in transit
+    // could change which type wins.
     let is_settled = || {
         let mut parts = found.entries().map(|part| part.key().to_bytes());
         cluster.is_stable(found.key()) && parts.all(|record| cluster.is_stable(&record))
@@ -275,7 +311,7 @@ fn drop_losers(
         let part = loser.key();
         let entry = loser.entry();
         transaction.remove_part(part, entry)?;
-        // Sums mean nothing to a reader of the ledger.
+        // Counter shards would mean nothing to a reader of the conflict log.
         if !part.role.is_shard() {
             losers.push((part.to_bytes(), entry.to_entry()));
         }
@@ -287,19 +323,19 @@ fn has_losers(found: &dyn Collection, has_string: bool) -> bool {
     found.types() > 1 || found.types() == 1 && found.of() != shown_type(found, has_string)
 }
 
-/// Facts about the cluster that a step needs.
+/// What one step of garbage collection or compaction knows about the progress of replication.
 pub(crate) struct ClusterView<'k> {
     pub(crate) limits: Limits,
     /// The writes that this node has.
     pub(crate) seen: Arc<VersionVector>,
-    /// The writes that every member of the cluster has.
+    /// The writes that every node has.
     pub(crate) stable: VersionVector,
     /// See [`ClusterProgress::settled`].
     pub(crate) settled: VersionVector,
     pub(crate) absence: Option<Absence>,
-    /// The writes that every member has, except the absent ones. It lags by a few rounds.
+    /// The writes that every present node has. This lags by a few rounds.
     pub(crate) confirmed: VersionVector,
-    /// [`DeliveryProgress::settled`](crate::gc::cluster_progress::DeliveryProgress::settled), or
+    /// The writes that have safely reached all [recipients](cluster_progress::DeliveryProgress).
     /// `None` if no write of another process can still reach a recipient after the ops of this
     /// step.
     pub(crate) delivered: Option<Checkpoint>,
@@ -307,9 +343,9 @@ pub(crate) struct ClusterView<'k> {
     /// True if an open sync brings entries that this node lacks. They may be older than every
     /// stable write, because no report names the entries that a peer has beyond a gap.
     pub(crate) is_receiving: bool,
-    /// The lifetimes whose members can neither arrive nor come back any more.
+    /// Covers the TTL records whose elements can no longer arrive, or be restored by a sync.
     final_ttl_records: VersionVector,
-    /// True if the step makes room for a write, so that nothing waits for an absent member.
+    /// True if the step frees memory for a write. Nothing waits for absent nodes then.
     pub(crate) is_under_pressure: bool,
     store: &'k dyn Store,
 }
@@ -318,11 +354,13 @@ impl<'k> ClusterView<'k> {
     pub(crate) fn of<S: Store>(table: &'k Table<S>, progress: &ClusterProgress) -> ClusterView<'k> {
         let seen = Arc::new(table.seen());
         let stable = table.all_stable();
-        // A table at rest need not wait for a round. Nor does a strict one, which has no members.
+        // If all writes are stable, they are settled too, without waiting for a round. That always
+        // holds in a strict table, whose core tracks no other nodes.
         let settled = if stable.includes(&seen) { &stable } else { &progress.settled }.clone();
         let limits = table.limits();
         let absence = progress.absence.clone();
-        // The offer of a peer that has kept members comes before it confirms their reclaiming.
+        // A peer that has kept reclaimed elements offers a sync before it confirms the reclaim. So
+        // if no such sync is offered or open, confirmed TTL records are final.
         let mut final_ttl_records =
             if table.may_restore() { VersionVector::default() } else { progress.confirmed.clone() };
         final_ttl_records.raise(table.me(), table.last_written());
@@ -343,13 +381,14 @@ impl<'k> ClusterView<'k> {
         }
     }
 
-    /// Returns true if the lifetime in `record` may have overtaken its members, or may be a renewal
-    /// whose members are about to be restored (rule 18).
+    /// Returns true if elements may still arrive for the TTL record `record`. It may have overtaken
+    /// its elements, or it may have extended the TTL of reclaimed elements that a sync is about to
+    /// restore (rule "Expired collections").
     pub(crate) fn may_await_elements(&self, record: &[u8]) -> bool {
         !self.covers(&self.final_ttl_records, record)
     }
 
-    /// Returns the birth of the oldest lifetime of the collection under `key` (rule 18).
+    /// Returns the earliest creation time in the TTL records of the collection `key`.
     pub(crate) fn creation_time(&self, key: &[u8]) -> Option<Millis> {
         let mut creation_times = Vec::new();
         let record = PartKey::ttl(key).to_bytes();
@@ -358,12 +397,12 @@ impl<'k> ClusterView<'k> {
         creation_times.into_iter().min()
     }
 
-    /// Returns true if every member of the cluster has what a record holds here.
+    /// Returns true if every node has all versions that `record` has here.
     pub(crate) fn is_stable(&self, record: &[u8]) -> bool {
         self.covers(&self.stable, record)
     }
 
-    /// Returns true if `vector` covers all that a record holds here.
+    /// Returns true if `vector` covers all versions that `record` has here.
     pub(crate) fn covers(&self, vector: &VersionVector, record: &[u8]) -> bool {
         let mut all = true;
         self.store.entries(record, &mut |entry| all &= vector.covers(entry.dot));
@@ -390,12 +429,13 @@ impl<'k> ClusterView<'k> {
     }
 }
 
-/// Keys for the next round.
+/// Keys that the next round must visit.
+///
+/// Invariant: `bytes` is the sum of the values in `keys`.
 #[derive(Default)]
 struct NotedKeys {
-    /// Those without members have the bytes of their leftovers.
+    /// Each key with the bytes of its garbage. A key that still has elements counts as 0.
     keys: BTreeMap<Box<[u8]>, usize>,
-    /// The sum of these bytes.
     bytes: usize,
 }
 
@@ -420,7 +460,7 @@ impl NotedKeys {
         self.bytes -= self.keys.remove(key).unwrap_or(0);
     }
 
-    /// Removes and returns all keys, except those that are spared.
+    /// Removes and returns all keys, except the protected ones.
     fn take(&mut self, is_protected: &dyn Fn(&[u8]) -> bool) -> impl Iterator<Item = Box<[u8]>> {
         let all = mem::take(&mut self.keys).into_iter();
         let (protected, taken) = all.partition(|(key, _)| is_protected(key));
@@ -430,15 +470,17 @@ impl NotedKeys {
     }
 }
 
-/// The keys with a leftover that had no room, but must wait for a write on its way.
+/// The keys whose garbage does not fit the waiting budget, but must stay for now, because a write
+/// that it hides is still on its way ([`KeyVisit::is_racing`]). The next round visits them again.
 #[derive(Default)]
 struct RacingKeys {
-    /// The keys with a reset. Only they count against the budget of the evictions.
+    /// The keys with a reset. If their bytes exceed [`Limits::waiting_bytes`], the resets of
+    /// evictions stop waiting.
     resets: NotedKeys,
     /// The keys of which only the TTL record waits.
     ttl_records: NotedKeys,
-    /// Every expired key up to this one is racing. Thousands may be, and they would hide the later
-    /// ones from a write that needs memory.
+    /// Every expired key up to this one is racing. Thousands may be, so a write that needs memory
+    /// begins its search after them.
     last_due: Option<DueCollection>,
 }
 
@@ -480,28 +522,33 @@ impl RacingKeys {
     }
 }
 
-/// The keys whose leftovers wait to become stable. The first to come keep their places. Leftovers
-/// that must wait without a place are found by the search.
+/// The keys whose garbage waits to become stable, within the budget [`Limits::waiting_bytes`]. The
+/// budget goes to the keys that come first. Garbage that must wait although it does not fit is not
+/// listed, and the scan finds it again.
+///
+/// Invariant: `bytes` is the sum of [`KeyWait::bytes`] over `keys`.
 #[derive(Default)]
 struct WaitingKeys {
     keys: BTreeMap<Box<[u8]>, KeyWait>,
     bytes: usize,
-    /// The stable writes at the last round, if a member was absent.
+    /// The stable writes at the last round, if a node was absent then.
     stable: Option<VersionVector>,
     rounds: usize,
-    /// The key whose leftovers did not fit, while they are deleted in several steps.
+    /// A key whose garbage did not fit the budget, and is being freed in several steps. Its rest
+    /// must not begin to wait once it has shrunk enough to fit.
     too_large: Option<Box<[u8]>>,
-    /// Number of leftovers that were freed for lack of memory, although an absent member needs
-    /// them.
+    /// The number of records that were freed under memory pressure, although an absent node may
+    /// need them.
     freed_early: u64,
 }
 
 /// The wait of one key.
 struct KeyWait {
     bytes: usize,
-    /// The lifetime, if it was to go and hid nothing any more.
+    /// The key's TTL record, if that was the only garbage left.
     bare: Option<TtlRecord>,
-    /// The writes that this node had when it first found the collection so.
+    /// This node's version vector when `bare` was first found alone. It covers the deletes of the
+    /// elements, which must be stable before the TTL record may go.
     since: Arc<VersionVector>,
 }
 
@@ -514,15 +561,16 @@ impl WaitingKeys {
         self.keys.keys().map(|key| &key[..])
     }
 
-    /// Returns the keys that the next round visits. `stable` has the stable writes if a member is
-    /// absent. While they stay the same, a visit seldom frees anything, so the keys take turns.
+    /// Returns the keys that the next round revisits. `stable` has the stable writes if a node is
+    /// absent. While these do not advance, a visit seldom frees anything, so the keys take turns.
     fn next_round(&mut self, stable: Option<VersionVector>) -> impl Iterator<Item = &[u8]> {
         let is_stuck = stable.is_some() && stable == self.stable;
         let turns = if is_stuck { self.keys.len().div_ceil(MAX_REVISITED_KEYS) } else { 1 };
         self.stable = stable;
         self.rounds += 1;
         let all = self.keys.iter().zip(self.rounds..);
-        // A wait from before the absence has yet to be counted against the budget.
+        // A key that began to wait before the absence was counted as 0 bytes. Visit it at once, so
+        // that it is counted against the budget.
         let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
         due.map(|((key, _), _)| &key[..])
     }
@@ -534,7 +582,8 @@ impl WaitingKeys {
         Some(wait)
     }
 
-    /// Returns the memory of `records`, if they fit beside the leftovers that wait already.
+    /// Returns the bytes that `records` would take of the waiting budget, or `None` if they may not
+    /// wait.
     fn waiting_bytes_of(
         &self,
         mut records: impl Iterator<Item = Vec<u8>>,
@@ -543,8 +592,9 @@ impl WaitingKeys {
         if cluster.is_under_pressure {
             return None;
         }
-        // Without an absent member the wait is short, so the rate of writes bounds the memory.
-        // Only writes behind a lost one wait for ever, and their process writes no more.
+        // If no node is absent, the wait is short, so the rate of writes bounds the memory and no
+        // budget is needed. Only writes that follow a lost write never become stable, and their
+        // process has ended.
         if cluster.absence.is_none() {
             return Some(0);
         }
@@ -558,13 +608,14 @@ impl WaitingKeys {
 
 /// Returns true if a collection may have records that readers do not need at `now`.
 fn may_have_garbage(found: &dyn Collection, now: Millis) -> bool {
-    // A lifetime without a deadline stays with its members: it shows that they were kept alive.
+    // A TTL record without a deadline stays while there are elements. It is the proof that they
+    // were kept alive, if another node has reclaimed them.
     let is_obsolete = |ttl_record: TtlRecord| found.of().is_none() || ttl_record.deadline <= now;
     found.ttl_record().is_some_and(is_obsolete) || found.garbage().next().is_some()
 }
 
-/// This node's recent evictions that have left something: the first sequence number of each, under
-/// its last.
+/// The ranges of sequence numbers of this node's recent evictions that left garbage. Maps the last
+/// number of each range to its first.
 #[derive(Default)]
 pub(crate) struct RecentEvictions(BTreeMap<u64, u64>);
 
@@ -577,39 +628,44 @@ impl RecentEvictions {
         self.0.range(seq..).next().is_some_and(|(_, first)| *first <= seq)
     }
 
-    /// Forgets those that end before `seq`.
+    /// Forgets the evictions that end before `seq`.
     pub(crate) fn forget(&mut self, seq: u64) {
         self.0 = self.0.split_off(&seq);
     }
 }
 
-/// The time of the next visit of a key.
+/// When a key must be visited again: in the next step, in the next round, or when it is found.
 enum NextVisit {
     AtOnce,
     Round,
-    /// It has no leftovers, or is among the [`WaitingKeys`], or is left to the search.
+    /// The key has no garbage, or is among the [`WaitingKeys`], or is left to the scan.
     WhenFound,
 }
 
-/// One step of freeing the leftovers of a key.
+/// One step of freeing the garbage of one key.
 struct KeyVisit<'v, 't, 'k> {
     transaction: &'v mut Transaction<'t>,
     found: &'v dyn Collection,
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// True if the racing resets exceed their budget, so that those of evictions must go at once.
+    /// True if the racing resets exceed their budget. The resets of evictions then stop waiting.
     is_crowded: bool,
 }
 
 impl KeyVisit<'_, '_, '_> {
-    /// Frees some of the leftovers, or lets them wait. `waited` is the key's wait so far.
+    /// Frees some of the key's garbage, or lets it wait. `waited` is the key's earlier wait, if
+    /// any.
+    ///
+    /// Hidden elements and resets go first. The TTL record goes last, in a later transaction,
+    /// because it is what hides the elements.
     fn free(&mut self, waited: Option<KeyWait>) -> Result<NextVisit, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record();
         let deadline = ttl_record.map(|it| it.deadline).filter(|at| *at <= now);
-        // Nothing is freed at once, so that a node with a fast clock does not decide for all.
+        // Wait `max_drift` beyond the deadline, so that a node with a fast clock does not expire
+        // the key for all nodes.
         if deadline.is_some_and(|at| now < at.plus(cluster.limits.max_drift)) {
             return Ok(NextVisit::WhenFound);
         }
@@ -622,24 +678,29 @@ impl KeyVisit<'_, '_, '_> {
         let before = self.transaction.written();
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
         let are_many = || found.garbage().nth(cluster.limits.step).is_some();
-        // The first remains may wait for hours, and must not hold up those behind them.
+        // The first records may wait for hours, and must not block those after them. So also try a
+        // random place.
         if self.transaction.written() == before && are_many() {
             let rank = self.transaction.random() as usize;
             self.free_elements(rank, bytes.is_some())?;
         }
-        // The lifetime hides the remains, so it goes in a later transaction.
+        // The TTL record hides the elements that were just freed, so it goes in a later
+        // transaction.
         if self.transaction.written() > before {
-            // A step for short memory allows no waiting. That says nothing about the key's size.
+            // Under memory pressure no key may wait, so `None` does not mean that this key is too
+            // large.
             if bytes.is_none() && !cluster.is_under_pressure && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
             return Ok(NextVisit::AtOnce);
         }
-        // On a table that is catching up, `seen` may lack the writes that removed the members.
+        // While the table is catching up, its version vector may lack the deletes that emptied the
+        // key.
         let is_consistent = !self.transaction.records.is_catching_up();
         let bare = ttl_record.filter(|_| is_consistent && is_leaving && has_no_garbage);
         let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
-        // These writes are no records, so all writes until then must be stable.
+        // Deletes leave no record whose dot could be checked. So wait until all writes are stable
+        // that this node had when it first found the key empty.
         let since = waited.map_or_else(|| Arc::clone(&cluster.seen), |wait| wait.since);
         let name = record.to_bytes();
         let is_stable = cluster.is_stable(&name);
@@ -647,7 +708,8 @@ impl KeyVisit<'_, '_, '_> {
             && !cluster.is_receiving
             && self.has_waited_enough(&name, bytes.is_some())
             && cluster.stable.includes(&since);
-        // An expiry that every member has takes effect there by itself.
+        // If every node has the TTL record and the deadline has passed, each node hides the
+        // elements by itself. Otherwise an absent node that knows the key needs this record.
         let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
         let is_racing =
             has_no_garbage && is_leaving && bytes.is_none() && self.hides_late_elements();
@@ -669,12 +731,14 @@ impl KeyVisit<'_, '_, '_> {
         Ok(NextVisit::WhenFound)
     }
 
-    /// Frees some remains from `rank` on, except those that wait. Returns true if there were none.
+    /// Frees hidden elements and resets from `rank` on, except those that must wait. `fits` is true
+    /// if the key's garbage fits the waiting budget. Returns true if there were no such records.
     fn free_elements(&mut self, rank: usize, fits: bool) -> Result<bool, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record().unwrap_or_default();
-        // Members that a new collection under the same key has replaced wait for nothing.
+        // If the deadline has not passed, the hidden elements are from an earlier collection under
+        // the same key. They can never come back, so they need not wait.
         let has_expired = ttl_record.deadline <= now;
         let is_known = has_expired && self.is_known();
         let mut has_no_garbage = true;
@@ -690,7 +754,8 @@ impl KeyVisit<'_, '_, '_> {
                     !self.has_waited_enough(&name, fits)
                         && self.waits(is_written_elsewhere(part, cluster), fits)
                 }
-                // A hidden sum shows again if its writer has extended it, and then needs its reset.
+                // A hidden shard becomes visible again if its writer has incremented it elsewhere.
+                // The reset among its siblings is needed then.
                 _ if cluster.reset(&name).is_some() && !self.has_waited_enough(&name, fits) => {
                     self.waits(is_known || is_written_elsewhere(part, cluster), fits)
                 }
@@ -706,24 +771,27 @@ impl KeyVisit<'_, '_, '_> {
         Ok(has_no_garbage)
     }
 
-    /// Returns true if the reset or lifetime in `record` has waited long enough.
+    /// Returns true if the reset or TTL record in `record` has waited long enough.
     ///
-    /// A member may get it before the writes of a third node that it hides, which would then show
-    /// until their successors arrive. So a stable record that `fits` waits until it is settled.
+    /// Stability alone is not quite enough. A node may have the record, but not yet a third node's
+    /// writes that the record hides. Those writes would be visible when they arrive. So a record
+    /// that `fits` the budget also waits until it is [settled](ClusterProgress::settled).
     fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
         let cluster = self.cluster;
         cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
     }
 
-    /// Returns true if `part` has a reset that must stay even if it has no room, because an
-    /// increment is on its way. Without the reset, that increment would bring the whole sum back.
+    /// Returns true if `part` has a reset that must stay even beyond the waiting budget, because an
+    /// increment may be on its way. Without the reset, that increment would bring the shard's
+    /// entire total back. There are two cases:
     ///
     /// - An increment that the reset cancels may not have reached every
-    ///   [recipient](crate::gc::cluster_progress::Delivery).
-    /// - A present member may have made a further increment before it got the reset.
+    ///   [recipient](cluster_progress::DeliveryProgress).
+    /// - A present node may have made a further increment before it got the reset.
     ///
-    /// Both waits end within a bounded number of rounds. The resets of evictions cause further
-    /// evictions, so they have only the second wait, and a budget.
+    /// Both waits end within a bounded number of rounds. The resets of evictions take memory, and
+    /// so cause further evictions. They therefore have only the second wait, and only within a
+    /// budget.
     fn is_racing(&self, part: PartKey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_far_peers;
@@ -756,14 +824,17 @@ impl KeyVisit<'_, '_, '_> {
         self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
     }
 
-    /// Decides about a leftover that is not stable, and counts it if it is given up.
+    /// Returns true if a garbage record that cannot be freed safely yet stays. It stays if it
+    /// `fits` the budget, or if it `is_needed` by an absent node. Under memory pressure a needed
+    /// record is freed anyway, and counted in `freed_early`.
     fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
         let is_freed_early = is_needed && self.cluster.is_under_pressure;
         self.waiting.freed_early += u64::from(is_freed_early);
         (is_needed || fits) && !is_freed_early
     }
 
-    /// Returns true if an absent member may know the collection.
+    /// Returns true if an absent node may know the collection, because it was created before the
+    /// last contact with that node.
     fn is_known(&self) -> bool {
         let Some(absence) = &self.cluster.absence else { return false };
         let creation_time = self.cluster.creation_time(self.found.key());
@@ -786,9 +857,9 @@ fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
         .filter(|floor| *floor > Millis(0) && ttl_record.expires().is_none())
 }
 
-/// Returns true if the writer of `shard` may be extending it on another island.
+/// Returns true if the writer of `shard` may be extending it on another side of a partition.
 fn is_written_elsewhere(shard: PartKey<'_>, cluster: &ClusterView<'_>) -> bool {
-    // The sums of a process's proposals have its inverted id.
+    // The shards that a process writes in proposals have its id with all bits inverted.
     let writer = CounterShard::writer(shard.name);
     let ids = [writer, Incarnation(!writer.0)];
     cluster.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))

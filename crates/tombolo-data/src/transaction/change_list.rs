@@ -1,19 +1,20 @@
-//! The change list of a staged transaction: an op without dots.
+//! The change list of a staged transaction: its writes, before they have dots.
 //!
 //! A staged transaction cannot edit the table, because it lacks the table's lock or the right to
-//! assign dots. It appends each change to this list instead. The commit replays the list, a
-//! proposal sends it to the leader, and a strict table puts it into the Raft log.
+//! assign dots. It appends each change to a [`ChangeList`] instead. The commit replays the list, a
+//! proposal sends it to the leader, and a strict table puts it into the Raft log. The last two send
+//! it as [`EncodedChange`]s.
 //!
 //! For example, `HSET h f 1`, `SET s x` and `HDEL h f` append "put `h.f`", "put `s`" and "delete
 //! `h.f`". Each change links to the previous change of its record and of its collection, so the
-//! last state of a record takes one lookup. A rollback truncates the list.
+//! last state of a record takes one lookup. A rollback truncates the list to a savepoint.
 //!
 //! A script that increments one key a million times would make a million changes. So the list is
 //! *compacted* like a log: a change is dropped if a later change of the same record
 //! [supersedes](ChangeList::supersedes) it. That happens whenever the list has doubled, or reads
 //! have passed over as many changes as it has.
 //!
-//! A transaction that runs without the lock does not index a put of a member at once. It collects
+//! A transaction that runs without the lock does not index a put of an element at once. It collects
 //! consecutive puts in a [`PutRun`], which is the end of the list. Any other change, a savepoint or
 //! a read of that collection first moves them to the indexed changes ([`ChangeList::index_run`]).
 //!
@@ -47,21 +48,7 @@ const STAGED: Incarnation = Incarnation(0);
 
 const UNINDEXED: &str = "the run is indexed before its changes are read";
 
-// MERGED: The latest changes of a change list, while they only put members into one collection.
-//
-// `RESTORE` of a list with a million elements makes a million changes, and reads none of them
-// back. Indexing each change would take longer than all other work. So a [`PutRun`] only copies
-// such changes into one buffer. If the transaction does anything else afterwards, the change list
-// indexes them like any others.
-//
-// If the transaction ends with a long run, the store packs the run into pages, still without the
-// table's lock ([`PutRun::build_pages`]). The commit then offers the pages to the core, in place
-// of replaying those changes.
-//
-// Invariant: the run has all its changes, even after their pages were built. So the pages can be
-// dropped at any time, and the commit can always replay the run.
-
-/// Number of members from which on pages are built. So many never fit into a small collection.
+/// The fewest elements for which pages are built. That many never fit into a small collection.
 const MIN_PAGED_ELEMENTS: usize = 2_048;
 
 /// Length of the longest value in a run, in bytes. Copying a longer value twice costs more than
@@ -77,13 +64,15 @@ pub(crate) type KeyMap<T> = IndexMap<Bytes<'static>, T, FixedState>;
 /// What a transaction does to a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChangeKind {
-    /// Removes the value. With an expiry, it frees a record of a collection that expired then.
+    /// Removes the value. If the change has an expiry, the record is only *reclaimed*: it is freed
+    /// as having expired at that time, and a node with a later TTL may restore it.
     Delete,
     /// Removes only the copy that this owner has of an object in a bag.
     Withdraw(Incarnation),
-    /// A new value, with its owner if that is not the process which asked for the write.
+    /// Writes a new value. The owner is `None` if the value belongs to the requester.
     Put(Option<Incarnation>),
-    /// A new expiry for the value that has this owner, and was made by this original write.
+    /// Gives a value a new expiry. Names the value's owner, and the original write that made the
+    /// value.
     UpdateTtl(Incarnation, Original),
 }
 
@@ -128,8 +117,8 @@ impl ChangeKind {
                 Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
             }
             ChangeKind::UpdateTtl(_, original) => {
-                // By default the core renews the newest sibling. For a counter shard that may be a
-                // reset from after the deadline of its key.
+                // By default the core updates the newest sibling. For a counter shard that may be a
+                // reset from after its key's deadline, so name the original write explicitly.
                 let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
                 Change::Renew { value, expires, owner, original: is_given.then_some(original) }
@@ -164,7 +153,7 @@ impl StagedChange {
 struct Patch {
     /// The index of the change.
     change: usize,
-    /// Length of the value before.
+    /// The length of the value before the patch.
     length: usize,
     start: usize,
     bytes: Vec<u8>,
@@ -229,7 +218,8 @@ impl ChangeList {
         self.keeps_copies = keeps_copies;
     }
 
-    /// Lets puts wait in the [run](PutRun). The list must not be encoded afterwards.
+    /// Lets consecutive puts collect in the [run](PutRun). The list must not be encoded afterwards,
+    /// because [`ChangeList::iter`] omits the run.
     pub(crate) fn collect_runs(&mut self) {
         self.collects_runs = true;
     }
@@ -520,8 +510,9 @@ impl ChangeList {
             if !is_needed[offset] {
                 continue;
             }
-            // A tombstone does not cover the dot of an element that its own transaction has put.
-            // After such a put, every node would have to search the collection for survivors.
+            // A range tombstone cannot cover an element that its own transaction has put, so such
+            // an element is followed by a delete. Drop the put as well: otherwise every node would
+            // have to search the collection for elements that survive the tombstone.
             let supersedes_all =
                 later.kind == ChangeKind::Delete && deleted.contains(&later.collection);
             let previous = |index: &usize| self.changes[*index].previous_from(first);
@@ -561,7 +552,8 @@ impl ChangeList {
             (kind, _) if kind == earlier.kind => true,
             // A put leaves the copies of other owners.
             (ChangeKind::Put(_), _) if self.keeps_copies => false,
-            // A commit after the deadline of a stream makes only its deletes (`late_commit.rs`).
+            // If a stream's deadline passes before the commit, only its deletes are made
+            // (`LateKeys`). So this delete may still be needed.
             (ChangeKind::Put(_), ChangeKind::Delete) => {
                 self.role_of(later) != Some(RecordRole::Element(CollectionType::Stream))
             }
@@ -655,21 +647,34 @@ fn index_in(map: &mut KeyMap<Option<u32>>, key: &[u8]) -> u32 {
     known.unwrap_or_else(|| map.insert_full(Bytes::copied(key), None).0) as u32
 }
 
-/// Consecutive puts without an expiry, of members of one collection.
+/// The latest changes of a change list, as long as they only put elements without an expiry into
+/// one collection.
+///
+/// `RESTORE` of a list with a million elements makes a million changes, and reads none of them
+/// back. Indexing each change would take longer than all other work. So a run only copies such
+/// changes into one buffer. If the transaction does anything else afterwards, the change list
+/// indexes them like any others.
+///
+/// If the transaction ends with a long run, the store packs the run into pages, still without the
+/// table's lock ([`PutRun::build_pages`]). The commit then offers the pages to the core, instead of
+/// replaying those changes.
+///
+/// Invariant: the run keeps all its changes, even after their pages were built. So the pages can be
+/// dropped at any time, and the commit can always replay the run.
 #[derive(Default)]
 pub(crate) struct PutRun {
     /// The key of each record, followed by its value.
     bytes: Vec<u8>,
     puts: Vec<RunPut>,
-    /// The length of a record's key before the member's name. All records share these bytes.
+    /// The length of a record's key before the element's name. All records share these bytes.
     prefix_length: usize,
     pages: Option<RunPages>,
 }
 
-/// The place of one put in [`PutRun::bytes`].
+/// The offsets of one put in [`PutRun::bytes`].
 #[derive(Clone, Copy)]
 struct RunPut {
-    /// The member's [`CollectionType::page_order`], once the run is sorted.
+    /// The element's [`CollectionType::page_order`], once the run is sorted.
     order: u64,
     start: usize,
     value_start: usize,
@@ -788,8 +793,8 @@ impl PutRun {
             .len()
     }
 
-    /// Returns the indexes of the most consecutive puts that are in the order of a page. For
-    /// example, these are the entries of a stream, without the record that counts them.
+    /// Returns the indexes of the longest sequence of puts that is sorted as a page needs it. For
+    /// example, in a restored stream these are the entries, without the record of their run.
     fn longest_ascending(&self) -> Range<usize> {
         let sort_key = |put: &RunPut| (put.order, self.name_of(put));
         let mut longest = 0..0;
@@ -825,9 +830,7 @@ impl PutRun {
     }
 }
 
-// MERGED: Changes as bytes: the form in which a proposal and a Raft entry carry a change list.
-
-/// One change of a change list, as it is sent to another node.
+/// One change as a proposal or a Raft entry carries it to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EncodedChange<'a> {
     #[serde(with = "crate::encoding::bytes")]

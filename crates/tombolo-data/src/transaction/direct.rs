@@ -1,21 +1,17 @@
-//! Direct transactions, which edit the table's keys in place.
+//! Direct transactions, which edit the table's keys in place. The [parent module](super) compares
+//! them with staged transactions.
 //!
-//! A transaction must be able to fail without a trace, and readers must see all of its writes or
-//! none. There are two ways to get that:
+//! A direct transaction holds the table's lock from its first read to its commit. So it can give
+//! each write its dot at once, and store it in the key's entry. Readers of that key wait for the
+//! commit, and the store's undo journal serves a rollback.
 //!
-//! - A **direct** transaction holds the table's lock from its first read to its commit. So it can
-//!   give each write its dot at once, and store it in the key's entry. Readers of that key wait for
-//!   the commit, and an undo journal serves a rollback.
-//! - A **staged** transaction edits clones of the keys, and lists its changes (`staged.rs`). Its
-//!   commit replays the list. Long commands, proposals and strict tables are staged, because they
-//!   lack the lock or the dots. A script is direct until it turns out to be long.
+//! For example, `INCR hits` *opens* the key with [`Direct::open`], which is its only lookup. It
+//! then writes its counter shard with [`Direct::write_part`], which passes the change through a
+//! [`TableWriter`] to the core.
 //!
-//! The code of the data types is the same for both. For example, `INCR hits` reads the key through
-//! `Transaction::read_key`, and writes its counter shard through `Transaction::put_part`.
-//! These two pass the call on to [`Direct`] or to [`Staged`]. Either way, the write reaches the
-//! core through a [`TableWriter`].
-//!
-//! `transact.rs` begins and commits direct transactions, and falls back to staging.
+//! A write that is not possible in place fails with [`NeedsStaging`], and the transaction
+//! [leaves](Direct::leave) the direct mode. `Writer::transact` begins and commits direct
+//! transactions, and runs them again as staged ones if necessary.
 //!
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
@@ -33,7 +29,8 @@ type DirectResult = Result<(), NeedsStaging>;
 /// and it keeps every version of a record, where a staged one compacts them.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
 
-/// A table during a direct transaction, without the type of its store.
+/// A table during a direct transaction. The trait erases the store's type, so that `Transaction`
+/// needs no type parameter.
 trait DirectTable {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
@@ -107,7 +104,7 @@ impl<S: OpenKeys> Drop for OpenTable<'_, S> {
 /// The state of a direct transaction.
 pub(crate) struct Direct<'a> {
     table: &'a mut dyn DirectTable,
-    /// The memory of the table's last staged transaction, in case this one becomes staged.
+    /// The buffers of the table's last staged transaction, in case this transaction becomes staged.
     reusable: &'a mut Option<Box<Staged>>,
     /// The process that asked for the writes, and owns the new values.
     requester: Incarnation,
@@ -160,7 +157,8 @@ impl<'a> Direct<'a> {
         self.table.note_use_of_string(key);
     }
 
-    /// Returns true once a key is open, so that reading it as other readers do would wait.
+    /// Returns true once a key is open. Reading that key through `Records` would then block for
+    /// ever.
     pub(crate) fn has_opened(&self) -> bool {
         self.has_opened
     }

@@ -1,7 +1,36 @@
 //! The transaction: reads of a table at one time, and writes that take effect together.
 //!
-//! This file reads and writes records, and the files of the types add the operations on values.
-//! They need not know whether the transaction is direct or staged (see `direct.rs`).
+//! This file reads and writes *records*. The files in `types/` build the operations on values from
+//! that. For example, `INCR hits` reads the key with [`Transaction::read_key`], and writes a
+//! counter shard with [`Transaction::put_part`].
+//!
+//! # Three modes
+//!
+//! A transaction must be able to fail without a trace, and readers must see all of its writes or
+//! none. The methods here hide from the data types how that is achieved:
+//!
+//! - A **direct** transaction holds the table's lock, and edits the keys in place with an undo
+//!   journal ([`direct`]). This is the fast path of short commands.
+//! - A **staged** transaction lists its changes ([`change_list`]), and reads them back from clones
+//!   of its keys ([`staged`]). Its commit replays the list. Long commands, proposals and strict
+//!   tables are staged, because they lack the lock or may not assign dots.
+//! - A **read-only** transaction has neither state, and its writes fail.
+//!
+//! Code that cannot work in place, such as a scan, first calls [`Transaction::stage`]. Both kinds
+//! of writes reach the core through [`table_writer`].
+//!
+//! # Without the lock
+//!
+//! An [optimistic](Transaction::optimistic) transaction runs while others write. It notes a
+//! fingerprint of each key that it reads ([`read_set`]). [`Transaction::finish`] returns these
+//! reads with the changes, as a [`ReadWriteSet`], and the commit fails if a fingerprint has
+//! changed.
+//!
+//! # Special cases
+//!
+//! The last sections of the file can be skipped at first reading. They handle keys whose siblings
+//! need a conflict function, reads after a lease was revoked, clean-ups that must protect some
+//! records, and the [`Announcement`]s from which keyspace notifications are made.
 
 pub(crate) mod change_list;
 pub(crate) mod direct;
@@ -32,21 +61,10 @@ use tombolo_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-// MERGED: Reads of keys whose siblings a function of the program decides (rule 8).
-//
-// Without a decision the newest sibling stands in, as it does for readers. A write that built on
-// it would replace the other siblings unseen. So the transaction notes that it must not commit.
-
-/// Units of work that a scan is charged for one call of the table's function. This is less than a
-/// scan earns for each key, so a scan of many conflicts becomes a long transaction but never fails.
+/// Units of work that a scan is charged for one call of the table's conflict function. This is less
+/// than a scan earns for each key, so a scan of many conflicts becomes a long transaction but never
+/// fails.
 const FUNCTION_CALL: u64 = 256;
-
-// MERGED: Announcements: what a transaction says about itself to the watchers on every node.
-//
-// The records that a transaction writes do not tell which commands have made them. So it can add
-// announcements, which travel as a record of their own. That record is put before the other writes
-// and deleted after them, in one batch. No table ever holds it, and a watcher can tell which
-// changes the announcements stand for. A node that gets the writes by a sync gets none.
 
 /// Size of the pieces in which long announcements are put, in bytes.
 const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
@@ -55,33 +73,45 @@ const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
 ///
 /// Reads see the writes that the same transaction made before. Other readers see these writes only
 /// after the commit. Time stands still during a transaction, so no key expires in the middle of
-/// one. A transaction has no limit but memory.
+/// one. Without a [`Meter`], a transaction has no limit but memory.
+///
+/// # Errors of writes
+///
+/// Besides its own errors, any write can fail with [`ReadOnly`](TransactionError::ReadOnly),
+/// [`TooLarge`](TransactionError::TooLarge), [`MemoryFull`](TransactionError::MemoryFull) or
+/// [`Halted`](TransactionError::Halted), or because the table does not allow the data type.
 pub struct Transaction<'a> {
     pub(crate) records: &'a dyn Records,
     pub(crate) start: TransactionContext,
-    /// The reads so far. `None` if they need no validation.
+    /// The fingerprints of the reads so far. `None` unless the transaction is optimistic.
     pub(crate) reads: Option<ReadSet>,
-    /// The version of the table at every read that was noted. `None` if it has changed between two.
+    /// The table's [version](Records::version), as long as all reads have seen the same one. `None`
+    /// once the table has changed between two reads.
     pub(crate) version: Option<u64>,
-    /// See [`Transaction::check_decided`].
+    /// True if a read has met a conflict that was not decided. See [`Transaction::check_decided`].
     pub(crate) is_unresolved: bool,
     /// The state of a staged transaction. Boxed, because every command moves its transaction.
     pub(crate) staged: Option<Box<Staged>>,
-    /// The state of a direct transaction. With neither this nor `staged`, it may only read.
+    /// The state of a direct transaction.
+    ///
+    /// Invariant: at most one of `direct` and `staged` is set. With neither, the transaction is
+    /// read-only.
     pub(crate) direct: Option<Direct<'a>>,
     /// The meter of the work. `None` if the work has no limit.
     pub(crate) meter: Option<Meter>,
     /// The snapshot of a bag's index, once a read has needed it.
     pub(crate) bag: Option<Box<TransactionBag>>,
-    /// The stored collection that was found last. Most commands ask for theirs more than once.
+    /// The stored collection that was found last. It saves lookups, because most commands need
+    /// their collection more than once.
     last_collection: Option<Arc<dyn Collection>>,
-    /// Hashes of the keys for which the meter has earned.
+    /// Hashes of the keys for which the allowance was already raised: see
+    /// [`Transaction::earn_once`].
     earned_for: HashTable<u64>,
-    /// Number of keys that were looked up, or more.
+    /// An upper bound of the number of keys that were looked up.
     lookups: usize,
-    /// Number of times that a value was asked for and found.
+    /// The number of reads that found a value, like `keyspace_hits` in Redis.
     pub(crate) hits: u64,
-    /// Number of times that a value was asked for and missing.
+    /// The number of reads that found no value.
     pub(crate) misses: u64,
 }
 
@@ -91,47 +121,51 @@ impl fmt::Debug for Transaction<'_> {
     }
 }
 
-/// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
+/// The time, table settings and facts about the cluster with which a transaction runs.
+/// [`Writer::start`](crate::Writer::start) gathers them under the table's lock, so that the
+/// transaction can run without it.
 #[derive(Clone, Copy, Debug)]
 pub struct TransactionContext {
     pub(crate) rules: TableRules,
-    /// The time of the transaction. No write of the table has a later stamp.
+    /// The time of the transaction. No write of the table has a later HLC timestamp.
     pub(crate) now: Millis,
-    /// The stamp that the table's next write would get.
+    /// The HLC timestamp that the table's next write would get.
     pub(crate) stamp: Stamp,
     /// The configuration version that the table's next write would get.
     pub(crate) config_version: u8,
-    /// The id under which increments are summed and elements are placed.
+    /// The process id in the names of new counter shards and list positions.
     pub(crate) writer: Incarnation,
-    /// The leader, for all this node knows. In a strict table it equals `writer`.
+    /// The leader, as far as this node knows. In a strict table it equals `writer`.
     pub(crate) leader: Incarnation,
-    /// True if `leader` is to make the writes.
+    /// True if the transaction will be sent to `leader`, which commits it.
     pub(crate) is_proposal: bool,
-    /// True if reads may call the table's function.
+    /// True if reads may call the table's conflict function.
     pub(crate) may_call_function: bool,
-    /// Number of members of the cluster, which sums record.
+    /// The number of nodes in the cluster. New counter shards store it.
     pub(crate) cluster_size: u16,
-    /// True if no other node can be writing as the leader, for all this node knows.
+    /// True if no other node can be acting as a leader, as far as this node knows: every node is
+    /// reachable, and there is no other site.
     pub(crate) leads_all: bool,
-    /// True if a former member may be writing as a leader, because it was forgotten.
+    /// True if the cluster has forgotten a node, which may still be running and leading elsewhere.
     pub(crate) has_forgotten: bool,
     /// True if the keys of a bag are shown as sets.
     pub(crate) has_sets: bool,
     /// The lease that new values belong to.
     pub(crate) lease: Option<LeaseId>,
-    /// The last number that `writer` has used for a sum or a place in this table.
+    /// The last unique number that `writer` has used in this table, for example in the name of a
+    /// counter shard or a list position.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
     pub(crate) memory_limit: Option<usize>,
-    /// Number of members up to which a collection is deleted member by member.
+    /// The most elements that `DEL` deletes one by one. A larger collection gets a range tombstone.
     pub(crate) max_single_deletes: usize,
     /// The state from which the next random number follows.
     pub(crate) seed: u64,
 }
 
 impl TransactionContext {
-    /// The conditions of a transaction that only reads, at the time `now`. Its random numbers
-    /// follow from `seed`.
+    /// Returns the context of a read-only transaction at the time `now`. Its random numbers follow
+    /// from `seed`.
     #[inline]
     pub fn read_only(rules: TableRules, now: Millis, seed: u64) -> TransactionContext {
         let writer = Incarnation(0);
@@ -156,8 +190,12 @@ impl TransactionContext {
         }
     }
 
-    /// The same conditions for a transaction whose writes the leader will make. It gets sums of its
-    /// own: this process extends its usual ones meanwhile, which would lose an increment.
+    /// Returns this context for a proposal: a transaction that runs here, and is committed by the
+    /// leader.
+    ///
+    /// A proposal writes under the process id with all bits inverted, and so has counter shards of
+    /// its own. This process may increment its usual shards before the leader commits, and one of
+    /// the two increments would then be lost.
     #[must_use]
     pub fn proposing(self) -> TransactionContext {
         TransactionContext {
@@ -168,25 +206,28 @@ impl TransactionContext {
         }
     }
 
-    /// The same conditions, with or without calls of the table's function. Such a call may take any
-    /// time, so a transaction that others wait for must make none.
+    /// Returns this context with calls of the table's conflict function allowed or forbidden. Such
+    /// a call may take any time, so forbid it in a transaction that others wait for.
     #[must_use]
     pub fn with_function_calls(self, may_call_function: bool) -> TransactionContext {
         TransactionContext { may_call_function, ..self }
     }
 
-    /// Returns the writer that commits the transaction.
+    /// Returns the process that commits the transaction: the leader for a proposal, or else
+    /// `writer`.
     pub(crate) fn committer(&self) -> Incarnation {
         if self.is_proposal { self.leader } else { self.writer }
     }
 }
 
-/// A transaction that has ended, and waits for its commit.
+/// A finished transaction that waits for its commit: the reads to validate, and the changes to
+/// make. Pass it to [`Writer::commit`](crate::Writer::commit) or
+/// [`Call::of_proposal`](crate::Call::of_proposal). Dropping it discards the writes.
 pub struct ReadWriteSet {
     pub(crate) start: TransactionContext,
     pub(crate) reads: Option<ReadSet>,
     pub(crate) staged: Box<Staged>,
-    /// The meter, whose overseer holds the memory of the writes until they are made.
+    /// The meter. Its supervisor keeps the memory for the writes reserved until they are made.
     pub(crate) meter: Option<Meter>,
 }
 
@@ -212,27 +253,17 @@ pub(crate) struct TransactionBag {
     pub(crate) revocations: usize,
 }
 
-// MERGED: Hides the records of a lease from the transaction that has revoked the lease.
-//
-// A revocation writes only the lease's grant and term, and the store hides the lease's records at
-// the commit. But the commands of a `MULTI`, a script or a pipeline share one transaction. After
-// `TOMBOLO LEASE REVOKE id`, a `GET` of that lease's key would still find it in the store.
-//
-// So the transaction lists the leases that it has revoked, and each read leaves out their
-// values: a read of one record by [`Transaction::read_after_revocation`], a scan by
-// [`Transaction::siblings_after_revocation`], and a bag by indexing their objects again.
-//
-// Invariant: after a revocation, a transaction reads what others will read after its commit.
-
 impl<'a> Transaction<'a> {
     // ---- Beginning and ending ----
 
-    /// Begins a transaction while others may write. It notes its reads, for the commit to validate.
+    /// Begins a transaction that runs without the table's lock, while others may write. It notes
+    /// its reads, and the commit fails if one of them has changed.
     pub fn optimistic(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
         let mut transaction = Transaction::new(records, start);
         transaction.reads = Some(ReadSet::default());
         transaction.version = records.version();
-        // The changes of a proposal and of a strict table are sent to other nodes as they are.
+        // Put runs are only for a local commit. The changes of a proposal and of a strict table are
+        // encoded for other nodes, which needs them indexed.
         let commits_here = !start.is_proposal && !start.rules.is_strict;
         if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
             staged.changes.collect_runs();
@@ -240,14 +271,14 @@ impl<'a> Transaction<'a> {
         transaction
     }
 
-    /// Begins a transaction that notes no reads. The caller must make sure that nothing it reads
-    /// changes meanwhile.
+    /// Begins a staged or read-only transaction whose reads are not validated. The caller must make
+    /// sure that nothing it reads changes meanwhile, for example by holding the table's lock.
     #[inline]
     pub fn new(records: &'a dyn Records, start: TransactionContext) -> Transaction<'a> {
         Transaction::reusing(records, start, None)
     }
 
-    /// Does [`Transaction::new`] with the memory of an earlier staged transaction.
+    /// Does [`Transaction::new`] with the buffers of an earlier staged transaction.
     #[inline]
     pub(crate) fn reusing(
         records: &'a dyn Records,
@@ -296,8 +327,9 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Makes the transaction fit for the next request of a Raft entry, under the conditions that it
-    /// began with. Its changes stay, and so do the numbers that it has used.
+    /// Prepares the transaction for the next request in the same Raft entry. Restores the context
+    /// `start`, which the last request may have changed. The changes so far stay, and become final.
+    /// The unique and random numbers continue.
     pub(crate) fn restart(&mut self, start: TransactionContext) {
         self.start =
             TransactionContext { unique: self.start.unique, seed: self.start.seed, ..start };
@@ -311,12 +343,12 @@ impl<'a> Transaction<'a> {
     }
 
     /// Prepares the commit of an [optimistic](Self::optimistic) transaction whose last writes have
-    /// added thousands of members to one collection. Builds their pages now, so that the commit
+    /// added thousands of elements to one collection. Builds their pages now, so that the commit
     /// holds the table's lock only to link them in. Does nothing for any other transaction.
     ///
     /// `requester` is the process that has asked for the writes. Call this right before
     /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
-    /// of members in the pages.
+    /// of elements in the pages.
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
         let TransactionContext { writer, config_version, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
@@ -325,7 +357,8 @@ impl<'a> Transaction<'a> {
         staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
     }
 
-    /// Ends the transaction.
+    /// Ends the transaction, and returns its reads and changes for the commit. Nothing is written
+    /// yet.
     #[inline]
     pub fn finish(self) -> ReadWriteSet {
         let mut staged = self.staged.unwrap_or_default();
@@ -348,9 +381,11 @@ impl<'a> Transaction<'a> {
         self.direct.is_some()
     }
 
-    /// Makes the transaction a staged one, if it is direct. Returns false if that is too late,
-    /// because it has written. All its further writes then fail with
-    /// [`Halted`](TransactionError::Halted), and it will run again.
+    /// Turns a direct transaction into a staged one, and does nothing to any other.
+    ///
+    /// Returns false if that is too late, because the direct transaction has already written. All
+    /// further writes then fail with [`Halted`](TransactionError::Halted), and `Writer::transact`
+    /// rolls the transaction back and runs it again, staged from the start.
     #[inline]
     pub(crate) fn stage(&mut self) -> bool {
         self.direct.is_none() || self.leave_direct()
@@ -360,7 +395,8 @@ impl<'a> Transaction<'a> {
     fn leave_direct(&mut self) -> bool {
         let spent = self.meter.as_ref().map_or(0, Meter::spent);
         let Some(staged) = self.direct.as_mut().and_then(|direct| direct.leave(spent)) else {
-            // A script ignores errors if it likes, but not the end of its allowance.
+            // A Lua script can catch the errors of its writes, but it cannot continue once the
+            // meter has halted.
             self.meter.iter().for_each(Meter::exhaust);
             return false;
         };
@@ -391,7 +427,8 @@ impl<'a> Transaction<'a> {
 
     // ---- Savepoints ----
 
-    /// Calls `run`, and drops its writes if it fails. Earlier writes stay. Attempts can be nested.
+    /// Calls `run` within a savepoint, and undoes the writes of `run` if it fails. Earlier writes
+    /// stay. Attempts can be nested.
     #[inline]
     pub fn attempt<R, E>(&mut self, run: impl FnOnce(&mut Self) -> Result<R, E>) -> Result<R, E> {
         let outer = self.staged.as_deref_mut().map(Staged::begin_attempt);
@@ -409,11 +446,12 @@ impl<'a> Transaction<'a> {
         result
     }
 
-    /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
+    /// Undoes all writes so far, or inside an [attempt](Self::attempt), the writes of that attempt.
     pub fn roll_back(&mut self) {
         self.direct.iter_mut().for_each(Direct::roll_back);
         if self.staged.as_deref_mut().is_some_and(Staged::roll_back) {
-            // The changes that are left are applied to their clones, or their bag, once more.
+            // The rollback has invalidated the bag's snapshot, and possibly clones. The next read
+            // must apply the remaining changes to them again, so charge for that work.
             self.bag = None;
             let _ = self.charge(WRITE * self.written() as u64, 0);
         }
@@ -475,7 +513,8 @@ impl<'a> Transaction<'a> {
         unique_above(&mut self.start.unique, floor)
     }
 
-    /// Returns bytes that no writer has got before, except by a collision of 64-bit hashes.
+    /// Returns a new id, for example for a stream's run. It is unique among all writers, unless two
+    /// 64-bit hashes collide.
     pub(crate) fn new_name(&mut self) -> [u8; 8] {
         xxh3_64_with_seed(&self.unique_above(0).to_be_bytes(), self.start.writer.0).to_be_bytes()
     }
@@ -501,8 +540,8 @@ impl<'a> Transaction<'a> {
         self.meter.as_ref()
     }
 
-    /// Takes back the exhaustion with which [`Transaction::stage`] has stopped a transaction that
-    /// has to run again. So the meter counts only the work that was done.
+    /// Undoes the exhaustion of the meter by which [`Transaction::stage`] has stopped a direct
+    /// transaction. The second run then has the rest of the allowance.
     #[inline]
     pub(crate) fn rewind_meter(&self) {
         if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
@@ -525,22 +564,25 @@ impl<'a> Transaction<'a> {
     /// Charges the lookup of `key`.
     #[inline]
     pub(crate) fn charge_lookup(&mut self, key: &[u8]) -> Result<(), TransactionError> {
-        // Readers must not wait for a long transaction.
+        // A proportional allowance marks a long transaction. It must be staged, because readers
+        // wait for a direct one.
         if self.meter.as_ref().is_some_and(Meter::is_proportional) && !self.stage() {
             return Err(TransactionError::Halted);
         }
         self.charge(LOOKUP, key.len())
     }
 
-    /// Begins a long allowance anew if half of its fixed part is spent, for a caller that limits
-    /// the whole work in another way. A meter that has halted, or is short, stays as it is.
+    /// Restarts a long allowance if half of its fixed part is spent. This is for a caller that
+    /// limits the total work in another way. A short allowance, and a meter that has halted, stay
+    /// as they are.
     pub fn renew_allowance(&mut self) {
         if self.meter.as_ref().is_some_and(Meter::renew) {
             self.earned_for.clear();
         }
     }
 
-    /// Raises the allowance for the items and bytes under `key`, unless that was done before.
+    /// Raises a proportional allowance by the size of `key`, once for each key. `size` returns the
+    /// numbers of items and bytes.
     pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
         let Some(meter) = self.meter.as_ref().filter(|it| it.is_proportional()) else { return };
         let hash = xxh3_64_with_seed(key, self.start.writer.0);
@@ -551,8 +593,9 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
-    /// index and for the peers. The meter halts if they are not granted.
+    /// Requests the memory that the commit will need from the meter's supervisor. The commit copies
+    /// keys and values for the table, for its index and for the peers. The meter halts if the
+    /// memory is denied.
     pub fn charge_commit(&self) {
         let Some((meter, changes)) = self.meter.as_ref().zip(self.changes()) else { return };
         let copies = |of_deletes: bool| -> usize {
@@ -567,15 +610,16 @@ impl<'a> Transaction<'a> {
 
     // ---- Validation and statistics of reads ----
 
-    /// Returns true if `condition` holds, also after the writes of earlier requests in this
-    /// transaction. It must then also hold at the commit.
+    /// Returns true if the keys in `condition` are unchanged, both in the table and by earlier
+    /// requests in this transaction. An optimistic transaction then adds them to its reads, so that
+    /// the commit checks them again.
     pub(crate) fn requires(&mut self, condition: &ReadSet) -> bool {
         let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
             return false;
         }
         self.staged.iter_mut().for_each(|staged| staged.changes.index_run());
-        // The groups of a stream do not count for a key that is only watched.
+        // As in Redis, a change of a stream's groups does not break a `WATCH` of the stream.
         let is_written = |key| {
             let counts = |part: PartKey<'_>| {
                 condition.has_read_elements(key) || !Subject::of(&part.to_bytes()).is_of_group()
@@ -606,8 +650,9 @@ impl<'a> Transaction<'a> {
         self.version.take_if(|first| Some(*first) != self.records.version());
     }
 
-    /// Returns true if an [optimistic](Self::optimistic) transaction has made all its reads before
-    /// the table changed. They then show one state of it, however long the transaction took after.
+    /// Returns true if the table did not change between the first and the last read of an
+    /// [optimistic](Self::optimistic) transaction. Its reads are then consistent with each other,
+    /// without any validation.
     pub fn saw_one_moment(&self) -> bool {
         self.version.is_some()
     }
@@ -620,14 +665,15 @@ impl<'a> Transaction<'a> {
 
     // ---- Reading records ----
 
-    /// Hints that these keys are about to be used. For some dozens that takes little longer than
-    /// the lookup of one.
+    /// Hints that these keys are about to be used, so that their cache misses overlap. Prefetching
+    /// some dozens of keys takes little longer than looking up one.
     pub fn prefetch<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
         self.records.prefetch(&mut keys);
     }
 
-    /// Calls `inspect` with the string and the collection under `key`, with the transaction's own
-    /// writes, and with the meter. It earns the allowance for the key.
+    /// Calls `inspect` with the string and the collection under `key`, including the transaction's
+    /// own writes, and with the meter. A long transaction's allowance is raised by the size of the
+    /// key.
     #[inline]
     pub(crate) fn read_key<R>(
         &mut self,
@@ -687,7 +733,8 @@ impl<'a> Transaction<'a> {
         });
     }
 
-    /// Does [`Transaction::read_stored_key`] with separate reads of collection and string.
+    /// The slow path of [`Transaction::read_stored_key`], which reads the collection and the string
+    /// separately. It handles own writes, conflicts, revoked leases and long transactions.
     #[inline(never)]
     fn read_key_in_parts(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
         // The read of the string borrows the entire transaction, so the clone is taken out of it.
@@ -706,7 +753,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Calls `inspect` with the entry that a record shows.
+    /// Calls `inspect` with the entry that `record` shows to this transaction, if any. That is the
+    /// transaction's own last write, or else the stored value.
     #[inline]
     pub(crate) fn record<R>(
         &mut self,
@@ -836,7 +884,8 @@ impl<'a> Transaction<'a> {
 
     // ---- Writing records ----
 
-    /// Writes a record. In a table with collections, its key tells if it belongs to one.
+    /// Writes or deletes any record except those of leases. In a table with collections, the key
+    /// `record` may be an encoded [`PartKey`].
     pub(crate) fn write(
         &mut self,
         record: &[u8],
@@ -945,7 +994,7 @@ impl<'a> Transaction<'a> {
         result
     }
 
-    /// Writes a record of a collection.
+    /// Writes a record of a collection. Fails if the table allows no collections.
     #[inline]
     pub(crate) fn put_part(
         &mut self,
@@ -967,7 +1016,9 @@ impl<'a> Transaction<'a> {
         self.free_part(part, None)
     }
 
-    /// Reclaims a record of a collection that `expired` then (rule 18), or else deletes it.
+    /// Removes a record of a collection. If `expired` is given, the record is *reclaimed* as having
+    /// expired at that time: a node with a later TTL may restore it (rule "Expired collections").
+    /// Otherwise the record is deleted for good.
     #[inline]
     pub(crate) fn free_part(
         &mut self,
@@ -977,7 +1028,8 @@ impl<'a> Transaction<'a> {
         self.write_part(part, ChangeKind::Delete, &[], expired)
     }
 
-    /// Counts gaps of a stream that did not fit into the mark of a group.
+    /// Counts gaps in a stream that a group has passed, but cannot remember. The commit may raise
+    /// an alarm for them.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
         if gaps > 0 && self.stage() {
             self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);
@@ -986,17 +1038,22 @@ impl<'a> Transaction<'a> {
 
     // ---- Keys in conflict ----
 
-    /// Returns true if the transaction may call the table's function.
+    /// Returns true if the transaction may call the table's conflict function.
     #[inline]
     pub fn may_call_function(&self) -> bool {
         self.start.may_call_function
     }
 
-    /// Checks the reads since the last call. Call it before the commit.
+    /// Checks that all conflicts which were read since the last call have been decided. Call this
+    /// before the commit.
+    ///
+    /// If a key has siblings and the conflict function gives no decision, a read returns the newest
+    /// sibling (rule "Siblings"). A write that built on that value would replace the other siblings
+    /// unseen, so it must not be committed.
     ///
     /// # Errors
     ///
-    /// [`TransactionError::Unresolved`] if one has shown a stand-in. Drop the writes since then.
+    /// [`TransactionError::Unresolved`]. Discard the writes since the last call.
     #[inline]
     pub fn check_decided(&mut self) -> Result<(), TransactionError> {
         if std::mem::take(&mut self.is_unresolved) {
@@ -1006,8 +1063,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Reads a record for a write that replaces it, whatever its value. Returns true if it has one.
-    /// Never waits for the function.
+    /// Reads `record` for a write that replaces it, whatever its value. Returns true if it has a
+    /// value. Never calls the conflict function, and an unresolved conflict is no error.
     pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
         let before = self.is_unresolved;
         let may_call_function = std::mem::replace(&mut self.start.may_call_function, false);
@@ -1023,25 +1080,24 @@ impl<'a> Transaction<'a> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
     }
 
-    /// Returns true if only the table's function can tell what these siblings show.
+    /// Returns true if only the table's conflict function can tell what these siblings show.
     pub(crate) fn needs_function(&self, siblings: &[Entry]) -> bool {
         self.start.rules.has_function
             && siblings.windows(2).any(|two| two[0].as_ref().value != two[1].as_ref().value)
     }
 
-    /// Returns false if no stored key can be one that [the function has deleted].
-    ///
-    /// [the function has deleted]: Transaction::is_missing_although_stored
+    /// Returns true if a stored key may be one that the conflict function deletes. See
+    /// [`Transaction::is_missing_although_stored`].
     pub(crate) fn function_may_have_deleted(&self) -> bool {
         self.start.rules.function_may_delete && self.records.has_siblings()
     }
 
     /// Returns true if a key still has its siblings in the store, but is missing for readers.
     ///
-    /// For example, nodes A and B write `seat` during a partition, and the table's function answers
-    /// `DELETE`. That result is written only once all members have both values, which takes long if
-    /// a member is down. Until then each read calls the function. The key is also missing if this
-    /// transaction has revoked the leases of all its values.
+    /// For example, nodes A and B write `k` during a partition, and the table's conflict function
+    /// returns `DELETE`. That result is written only once all nodes have both values, which takes
+    /// long if a node is down. Until then each read calls the function. The key is also missing if
+    /// this transaction has revoked the leases of all its values.
     ///
     /// Unlike a read, this call is not validated by the commit, and an unresolved key is no error.
     pub(crate) fn is_missing_although_stored(&self, key: &[u8]) -> bool {
@@ -1055,7 +1111,8 @@ impl<'a> Transaction<'a> {
             && matches!(self.records.decide(key, &siblings), Ok(None))
     }
 
-    /// Returns the entry that the siblings of a conflict show.
+    /// Notes the read of a key in conflict, and returns the conflict function's decision. Without a
+    /// decision, returns the newest sibling, and marks the transaction as unresolved.
     #[cold]
     pub(crate) fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
         if let Some(reads) = &mut self.reads {
@@ -1083,6 +1140,17 @@ impl<'a> Transaction<'a> {
     // ---- Reads after the revocation of a lease ----
 
     /// Returns the leases that the transaction has revoked, the latest last.
+    ///
+    /// A revocation only deletes the lease's grant and term, and the store hides the lease's
+    /// records at the commit. But the commands of a `MULTI` or a script share one transaction.
+    /// After `TOMBOLO LEASE REVOKE id`, a `GET` of that lease's key would still find it in the
+    /// store.
+    ///
+    /// So each read leaves out the values of these leases: a read of one record by
+    /// [`Transaction::read_after_revocation`], a scan by
+    /// [`Transaction::siblings_after_revocation`], and a bag by indexing their objects again.
+    ///
+    /// Invariant: after a revocation, a transaction reads what others will read after its commit.
     #[inline]
     pub(crate) fn revoked_leases(&self) -> &[LeaseId] {
         self.staged.as_ref().map_or(&[], |staged| staged.revoked.as_slice())
@@ -1138,12 +1206,17 @@ impl<'a> Transaction<'a> {
 
     // ---- Protected records ----
 
-    /// Protects the records for whose keys `is_protected` returns true. Deletes leave them in
-    /// place. A write of another value or expiry fails with [`TransactionError::Spared`].
+    /// Makes this transaction a clean-up after a node that was down, which must not harm what that
+    /// node has written since its return.
     ///
-    /// The other deletes and values rank below every concurrent write that replaced the value.
+    /// `is_protected` gets the key of a record. Deletes silently skip protected records. Writing
+    /// another value or expiry to one fails with [`TransactionError::Spared`].
+    ///
+    /// The node's new writes may also be still on their way. So the transaction's other deletes and
+    /// values lose against every concurrent write that has replaced the same value.
     pub fn protect(&mut self, is_protected: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
-        // A clear marker would delete all members of a collection.
+        // Delete element by element, because a range tombstone would also delete protected
+        // elements.
         self.start.max_single_deletes = usize::MAX;
         self.stage();
         if let Some(staged) = &mut self.staged {
@@ -1163,7 +1236,8 @@ impl<'a> Transaction<'a> {
             .any(|is_protected| is_protected(record))
     }
 
-    /// Checks a write. Returns false for a removal that must be left out.
+    /// Checks a write against the [protected](Transaction::protect) records. Returns false for a
+    /// removal that must be skipped.
     #[cold]
     pub(crate) fn may_write(
         &mut self,
@@ -1173,7 +1247,7 @@ impl<'a> Transaction<'a> {
     ) -> Result<bool, TransactionError> {
         let part = PartKey::parse(record).filter(|_| self.takes_collections());
         if part.is_none() {
-            // The commit must notice a record that the node writes meanwhile.
+            // Read the record, so that the commit fails if the returned node writes it meanwhile.
             self.read_to_replace(record);
         }
         if !self.is_protected(record) {
@@ -1183,7 +1257,8 @@ impl<'a> Transaction<'a> {
             self.staged.iter_mut().for_each(|staged| staged.skipped_deletes += 1);
             return Ok(false);
         }
-        // All writers extend these records, which takes nothing away from the last one.
+        // TTL records, counter shards and stream records are updated by every writer of the key. A
+        // put of these takes nothing away from the returned node.
         let is_shared = matches!(
             Subject::of(record).aspect,
             Aspect::Ttl | Aspect::Increments(..) | Aspect::Element(CollectionType::Stream, _)
@@ -1192,7 +1267,8 @@ impl<'a> Transaction<'a> {
         if extends { Ok(true) } else { Err(TransactionError::Spared) }
     }
 
-    /// Checks a write that concerns all members under `key`: an expiry, or a string in their place.
+    /// Fails if a write to the entire collection under `key` would affect a protected record. Such
+    /// writes are a new expiry, and a string that replaces the collection.
     #[inline]
     pub(crate) fn check_unprotected(&mut self, key: &[u8]) -> Result<(), TransactionError> {
         if !self.is_protecting() {
@@ -1213,8 +1289,9 @@ impl<'a> Transaction<'a> {
 
     // ---- Announcements ----
 
-    /// Makes the transaction keep its announcements, which then stand for all its writes. Does
-    /// nothing if it only reads, or in a table without collections.
+    /// Makes the transaction collect [`Announcement`]s. Watchers then take their events from those,
+    /// instead of from the written records. Does nothing in a read-only transaction, in a proposal,
+    /// or in a table without collections.
     pub fn begin_announcing(&mut self) {
         let may = self.takes_collections() && !self.start.is_proposal && self.stage();
         if let Some(staged) = self.staged.as_mut().filter(|_| may) {
@@ -1238,15 +1315,15 @@ impl<'a> Transaction<'a> {
 
     #[cold]
     fn keep(&mut self, announcement: &Announcement<'_>) {
-        // A meter that halts fails the whole command.
+        // The error can be ignored here: if the meter halts, the entire command fails.
         let _ = self.charge(1, 2 * (announcement.name.len() + announcement.key.len()));
         if let Some(all) = self.staged.as_mut().and_then(|staged| staged.announced.as_mut()) {
             announcement.append_to(all);
         }
     }
 
-    /// Takes back the announcements of the present [attempt](Transaction::attempt), and returns
-    /// them for [`Announcement::all_in`].
+    /// Removes the announcements of the present [attempt](Transaction::attempt), and returns them
+    /// encoded. [`Announcement::all_in`] decodes them.
     pub fn take_announcements(&mut self) -> Vec<u8> {
         self.staged.as_mut().map(|staged| staged.take_announced()).unwrap_or_default()
     }
@@ -1284,9 +1361,8 @@ fn find_stored(
     )
 }
 
-/// Notes that a transaction has found this stored collection under `key`: for eviction, for the
-/// validation of its reads, and as the `last_collection` one. Returns the collection, if the table
-/// has any.
+/// Notes the read of the stored collection `found`: for eviction, for validation, and in
+/// `last_collection`. Returns `found`, or `None` if the table allows no collections.
 #[inline(always)]
 fn note_found(
     (records, start): (&dyn Records, &TransactionContext),
@@ -1303,18 +1379,16 @@ fn note_found(
         version.take_if(|first| Some(*first) != records.version());
     }
     let found = found.filter(|_| start.rules.has_collections);
-    // A transaction that only reads has no second use for it.
+    // A read-only transaction would not use the cached collection, so save the clone.
     if start.memory_limit.is_some() {
         last_collection.clone_from(&found);
     }
     found
 }
 
-// MERGED: Transactions that clean up after a node, and must not harm what it wrote after its
-// return.
-
-/// Returns the records whose new values keep the rank of their old ones, and so lose against a
-/// write that has not arrived yet. `None` unless the transaction spares records.
+/// For a [clean-up](Transaction::protect), returns the changed records that the commit writes as
+/// TTL updates. Such a write keeps the rank of the old value, and so loses against a concurrent
+/// write that has not arrived yet. Returns `None` for any other transaction.
 #[inline]
 pub(crate) fn low_ranked_records<'w>(
     staged: &'w Staged,
@@ -1324,7 +1398,8 @@ pub(crate) fn low_ranked_records<'w>(
     staged.is_protected.as_ref()?;
     let yields = |record: &&[u8]| match Subject::of(record) {
         Subject { aspect: Aspect::String, .. } => true,
-        // The rank has the time of the old value, so a lifetime that hides one hides both.
+        // A TTL update keeps the old value's timestamp. So it is possible only if the element is
+        // stored, and no new floor in the TTL record hides that timestamp.
         Subject { key, aspect: Aspect::Element(of, name) } if of != CollectionType::Stream => {
             let found = records.collection(key, now).filter(|found| found.of() == Some(of));
             let ttl_record = staged.changes.last(&PartKey::ttl(key).to_bytes());
@@ -1339,10 +1414,18 @@ pub(crate) fn low_ranked_records<'w>(
     Some(staged.changes.records().filter(yields).collect())
 }
 
-/// One event of a transaction, as the keyspace notifications of Redis have them.
+/// One keyspace event of a transaction, such as `lpush` on the key `jobs`.
+///
+/// Keyspace notifications name the command, but the written records do not tell which command made
+/// them. So a transaction can add announcements, which are replicated as the value of the special
+/// record [`Announcement::RECORD`]. That record is put before the other writes and deleted after
+/// them, in one batch. So no table keeps it, and a watcher on any node can tell which changes the
+/// announcements describe.
+///
+/// A node that gets the writes by a sync gets no announcements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Announcement<'a> {
-    /// The letter by which subscribers choose events.
+    /// The event's class: its letter in Redis's `notify-keyspace-events`.
     pub class: u8,
     /// The name of the event.
     pub name: &'a str,
@@ -1352,13 +1435,13 @@ pub struct Announcement<'a> {
 }
 
 impl<'a> Announcement<'a> {
-    /// The key of the record. The values that it gets before its delete are, together, the
-    /// announcements of one transaction.
+    /// The key of the record that carries announcements. Long announcements are put in several
+    /// pieces, which the watcher concatenates until the record is deleted.
     pub const RECORD: &'static [u8] =
         &[RESERVED_PREFIX[0], RESERVED_PREFIX[1], RESERVED_PREFIX[2], 8];
 
-    /// Encodes the announcements that fields of the hash `key` have expired, and that this has
-    /// deleted the key if it `is_emptied`. Each node makes them for its own watchers.
+    /// Encodes the event `hexpired` for the hash `key`, followed by `del` if the hash `is_emptied`.
+    /// An expiry is no write, so each node makes these events for its own watchers.
     pub fn of_expired_fields(key: &[u8], is_emptied: bool) -> Vec<u8> {
         let mut all = Vec::new();
         Announcement { class: b'h', name: "hexpired", key }.append_to(&mut all);
@@ -1382,7 +1465,8 @@ impl<'a> Announcement<'a> {
     }
 }
 
-/// Returns the values that the record of these announcements gets. There is at least one.
+/// Splits encoded announcements into the values for [`Announcement::RECORD`]. Returns at least one
+/// value, which may be empty.
 pub(crate) fn announcement_pieces(announced: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
     announced.chunks(ANNOUNCEMENT_PIECE_BYTES).chain(announced.is_empty().then_some(announced))
 }

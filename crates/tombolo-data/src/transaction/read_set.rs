@@ -1,5 +1,19 @@
-//! The one validation of reads: for transactions that ran without the table's lock, for those that
-//! ran on another node, and for watched keys (Kung and Robinson, 1981).
+//! Validation of reads, as in optimistic concurrency control (Kung and Robinson, 1981).
+//!
+//! A transaction that runs without the table's lock may read a key that changes before the commit.
+//! So it notes a *fingerprint* of each key that it reads in a [`ReadSet`]. The commit computes the
+//! fingerprints again under the lock, and fails if one differs. The same check serves proposals and
+//! `WATCH`.
+//!
+//! For example, node B reads `x`, whose value has the dot A.7, and proposes a write. Meanwhile the
+//! leader A has overwritten `x` as A.8. The fingerprint includes the dot, so the leader refuses the
+//! proposal.
+//!
+//! Invariant: nodes with the same writes compute the same fingerprints. So one node can validate
+//! the reads of another.
+//!
+//! Fingerprints cannot detect a key that was created and deleted again. `watch.rs` adds that for
+//! `WATCH`.
 
 use crate::encoding::CollectionType;
 use crate::encoding::stream::Section;
@@ -10,15 +24,17 @@ use std::ops::ControlFlow;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
+/// The fingerprints of the keys that a transaction has read, or that a client watches.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ReadSet {
     keys: BTreeMap<Box<[u8]>, KeyFingerprints>,
-    /// True if two reads of one key differed. Such reads never hold.
+    /// True if two reads of one key gave different fingerprints. The read set is then never valid.
     is_torn: bool,
-    /// For watched keys: for each origin, the last write that the watcher's node has checked.
+    /// Only for `WATCH`: maps each origin to the last of its writes that the watcher's node has
+    /// checked for arrivals. The leader checks the later writes.
     checked: Option<BTreeMap<u64, u64>>,
-    /// For a proposal that writes in the name of its leader: that leader.
+    /// Only for a proposal that extends a stream's run: the leader that owns this run. No other
+    /// leader may commit the proposal.
     leader: Option<u64>,
 }
 
@@ -28,15 +44,15 @@ struct KeyFingerprints {
     record: Option<u64>,
     elements: Option<u64>,
     ttl_record: Option<u64>,
-    /// The members as far as a watch covers them.
+    /// The elements as `WATCH` sees them: with a bag's objects, and without a stream's groups.
     watched: Option<u64>,
 }
 
 impl ReadSet {
-    /// Adds a key that must keep the value that it has at `now`.
+    /// Adds a watched key, which must keep the value that it has at `now`.
     ///
-    /// The lifetime of a collection is left out, because upkeep changes it. A client that changes
-    /// it causes an [arrival](crate::Subject::arrival).
+    /// The TTL record of a collection is left out, because garbage collection changes it. If a
+    /// client changes it, that is detected as an [arrival](crate::Subject::arrival).
     pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
         let watched = Some(watched(records, key, now));
@@ -47,7 +63,7 @@ impl ReadSet {
         });
     }
 
-    /// Requires also that nothing has arrived under the keys by a write that `checked` lacks.
+    /// Marks this read set as a `WATCH` whose keys had no arrival among the writes in `checked`.
     pub(crate) fn checked_up_to(self, checked: &VersionVector) -> ReadSet {
         ReadSet {
             checked: Some(checked.iter().map(|(origin, seq)| (origin.0, seq)).collect()),
@@ -55,19 +71,20 @@ impl ReadSet {
         }
     }
 
-    /// Returns the condition that both these reads and `other` hold.
+    /// Returns the union of two read sets, which is valid only if both are.
     #[must_use]
     pub fn and(mut self, other: ReadSet) -> ReadSet {
         self.note_all(&other);
         self
     }
 
-    /// The last write of `origin` that was checked for arrivals. `None` if arrivals do not matter.
+    /// Returns the last write of `origin` that was checked for arrivals. `None` unless this is a
+    /// `WATCH`.
     pub(crate) fn checked(&self, origin: Incarnation) -> Option<u64> {
         Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
     }
 
-    /// Returns true if arrivals matter.
+    /// Returns true if the read set comes from `WATCH`.
     pub(crate) fn is_watch(&self) -> bool {
         self.checked.is_some()
     }
@@ -91,7 +108,7 @@ impl ReadSet {
         self.keys.keys().map(|key| &key[..])
     }
 
-    /// Returns true if the members under `key` were read, and not only watched.
+    /// Returns true if the elements under `key` were read, and not only watched.
     pub(crate) fn has_read_elements(&self, key: &[u8]) -> bool {
         self.keys.get(key).is_some_and(|seen| seen.elements.is_some())
     }
@@ -101,7 +118,7 @@ impl ReadSet {
         self.note(key, KeyFingerprints { record, ..KeyFingerprints::default() });
     }
 
-    /// Notes what the record `key` shows at `now`, without a call of the table's function.
+    /// Notes what the record `key` shows at `now`, without a call of the table's conflict function.
     pub(crate) fn note_stored(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         self.note(
             key,
@@ -160,9 +177,11 @@ impl ReadSet {
         }
     }
 
-    /// Returns true if a member of a key that was read expires between two times. Fingerprints miss
-    /// that: they count a field until it is removed, and an expired collection looks like one whose
-    /// members had not reached the reader.
+    /// Returns true if an element of a key that was read expires between the two times.
+    ///
+    /// Fingerprints cannot detect that. They include an expired hash field until it is removed. And
+    /// an expired collection has the same fingerprint as one whose elements had not reached the
+    /// reader.
     pub(crate) fn has_expiring_element(
         &self,
         records: &dyn Records,
@@ -177,7 +196,7 @@ impl ReadSet {
         one != two && self.keys().filter(|key| self.has_read_elements(key)).any(expires)
     }
 
-    /// Returns true if every key holds at `now` what was read.
+    /// Returns true if every key has the same fingerprints at `now` as when it was read.
     pub(crate) fn is_valid(&self, records: &dyn Records, now: Millis) -> bool {
         let is_same = |key: &[u8], seen: &KeyFingerprints| {
             let found = seen.elements.and_then(|_| records.collection(key, now));
@@ -224,15 +243,18 @@ fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
     found
 }
 
-/// Hashes the dot, which stands for the value, so that the time does not grow with a string. Only
-/// an outcome's value is hashed too: one that a policy merges from siblings has the dot of the
-/// newest one, whichever older siblings a node has.
+/// Hashes the entry without its value, so that the time does not grow with a string. The dot
+/// identifies the value.
+///
+/// The exception is a value that a policy has merged from siblings. It has the dot of the newest
+/// sibling, whichever older siblings a node has, so its bytes are hashed too.
 fn record_fingerprint(key: &[u8], entry: &EntryRef<'_>) -> u64 {
     let value = entry.value.map(|value| if entry.mark.outcome { value } else { &[] });
     fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
 }
 
-/// Hashes the siblings instead of what they show, so that a node without the function can validate.
+/// Hashes the siblings instead of the conflict function's result, so that a node without that
+/// function can validate the read.
 fn conflict_fingerprint(key: &[u8], siblings: &[Entry]) -> u64 {
     siblings.iter().map(|entry| record_fingerprint(key, &entry.as_ref())).fold(0, u64::wrapping_add)
 }
@@ -250,7 +272,8 @@ fn watched_fingerprint(found: Option<&dyn Collection>) -> u64 {
     let [groups, entries] =
         [Section::Groups, Section::Entries].map(|it| stream.count_below(&[it as u8]));
     let runs = stream.range(0..groups).flat_map(|run| [run.stored_name(), run.stored_value()]);
-    // Never 0, as for a missing key: after a split a stream may have nothing but groups.
+    // Start at 1, because 0 means a missing key. After a partition, a stream may have nothing but
+    // groups.
     runs.fold(1 + (stream.count() - entries) as u64, |hash, bytes| xxh3_64_with_seed(bytes, hash))
 }
 

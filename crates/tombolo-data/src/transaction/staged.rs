@@ -4,8 +4,8 @@
 //! right to assign dots. Such a transaction *opens* a collection by cloning it into a private map.
 //! A clone shares all pages with the table until it is edited. The code of the data types then
 //! reads and edits the clone as it would the table's own key. Each change is also appended to the
-//! [`ChangeList`], which the commit replays (`commit.rs`). The clones serve only the transaction's
-//! own reads: they are dropped before the replay, and never become part of the table.
+//! [`ChangeList`], which `Writer::commit` replays. The clones serve only the transaction's own
+//! reads: they are dropped before the replay, and never become part of the table.
 //!
 //! For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
 //! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
@@ -41,7 +41,7 @@ pub(crate) struct Staged {
     pub(crate) written_keys: Option<Box<WrittenKeys>>,
     /// The leases whose grants the transaction deletes, in the order of their revocations.
     pub(crate) revoked: Vec<LeaseId>,
-    /// See [`Transaction::spare`](crate::Transaction::spare).
+    /// See [`Transaction::protect`](crate::Transaction::protect).
     pub(crate) is_protected: Option<Box<ProtectedRecords>>,
     /// Number of deletes that `is_protected` has stopped.
     pub(crate) skipped_deletes: usize,
@@ -56,7 +56,7 @@ pub(crate) struct Staged {
 /// The clone of one key's collection.
 pub(crate) struct ClonedKey {
     clone: Box<dyn KeyClone>,
-    /// The serial number after that of the last change which the clone has. 0 if it has none.
+    /// The clone has all changes whose serial numbers are below this one.
     next_serial: u64,
 }
 
@@ -100,7 +100,8 @@ impl Staged {
             changes.index_run();
         }
         let index = clones.get_index_of(key).unwrap_or_else(|| {
-            // A script may open millions of keys without changing them.
+            // A script may open millions of keys without changing them, so do not keep all those
+            // clones.
             let is_unchanged = |(last, _): (&Bytes<'_>, _)| !changes.has_collection(last);
             if clones.len() >= KEPT_CLONES && clones.last().is_some_and(is_unchanged) {
                 clones.pop();
@@ -197,19 +198,17 @@ impl Staged {
     }
 }
 
-// MERGED: The keys that a transaction has written to, as scans and counts need them.
-
-/// An index of the written keys. A transaction builds it for its first scan or count, and then
-/// looks only at the keys that have changed since.
+/// An index of the keys that a staged transaction has written, so that its scans and key counts
+/// include its own writes. It is built for the first scan or count, and updated for each later one.
 #[derive(Default)]
 pub(crate) struct WrittenKeys {
     /// The serial number of the first change that the index lacks.
     pub(crate) next_serial: u64,
     /// The cursor at which a scan meets each written key; `None` if the key holds nothing.
     cursors: BTreeMap<Box<[u8]>, Option<u64>>,
-    /// The written keys that hold something.
+    /// The written keys that exist after the writes, sorted by cursor.
     existing: BTreeSet<(u64, Box<[u8]>)>,
-    /// Number of written keys that hold something in the table.
+    /// The number of written keys that existed in the table before the writes.
     stored: usize,
     /// Number of keys in the table, once they were counted.
     pub(crate) counted: Option<usize>,

@@ -146,14 +146,15 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     }
 
     /// Returns the change that gives `key` the TTL record `value`. The record carries the creation
-    /// time of the collection as its original write (rule 18, "expired collections").
+    /// time of the collection as its original write (rule "Expired collections").
     #[inline(never)]
     fn with_creation_time<'c>(&mut self, key: &[u8], value: &'c [u8]) -> Change<'c> {
         let now = self.now;
         let oldest = self.collection(key).and_then(Collection::oldest);
         let created = Stamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
         PartKey::ttl(key).encode(&mut self.buffers.record);
-        // A TTL record that has lost may belong to an earlier collection under this key.
+        // Inherit the creation time only from the TTL record in effect. A sibling that has lost may
+        // belong to an earlier collection under this key.
         let effective = TtlRecord::effective(self.table.store(), &self.buffers.record);
         let stamp = effective.map_or(created, |(.., inherited)| created.min(inherited.stamp));
         let me = self.table.me();
@@ -161,7 +162,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         Change::Renew { value, expires: None, owner: me, original }
     }
 
-    /// Writes a range tombstone (rule 15, "clear markers").
+    /// Writes a range tombstone (rule "Range tombstones").
     ///
     /// A range tombstone deletes all dots of an origin up to the last one that it names. If this
     /// node has A.9 but not A.8, a tombstone up to A.9 would delete A.8 unseen. So the tombstone
@@ -188,7 +189,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
                 },
             );
             if is_beyond {
-                // Without a tombstone, only a reset surely cancels a concurrent compaction.
+                // This shard is deleted without the tombstone. If it is frozen, another node may be
+                // compacting into it, and only a reset is sure to cancel that.
                 let frozen = element.entry().value.filter(|value| part.is_frozen(value));
                 beyond.push((
                     record,
@@ -228,7 +230,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         });
         let Some((_, dot, ttl)) = newest else { return Ok(()) };
         let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
-        // Of concurrent TTL records the greatest counts. The newest may only repeat an old one.
+        // Of concurrent TTL records the greatest is in effect. The newest one may be a repetition
+        // of an outdated record, and then the effective one must be written again.
         let is_due = ttl != Some(effective)
             || self.table.absent_may_have(dot)
             || self.table.may_overtake(dot);

@@ -2,10 +2,10 @@
 //!
 //! In a bag, each object is a record with its own expiry and owner. In a table that hides records,
 //! an object has one *copy* for each owner that has added it. For example, if the leases A and B
-//! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone.
-//! A removal inside [`Transaction::with_lease`] *withdraws* the copy of that lease only.
+//! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone. A
+//! removal inside [`Transaction::with_lease`] *withdraws* the copy of that lease only.
 //!
-//! An operation on one member reads its record. All other operations read a [`BagSnapshot`], the
+//! An operation on one element reads its record. All other operations read a [`BagSnapshot`], the
 //! store's index of the objects. A transaction takes that snapshot when it first needs one, and
 //! applies its own writes to it before each further read. So `SCARD` always equals the length of
 //! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
@@ -28,7 +28,8 @@ const INDEX_SEARCH: u64 = 2 * LOOKUP;
 /// Units of work for indexing one record again.
 const INDEX_UPDATE: u64 = 3 * WRITE;
 
-/// Number of writes that a transaction notes for its snapshot, however few it has made before.
+/// The number of unapplied writes up to which a transaction always keeps its snapshot. Beyond that,
+/// it may take a new snapshot instead.
 const MIN_NOTED_WRITES: usize = 1_024;
 
 /// One owner's copy of an object.
@@ -63,7 +64,8 @@ impl Transaction<'_> {
     /// [`Transaction::snapshot`] returns it, unless the meter has halted: keys then look missing.
     fn update_snapshot(&mut self) {
         let records = self.records;
-        // A key does not know its size, so the allowance grows with that of the table.
+        // The size of one key of a bag is not known cheaply, so raise the allowance by the size of
+        // the entire table.
         self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), 2 * records.bytes()));
         let bag = self.bag.take().or_else(|| self.take_snapshot());
         let Some(mut bag) = bag.filter(|_| self.charge(INDEX_SEARCH, 0).is_ok()) else { return };
@@ -101,7 +103,8 @@ impl Transaction<'_> {
                 self.charge(LOOKUP, record.len()).is_ok()
             });
         }
-        // The snapshot knows only the owners of stored copies.
+        // The snapshot knows only the owners of stored copies, so also revisit this transaction's
+        // writes.
         changed.extend(self.written_objects().map(<[u8]>::to_vec));
         self.charge(VISIT * self.written() as u64, 0)
     }
@@ -264,7 +267,8 @@ impl Transaction<'_> {
         self.record(record, |entry| inspect(entry.and_then(|entry| entry.value)))
     }
 
-    /// Writes an object, also one that is there: that renews it. Returns true if it is new.
+    /// Writes an object. One that exists already is written again, and so gets a new expiry.
+    /// Returns true if the object is new.
     pub(crate) fn add_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         let is_new = !self.has_object(key, object)?;
         let (record, value) = self.bag_format().record_of(key, object);
@@ -282,7 +286,7 @@ impl Transaction<'_> {
         self.write_copy(record, ChangeKind::Put(owner), value, expires)
     }
 
-    /// Makes a put, a renewal or a withdrawal of one owner's copy of an object.
+    /// Makes a put, a TTL update or a withdrawal of one owner's copy of an object.
     fn write_copy(
         &mut self,
         record: &[u8],
@@ -294,8 +298,8 @@ impl Transaction<'_> {
         self.write(record, kind, value, expires)
     }
 
-    /// Gives one copy another expiry. A stored copy gets a renewal, and not a put, so that a
-    /// concurrent withdrawal of that copy wins (rule 9, "expiry and clocks").
+    /// Gives one copy another expiry. A stored copy gets a TTL update, and not a put, so that a
+    /// concurrent withdrawal of that copy wins (rule "Expiry and clocks").
     fn set_copy_expiry(
         &mut self,
         record: &[u8],
@@ -357,7 +361,8 @@ impl Transaction<'_> {
         self.update_snapshot();
         let mut prefix = Vec::new();
         composite::prefix(&mut prefix, key);
-        // The snapshot knows only the owners of stored copies.
+        // The snapshot knows only the owners of stored copies, so also search this transaction's
+        // writes.
         self.charge(self.written() as u64, key.len())?;
         let written = self.written_objects().filter(|record| record.starts_with(&prefix));
         let mut records: BTreeSet<_> = written.map(<[u8]>::to_vec).collect();
@@ -429,7 +434,8 @@ impl Transaction<'_> {
     ) -> u64 {
         self.update_snapshot();
         let Some(bag) = self.snapshot() else { return 0 };
-        // The page is paid for before it is read, so that a huge count halts a short allowance.
+        // Charge before the keys are read, so that a huge `count` halts a short transaction at
+        // once.
         let limit = count.min(bag.keys(self.start.now)) as u64;
         if self.charge(2 * INDEX_SEARCH * limit, 0).is_err() {
             return 0;

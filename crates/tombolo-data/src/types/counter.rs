@@ -1,6 +1,17 @@
-//! Counters: strings of digits whose increments add up across islands.
+//! Counters: strings of digits whose concurrent increments add up.
 //!
-//! In a table without collections an increment writes the new total, and the later total wins.
+//! `INCR` does not write the new number. It adds to this writer's [`CounterShard`], and readers add
+//! all shards to the string that was last set. For example, `k` is 5, and two sides of a partition
+//! each run `INCR k`. Each side writes only its own shard, so the merged counter is 7. Hash fields
+//! and scores use the same [`Increment`].
+//!
+//! Each increment computes two numbers: the result that Redis would give, and the number that
+//! readers will get by adding the shards. With floats these can differ. The command then sets the
+//! key to Redis's result, unless that could lose concurrent increments
+//! ([`Transaction::may_be_inexact`]).
+//!
+//! A table without collections has no shards. There an increment writes the new total as a string,
+//! and the later of two concurrent totals wins.
 
 use super::StringValue;
 use crate::encoding::{
@@ -23,8 +34,8 @@ pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> TxResult<i64> {
     number.checked_add(by).ok_or(TransactionError::OutOfRange)
 }
 
-/// Returns the integer that readers see if `total` is added to `base`. For whole numbers that needs
-/// no detour through the digits of the result.
+/// Returns the integer that readers see if `total` is added to `base`. The usual case of two
+/// integers avoids formatting and parsing the result.
 #[inline(always)]
 pub(crate) fn shown_integer(total: CounterTotal, base: Option<&[u8]>) -> TxResult<i64> {
     match total.as_integer().map(|integer| integer_plus(base, integer)) {
@@ -39,11 +50,11 @@ pub(crate) fn float_plus(text: Option<&[u8]>, by: LongDouble) -> TxResult<String
     if result.is_finite() { Ok(result.digits()) } else { Err(TransactionError::OutOfRange) }
 }
 
-/// The outcome of an increment.
+/// The result of [`Transaction::increase`].
 struct IncrementResult<N, S> {
-    /// The number that the key must show.
+    /// The number that Redis would store.
     result: N,
-    /// The number that readers will see. `None` if the table has no counters.
+    /// The number that readers get by adding the shards. `None` if the table has no shards.
     shown: Option<S>,
     expires: Option<SystemTime>,
 }
@@ -64,7 +75,8 @@ impl Transaction<'_> {
         };
         let IncrementResult { result, shown, expires } =
             self.increase(key, CounterTotal::from(by), add, shown_integer)?;
-        // A counter with float increments cannot show every integer, so it is set instead.
+        // Set the key if the table has no shards, or if earlier float increments keep the shards
+        // from adding up to exactly this integer.
         if shown != Some(Ok(result)) {
             self.put(key, result.to_string().as_bytes(), expires)?;
         }
@@ -83,12 +95,13 @@ impl Transaction<'_> {
         self.add_up_to(key, &result)
     }
 
-    /// Adds as much to the number under `key` as makes it the one with these digits. The expiry
-    /// stays. Returns the digits that readers see. After a split their last place may differ.
+    /// Increments the number under `key` by whatever amount makes it `result`. Unlike a put, this
+    /// keeps concurrent increments. The expiry stays. Returns the digits that readers see, whose
+    /// last place may differ from `result` during a partition.
     ///
     /// # Errors
     ///
-    /// Those of a write.
+    /// [`TransactionError::WrongType`] if the key holds a collection, and the errors of any write.
     pub fn add_up_to(&mut self, key: &[u8], result: &str) -> TxResult<Vec<u8>> {
         let before = self.get(key)?;
         let by = CounterTotal::step_between(before.as_deref(), result);
@@ -101,22 +114,26 @@ impl Transaction<'_> {
         Ok(result.into())
     }
 
-    /// Returns true if an increment may stand although it has missed its result in the last place.
-    /// Setting the number instead could lose the increments of another island that does the same.
+    /// Returns true if a float increment is kept even if readers see a slightly different last
+    /// digit. That is so if another leader may exist. If both leaders set the number instead, the
+    /// increments of one would be lost.
     pub(crate) fn may_be_inexact(&self) -> bool {
         !self.start.leads_all
     }
 
-    /// Returns true if an increment may stand that has led to `digits`, and was to lead to
-    /// `result`.
+    /// Returns true if a float increment is kept, given that readers see `digits` and Redis would
+    /// store `result`.
     pub(crate) fn is_near_enough(&self, digits: &[u8], result: &str) -> bool {
         digits == result.as_bytes()
             || self.may_be_inexact() && float_plus(Some(digits), 0.0.into()).is_ok()
     }
 
-    /// Stores an increment of the number under `key`, if the table has counters. `add` gets the
-    /// total of the earlier increments and the value that was set, and may refuse the increment.
-    /// `show` gets the new total and that value.
+    /// Writes an increment of the number under `key`, if the table has shards. Otherwise only
+    /// computes the result.
+    ///
+    /// `add` computes Redis's result from the earlier total of the shards and the string that was
+    /// set. If it fails, nothing is written. `show` computes what readers will see, from the new
+    /// total and that string.
     #[inline]
     fn increase<N, S>(
         &mut self,
@@ -166,8 +183,10 @@ impl Transaction<'_> {
         self.misses += u64::from(base.is_none() && !has_shards);
         let covered = ttl_record.and_then(TtlRecord::expires).filter(|at| now < *at);
         let deadline = base.unwrap_or(covered.filter(|_| has_shards));
-        // Increments must expire with the string that they are added to. The first one must not
-        // expire with an earlier collection, even if another island renews that.
+        // Shards expire by the key's TTL record, so that record must match the expiry of the
+        // string. And the first shard needs a fresh TTL record if an earlier collection has left
+        // one. Otherwise it would expire with that collection, whose TTL another node may have
+        // extended.
         if covered != deadline || !has_shards && ttl_record.is_some() {
             self.put_ttl_record(key, ttl_record, deadline)?;
         }
@@ -177,8 +196,9 @@ impl Transaction<'_> {
         Ok(IncrementResult { result, shown: Some(shown), expires })
     }
 
-    /// Writes an increment. The names of the sums' records begin with that of `number`, whose
-    /// member has this `position`.
+    /// Writes `increment` to this writer's shard, or to a new shard if the writer has none.
+    /// `number` is the shard's key without the shard id. `position` is that of the hash field, or
+    /// 0.
     #[inline]
     pub(crate) fn put_increment(
         &mut self,
@@ -201,11 +221,11 @@ impl Transaction<'_> {
 /// An increment that is not written yet.
 pub(crate) struct Increment {
     by: CounterTotal,
-    /// The total of all sums without the increment. `None` if there are none.
+    /// The total of all shards without the increment. `None` if there are none.
     pub(crate) before: Option<CounterTotal>,
-    /// The total with it.
+    /// The total of all shards with the increment.
     pub(crate) after: CounterTotal,
-    /// The name and the new value of this writer's sum, if it has one.
+    /// The name and the new value of this writer's shard, if it has one.
     own: Option<(Bytes<'static>, Bytes<'static>)>,
 }
 
@@ -216,9 +236,10 @@ impl Increment {
         Increment { by, before: None, after: CounterTotal::default(), own: None }
     }
 
-    /// Works out what the increment makes of the member `name` in `found`, or of a counter. It is
-    /// added to the sum of `writer`, in a cluster of `cluster_size` nodes. `unique` is the last
-    /// number that the writer has used. Returns what [`Collection::shards`] does.
+    /// Reads the shards of the element `name` in `found`, and fills in the totals and this writer's
+    /// new shard. A top-level counter has the empty name. `unique` is the writer's last unique
+    /// number, and is raised for the shard's new version. Returns the element's base value, as
+    /// [`Collection::shards`] does.
     #[inline]
     pub(crate) fn add_to<'c>(
         &mut self,
@@ -243,8 +264,8 @@ impl Increment {
         base
     }
 
-    /// Does [`Increment::add_shard`] in the usual case: the first sum is that of `writer`, and both
-    /// it and the increment are integers. Returns `None` in any other case.
+    /// Does [`Increment::add_shard`] in the usual case: the first shard is that of `writer`, and
+    /// both it and the increment are integers. Returns `None` in any other case.
     #[inline(always)]
     fn add_first_integer(
         &mut self,
@@ -263,7 +284,8 @@ impl Increment {
         Some(())
     }
 
-    /// Does [`Increment::add_to`] for the sum with this name.
+    /// Adds one stored shard to the totals. If it is the first shard of `writer`, the increment
+    /// goes into it.
     #[inline(never)]
     fn add_shard(
         &mut self,
@@ -282,18 +304,16 @@ impl Increment {
     }
 }
 
-// MERGED: The numbers with which Redis computes INCRBYFLOAT.
-
 /// Maximum length of a number's text, as in Redis.
 const MAX_TEXT_BYTES: usize = 5 * 1024 - 1;
 
 /// Number of digits after the point to which a result is rounded.
 const DECIMAL_PLACES: usize = 17;
 
-/// A floating-point number with a significand of 64 bits: the `long double` of C on x86-64.
+/// The number type of `INCRBYFLOAT`: C's `long double` on x86-64, with a significand of 64 bits.
 ///
-/// Redis adds these, and rounds the result to 17 decimal places. So 0.1 + 0.2 is 0.3. They are
-/// computed in software, and are the same on every processor.
+/// Redis adds such numbers, and rounds the result to 17 decimal places. So 0.1 + 0.2 is 0.3. Here
+/// they are computed in software, so that the results are the same on every processor.
 #[derive(Clone, Copy, PartialEq, PartialOrd, Debug)]
 pub struct LongDouble(X87DoubleExtended);
 
@@ -302,7 +322,7 @@ impl LongDouble {
     /// is too large or too close to 0.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() <= MAX_TEXT_BYTES)?;
-        // This leaves the syntax to the standard library, and its words for infinity too.
+        // Let the standard library check the syntax, and recognize the spellings of infinity.
         let double = text.parse::<f64>().ok().filter(|it| !it.is_nan())?;
         if !text.contains(|letter: char| letter.is_ascii_digit()) {
             return Some(double.into());

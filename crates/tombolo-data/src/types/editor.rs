@@ -1,8 +1,8 @@
-//! Changes the members of one collection. The files of the types build on this.
+//! Changes the elements of one collection. The files of the types build on this.
 //!
-//! One change of a member can take several records. For example, `HSET h f 1` after
+//! One change of an element can take several records. For example, `HSET h f 1` after
 //! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first
-//! writes a new TTL record. [`Editor`] knows these rules, so that each type only names the member.
+//! writes a new TTL record. [`Editor`] knows these rules, so that each type only names the element.
 //!
 //! The editor works on an open key, and so sees each edit at once. That is the table's own key in a
 //! direct transaction, and a clone in a staged one.
@@ -17,16 +17,17 @@ use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
 use tombolo_core::Millis;
 
-/// Number of members up to which Redis keeps a set of texts in order.
+/// The most members that Redis keeps in insertion order, in a set that has not only integers.
 const MAX_ORDERED_TEXTS: usize = 128;
 
-/// A collection that is being written.
+/// A collection that a transaction has opened for changes. `last_read` caches facts about it, and
+/// `state` says whether writes have outdated them.
 pub(crate) struct Editor<'t, 'a> {
     pub(crate) transaction: &'t mut Transaction<'a>,
     pub(crate) key: &'t [u8],
     of: CollectionType,
     last_read: CollectionFacts,
-    /// The highest position of a member, once it was needed.
+    /// The highest position of an element, once it was needed.
     last_position: Option<u64>,
     state: EditorState,
 }
@@ -34,12 +35,12 @@ pub(crate) struct Editor<'t, 'a> {
 /// What a read has found out about a collection.
 #[derive(Default)]
 struct CollectionFacts {
-    /// Number of members, with those fields that have expired.
+    /// Number of elements, with those fields that have expired.
     ranks: usize,
-    /// The lifetime of an earlier collection under a key without members. The first write of a
-    /// member takes it.
+    /// The TTL record that an earlier collection has left, if the key has no elements now. The
+    /// first write of an element replaces that record, and clears this field.
     earlier_ttl_record: Option<TtlRecord>,
-    /// False if there are no sums that a write would have to remove.
+    /// False if there are no shards that a write would have to remove.
     may_have_shards: bool,
 }
 
@@ -64,7 +65,7 @@ impl CollectionFacts {
     }
 }
 
-/// Charges `meter` for the visit of a member, and returns the member.
+/// Charges `meter` for the visit of an element, and returns the element.
 #[inline(always)]
 pub(crate) fn charge_visit<'m>(
     element: Option<Member<'m>>,
@@ -77,11 +78,11 @@ pub(crate) fn charge_visit<'m>(
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EditorState {
-    /// Nothing was written since the last read.
+    /// Nothing was written since the last read, so the facts are current.
     Read,
-    /// Whole members were put or removed. The last write of each tells its state.
+    /// Elements were put or removed, so the count of elements is outdated.
     Written,
-    /// Sums were written. Only another read tells the state of their members.
+    /// Counter shards were written, so `may_have_shards` is outdated too.
     Stale,
 }
 
@@ -125,13 +126,14 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(())
     }
 
-    /// Reads the collection again if it is at least in this state.
+    /// Reads the facts again if the editor's state is `state` or a later one.
     #[inline]
     fn read_if(&mut self, state: EditorState) -> TxResult {
         if self.state >= state { self.read() } else { Ok(()) }
     }
 
-    /// Returns the collection, unless it has no members of the editor's type, and the meter.
+    /// Returns the collection and the meter. The collection is `None` if it has no elements of the
+    /// editor's type.
     #[inline]
     fn found(&mut self) -> (Option<&dyn Collection>, Option<&Meter>) {
         let of = self.of;
@@ -139,14 +141,14 @@ impl<'t, 'a> Editor<'t, 'a> {
         (found.filter(|found| found.of() == Some(of)), meter)
     }
 
-    /// Returns the collection with all writes so far, unless it has no members, and the meter.
+    /// Does [`Editor::found`], after refreshing the facts if anything was written.
     #[inline]
     pub(crate) fn current(&mut self) -> TxResult<(Option<&dyn Collection>, Option<&Meter>)> {
         self.read_if(EditorState::Written)?;
         Ok(self.found())
     }
 
-    /// Returns a snapshot of the members, with all writes so far. Drop it before the next write if
+    /// Returns a snapshot of the elements, with all writes so far. Drop it before the next write if
     /// you can, because that write has to copy the pages that a snapshot shares.
     pub(crate) fn members(&mut self) -> TxResult<Members> {
         self.read_if(EditorState::Written)?;
@@ -157,7 +159,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(members)
     }
 
-    /// Returns true if the last read has found members.
+    /// Returns true if the last read has found elements.
     pub(crate) fn had_elements(&self) -> bool {
         self.last_read.ranks > 0
     }
@@ -169,7 +171,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         PartKey::element(self.of, self.key, name)
     }
 
-    /// The member with this name, with all writes so far.
+    /// The element with this name, with all writes so far.
     pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Member<'e>>> {
         let offset = self.transaction.offset();
         let now = self.transaction.start.now;
@@ -177,7 +179,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(element.map(|element| element.with_offset(offset)))
     }
 
-    /// Returns the position of the member with this name, if [`Editor::get`] would return it.
+    /// Returns the position of the element with this name, if [`Editor::get`] would return it.
     #[inline]
     fn position_of(&mut self, name: &[u8]) -> TxResult<Option<u64>> {
         let now = self.transaction.start.now;
@@ -188,8 +190,8 @@ impl<'t, 'a> Editor<'t, 'a> {
             .map(|element| element.position))
     }
 
-    /// Does [`Editor::get`], but also returns a member that has expired.
-    // Inlined, because a member is large, and most callers need only one of its fields.
+    /// Does [`Editor::get`], but also returns an element that has expired.
+    // Inlined, because a `Member` is large, and most callers need only one of its fields.
     #[inline(always)]
     fn find<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Member<'e>>> {
         self.read_if(EditorState::Stale)?;
@@ -198,21 +200,22 @@ impl<'t, 'a> Editor<'t, 'a> {
         charge_visit(found.and_then(|found| found.get(name)), meter)
     }
 
-    /// Returns the member with this rank, and charges for the visit.
+    /// Returns the element with this rank, and charges for the visit.
     #[inline(always)]
     pub(crate) fn nth(&mut self, rank: usize) -> TxResult<Option<Member<'_>>> {
         let (found, meter) = self.found();
         charge_visit(found.and_then(|found| found.nth(rank)), meter)
     }
 
-    /// Returns the number of members with all writes so far, including fields that have expired.
+    /// Returns the number of elements with all writes so far, including fields that have expired.
     #[inline]
     pub(crate) fn count(&mut self) -> TxResult<usize> {
         self.read_if(EditorState::Written)?;
         Ok(self.last_read.ranks)
     }
 
-    /// Returns the position for a new member.
+    /// Returns the [position](CollectionType::has_positions) for a new element. In a collection
+    /// that is too large for Redis to keep in order, that is 0.
     fn next_position(&mut self, name: &[u8]) -> u64 {
         let of = self.of;
         let ordered =
@@ -224,14 +227,15 @@ impl<'t, 'a> Editor<'t, 'a> {
             Some(last) => last,
             None => self.found().0.map_or(0, Collection::last_position),
         };
-        // Until a set has a text, its integers share the position 0, and so are listed ascending.
+        // While a set has only integers, they all get the position 0, and so are listed in
+        // ascending order, as in Redis.
         if of == CollectionType::Hash || last > 0 || as_integer(name).is_none() {
             last = last.saturating_add(1);
         }
         *self.last_position.insert(last)
     }
 
-    /// Writes a member of a hash or a set, which keeps its position. Returns true if it is new.
+    /// Writes an element of a hash or a set, which keeps its position. Returns true if it is new.
     pub(crate) fn insert(
         &mut self,
         name: &[u8],
@@ -244,8 +248,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(known.is_none())
     }
 
-    /// Does [`Editor::insert`] without looking the member up. So a member that exists already gets
-    /// the position of a new one.
+    /// Does [`Editor::insert`] without looking the element up. So an element that exists already
+    /// gets the position of a new one.
     pub(crate) fn append(
         &mut self,
         name: &[u8],
@@ -258,9 +262,9 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(())
     }
 
-    /// Writes the record of a member in place of the one with that name.
+    /// Writes the record of an element in place of the one with that name.
     ///
-    /// A member that has this value already is written too. Otherwise a concurrent removal on
+    /// An element that has this value already is written too. Otherwise a concurrent removal on
     /// another node would remove it.
     pub(crate) fn put(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> TxResult {
         self.read_if(EditorState::Stale)?;
@@ -271,7 +275,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.transaction.put_part(self.part(name), value, expires)
     }
 
-    /// Removes a member. Returns true if it was there.
+    /// Removes an element. Returns true if it was there.
     pub(crate) fn remove(&mut self, name: &[u8]) -> TxResult<bool> {
         let was_there = self.position_of(name)?.is_some();
         if was_there {
@@ -280,17 +284,18 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(was_there)
     }
 
-    /// Removes a member that the last read has shown.
+    /// Removes an element that the last read has shown.
     pub(crate) fn remove_known(&mut self, name: &[u8]) -> TxResult {
         self.reset_shards(name)?;
         self.state = self.state.max(EditorState::Written);
         self.transaction.delete_part(self.part(name))
     }
 
-    /// Adds to the number that a member holds. The increment is stored, not the result, so that the
-    /// increments of two islands add up. `check` gets the member from before, and may refuse the
-    /// increment. `show` gets the new total of the increments, and the value that was set. Returns
-    /// the results of both.
+    /// Increments the number in the element `name` by writing a counter shard, so that concurrent
+    /// increments add up.
+    ///
+    /// `check` gets the element as it was before. If it fails, nothing is written. `show` gets the
+    /// new total of the shards, and the value that was set. Returns the results of both callbacks.
     pub(crate) fn add<R, S>(
         &mut self,
         name: &[u8],
@@ -318,7 +323,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.replace_old_ttl()?;
         self.state = EditorState::Stale;
         match known {
-            // A field that is shown has no remnants, and one that is missing no lapsed records.
+            // A visible field can only have lapsed records, and a missing field only remnants.
             Some(_) if of == CollectionType::Hash => self.keep_lapsed(name, expires.flatten())?,
             Some(_) => {}
             None => self.remove_remnants(name)?,
@@ -328,18 +333,19 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok((checked, shown))
     }
 
-    /// Returns true if the member was stored by the process that commits this transaction.
+    /// Returns true if the element was stored by the process that commits this transaction.
     pub(crate) fn is_written_here(&mut self, name: &[u8]) -> bool {
         let committer = self.transaction.start.committer();
         let record = self.part(name).to_bytes();
         self.transaction.record(&record, |entry| entry.is_some_and(|it| it.dot.origin == committer))
     }
 
-    /// Sets or clears the expiry of a member. Its increments stay increments, so that those of
-    /// another island are still added.
+    /// Sets or clears the expiry of an element, by a TTL update of each of its records. The shards
+    /// are not merged into the value, so that concurrent increments still add up.
     pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> TxResult {
         self.read_if(EditorState::Written)?;
-        // The record of a member without a base value may be left from an earlier collection.
+        // An element may consist of shards alone. A stored value under its name is then left from
+        // an earlier collection, and must not be updated.
         let Some(has_base) = self.found().0.map(|found| found.base(name).is_some()) else {
             return Ok(());
         };
@@ -352,18 +358,20 @@ impl<'t, 'a> Editor<'t, 'a> {
         if has_base { self.transaction.update_part_ttl(self.part(name), expires) } else { Ok(()) }
     }
 
-    /// Begins a new collection if the key has no members, so that those which are added do not
-    /// expire with an earlier collection.
+    /// Before the first element of a new collection, replaces the TTL record that an earlier
+    /// collection has left. Otherwise the new elements could expire with the old ones.
     #[inline]
     fn replace_old_ttl(&mut self) -> TxResult {
-        // Write a new lifetime even if the old one has ended: another island may have renewed it.
+        // Do so even if the old deadline has passed: another side of a partition may have extended
+        // it.
         match self.last_read.earlier_ttl_record.take() {
             Some(earlier) => self.transaction.put_ttl_record(self.key, Some(earlier), None),
             None => Ok(()),
         }
     }
 
-    /// Removes what is left of a field that has expired, so that the field begins anew.
+    /// Removes the [remnants](Collection::remnants) of an expired hash field, so that they do not
+    /// count towards its new value.
     #[inline]
     fn remove_remnants(&mut self, name: &[u8]) -> TxResult {
         if !self.last_read.may_have_shards || self.of != CollectionType::Hash {
@@ -376,7 +384,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.remove_all(&remnants.unwrap_or_default())
     }
 
-    /// Takes away the increments of a member that this node has seen.
+    /// Cancels the increments of an element that this node has seen.
     #[inline]
     fn reset_shards(&mut self, name: &[u8]) -> TxResult {
         if !self.last_read.may_have_shards {
@@ -390,7 +398,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         parts.iter().try_for_each(|part| self.transaction.remove_part(part.key(), part.entry()))
     }
 
-    /// Returns copies of the sums of a member.
+    /// Returns copies of the shards of an element.
     fn shards(&mut self, name: &[u8]) -> Vec<CollectionRecord<'t>> {
         let key = self.key;
         let mut shards = Vec::new();
@@ -400,8 +408,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         shards
     }
 
-    /// Gives the expiry of a field that is shown to its [lapsed](Collection::lapsed) records, so
-    /// that the field keeps the value on which a write builds.
+    /// Gives the [lapsed](Collection::lapsed) records of a visible field the expiry `expires`.
+    /// Otherwise they would stop counting after this write, and the field's value would jump.
     fn keep_lapsed(&mut self, name: &[u8], expires: Option<Millis>) -> TxResult {
         let key = self.key;
         let TransactionContext { now, is_proposal, .. } = self.transaction.start;
@@ -409,7 +417,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         for part in lapsed.unwrap_or_default() {
             let entry = part.entry();
             let owner = entry.owner();
-            // A proposed renewal carries no value, and the leader shows none for this record.
+            // A proposal sends a TTL update without its value, and the leader cannot read the value
+            // of an expired record. So a proposal puts the value instead.
             let kind = match is_proposal {
                 true => ChangeKind::Put(Some(owner)),
                 false => ChangeKind::UpdateTtl(owner, entry.original()),

@@ -1,4 +1,8 @@
-//! Hashes: fields that are strings of their own.
+//! Hashes. Each field is a record of its own, and merges like a separate string.
+//!
+//! For example, if two nodes concurrently run `HSET h a 1` and `HSET h b 2`, the hash gets both
+//! fields. A field that is written concurrently with its delete survives, and concurrent `HINCRBY`s
+//! add up. To read a hash, use [`Transaction::members`].
 
 use super::counter::{LongDouble, float_plus, integer_plus, shown_integer};
 use super::editor::Editor;
@@ -68,7 +72,8 @@ impl HashMut<'_, '_> {
         };
         let ((result, expires), shown) =
             self.0.add(field, CounterTotal::from(by), check, shown_integer)?;
-        // A field with float increments cannot show every integer, so it is set instead.
+        // After float increments, the shards may not add up to exactly this integer. Set the field
+        // then.
         if shown != Ok(result) {
             self.0.insert(field, result.to_string().as_bytes(), expires)?;
         }

@@ -1,4 +1,19 @@
 //! Operations on keys of any type.
+//!
+//! The file has three sections:
+//!
+//! - **One key:** `EXISTS`, `DEL`, `EXPIRE`, `COPY` and `RENAME`. A key may have a string,
+//!   elements, counter shards and a TTL record all at once, so each operation must handle all of
+//!   them. For example, `DEL` of a counter deletes its string, and deletes or resets each of its
+//!   shards.
+//! - **All keys:** `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`. These include the transaction's own
+//!   writes, but no commit validates them.
+//! - **Inspecting the stored collections,** for statistics, the dashboard and notifications. Unlike
+//!   a read, this does not count as a use of the key, sees no write of the transaction, and is not
+//!   validated.
+//!
+//! The last two kinds read the store as other readers do. So they first stage a direct transaction,
+//! which would otherwise wait for its own commit.
 
 use super::editor::Editor;
 use super::{Members, Value};
@@ -20,24 +35,25 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::{EntryRef, Evict, LeaseId, Millis};
 
-/// Length of the longest value that is copied before the meter was asked for the memory, in bytes.
+/// The longest value that is copied without first requesting the memory from the meter, in bytes.
 const MAX_UNCHARGED_COPY_BYTES: usize = 4_096;
-
-// MERGED: Operations on all keys of a table: scans, the count, and a random key.
 
 /// Number of keys that one step of a walk over all keys asks for.
 const SCAN_STEP_KEYS: usize = 1_024;
 
-/// Number of keys up to which they are counted one by one.
+/// The most keys that are counted exactly, by a scan. Beyond that, the store's counter is used,
+/// which includes expired keys.
 const MAX_EXACT_COUNT: usize = 4 * SCAN_STEP_KEYS;
 
-/// Number of steps after which that count is given up, because of the remains of deleted keys.
+/// The most scan steps of an exact count. More are needed only if there is much garbage, and the
+/// store's counter is used then.
 const MAX_COUNTING_STEPS: usize = 8;
 
-/// Units of work for a step of a scan that passes over the most hidden records that a step may.
+/// Units of work for a scan step that has skipped as many hidden records as one step may.
 const HIDDEN_STEP_UNITS: u64 = 4_096 * VISIT;
 
-/// Number of random keys that are tried before one is searched for.
+/// The number of random draws before `RANDOMKEY` falls back to a scan. A draw may hit an expired
+/// key.
 const MAX_RANDOM_DRAWS: usize = 16;
 
 /// The keys that a scan passes.
@@ -49,12 +65,6 @@ enum ScanView {
     /// and those of the leases that the transaction has revoked.
     Stored,
 }
-
-// MERGED: Looks at the stored collections for statistics, browsers and notifications. Unlike a
-// read, such a look counts as no use of a key, sees no write of the transaction, and is never
-// validated.
-//
-// A direct transaction becomes a staged one first, or it would wait here for its own commit.
 
 impl<'a> Transaction<'a> {
     // ---- One key ----
@@ -90,7 +100,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Deletes a key, whatever it holds. Returns what [`Transaction::exists`] would have returned.
-    /// Costs one write for each member of a small collection, and one in all for a large one.
+    /// Costs one write for each element of a small collection, and one in all for a large one.
     ///
     /// The siblings of a key that the conflict function has deleted are removed too, although the
     /// result is false.
@@ -104,8 +114,8 @@ impl<'a> Transaction<'a> {
         }
         let was_unresolved = self.is_unresolved;
         let existed = self.exists(key);
-        // If the function has failed, readers see the newest sibling, and a delete must still work.
-        // A transaction that may not call the function has to run again where it may.
+        // If the conflict function was called and has failed, the delete must still work. If it
+        // could not be called, the transaction stays unresolved, and runs again where it can be.
         if self.may_call_function() {
             self.is_unresolved = was_unresolved;
         }
@@ -155,8 +165,11 @@ impl<'a> Transaction<'a> {
         if owner == Some(lease) { self.delete_stored(key) } else { Ok(false) }
     }
 
-    /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a
-    /// number, which would take the increments of another island away from it.
+    /// Removes the elements and shards that a new string under `key` replaces.
+    ///
+    /// `lasts` is true if the string has no expiry. A counter's pending deadline is then cleared
+    /// too. Otherwise concurrent increments, which are added to the new string, would expire at
+    /// that deadline.
     #[inline]
     pub(crate) fn remove_replaced_collection(&mut self, key: &[u8], lasts: bool) -> TxResult {
         let now = self.start.now;
@@ -168,14 +181,15 @@ impl<'a> Transaction<'a> {
         if of.is_some() {
             self.remove_elements(key)?;
         }
-        // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
+        // A clean-up's string loses against a concurrent write, but a new TTL record would not. So
+        // a clean-up leaves the TTL record alone.
         if lasts && may_expire && !self.is_protecting() {
             self.put_ttl_record(key, ttl_record, None)?;
         }
         Ok(())
     }
 
-    /// Removes the members of every type. Returns true if there were any.
+    /// Removes the elements of every type. Returns true if there were any.
     fn remove_elements(&mut self, key: &[u8]) -> TxResult<bool> {
         let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
             return Ok(false);
@@ -188,12 +202,13 @@ impl<'a> Transaction<'a> {
         Ok(true)
     }
 
-    /// Removes the members of a large collection by a clear marker (rule 15).
+    /// Removes the elements of a large collection by a range tombstone (rule "Range tombstones").
     fn write_range_tombstone(&mut self, found: &dyn Collection, tally: &OriginTally) -> TxResult {
         if !self.stage() {
             return Err(TransactionError::Halted);
         }
-        // The marker cannot cover the later versions of a sum, nor writes that have no dot yet.
+        // A tombstone does not cancel the old increments in a later version of a shard, so such
+        // shards get resets. Nor does it cover this transaction's own puts, which have no dots yet.
         let me = self.start.writer;
         if tally.may_need_resets(me) {
             self.charge(VISIT * found.count() as u64, 0)?;
@@ -216,7 +231,8 @@ impl<'a> Transaction<'a> {
         )
     }
 
-    /// Returns the records of the members and increments under `key` whose last change has a value.
+    /// Returns the records of the elements and increments under `key` whose last change has a
+    /// value.
     fn staged_elements(&self, key: &[u8]) -> TxResult<Vec<Vec<u8>>> {
         let changes = self.changes().ok_or(TransactionError::ReadOnly)?;
         let mut records = Vec::new();
@@ -231,10 +247,12 @@ impl<'a> Transaction<'a> {
         Ok(records)
     }
 
-    /// Removes what this node has seen of a collection's record, which shows `entry`. Increments
-    /// that its writer has added to a sum meanwhile stay.
+    /// Removes the record `part`, whose present version is `entry`. A counter shard that another
+    /// process may be writing gets a reset instead of a delete, so that exactly the concurrent
+    /// increments survive.
     pub(crate) fn remove_part(&mut self, part: PartKey<'_>, entry: EntryRef<'_>) -> TxResult {
-        // Without a clear marker, only a reset surely cancels a concurrent fold.
+        // A frozen shard needs a reset too. Another node may be compacting into it, and a plain
+        // delete would not cancel that.
         let is_shared = part.role.is_shard()
             && (CounterShard::needs_reset(self.start.writer, part.name, entry)
                 || entry.value.is_some_and(CounterShard::is_frozen));
@@ -276,7 +294,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Copies the value and the expiry of `from` in place of whatever `to` holds. Returns false,
-    /// and does nothing, if `from` is missing. Costs one write for each member.
+    /// and does nothing, if `from` is missing. Costs one write for each element.
     ///
     /// # Errors
     ///
@@ -337,13 +355,16 @@ impl<'a> Transaction<'a> {
         self.with_record(part, |this, record| this.update_ttl(record, expires))
     }
 
-    /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
+    /// Gives a record another expiry by a *TTL update*, if it shows a value. Unlike a put, a TTL
+    /// update keeps the value's owner and timestamp, and so loses against a concurrent `SET` or
+    /// `DEL` (rule "Expiry and clocks").
     pub(crate) fn update_ttl(
         &mut self,
         record: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
+        // A proposal sends a TTL update without its value, and the leader may lack the conflict
+        // function that yields the value. So a proposal puts the value of a key in conflict.
         let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
             let owner = entry.owner();
@@ -368,7 +389,8 @@ impl<'a> Transaction<'a> {
         self.write(record, kind, &value, expires)
     }
 
-    /// Sets or clears the deadline of the collection under `key`, which had the lifetime `before`.
+    /// Sets or clears the deadline of the collection under `key`, which had the TTL record
+    /// `before`.
     pub(crate) fn put_ttl_record(
         &mut self,
         key: &[u8],
@@ -391,8 +413,8 @@ impl<'a> Transaction<'a> {
         if !needs_function && self.revoked_leases().is_empty() {
             return self.scan_stored(cursor, count, visit);
         }
-        // As after a read of a conflict, a transaction that may not call the function has to run
-        // again where it may.
+        // If the scan needs the conflict function but may not call it, the transaction is
+        // unresolved, and runs again where it may.
         self.is_unresolved |= needs_function && !self.may_call_function() && self.staged.is_some();
         self.scan_view(ScanView::Shown, cursor, count, visit)
     }
@@ -434,7 +456,8 @@ impl<'a> Transaction<'a> {
     /// Raises the allowance for a walk over all keys.
     fn earn_for_table(&mut self) {
         let records = self.records;
-        // The reserved prefix stands for the whole table, because it is no key.
+        // The allowance is raised once for each key. The reserved prefix is no user's key, so it
+        // can stand for the entire table.
         self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), records.bytes()));
     }
 
@@ -467,7 +490,8 @@ impl<'a> Transaction<'a> {
                 visit_stored(key);
             }
         });
-        // Only many hidden records end a step early. If the meter halts, the next step stops.
+        // A step that ends early has skipped many hidden records, so charge for those. If that
+        // halts the meter, the next step fails.
         if next > 0 && passed < count {
             _ = self.charge(HIDDEN_STEP_UNITS, 0);
         }
@@ -530,8 +554,8 @@ impl<'a> Transaction<'a> {
         keys.into_iter().try_for_each(|key| self.delete_stored(&key).map(drop))
     }
 
-    /// Returns the number of keys. Among more than some thousand, one that has expired counts until
-    /// it is removed, as in Redis. The count of a bag is always exact.
+    /// Returns the number of keys. In a table with more than 4,096 keys, an expired key counts
+    /// until it is removed, as in Redis. The count of a bag is always exact.
     pub fn keys(&mut self) -> usize {
         if !self.stage() {
             return 0;
@@ -605,7 +629,7 @@ impl<'a> Transaction<'a> {
 
     /// A transaction that sees the table at the same time, without the writes of this one.
     fn as_stored(&self) -> Transaction<'a> {
-        // A walk over the keys is no use of them.
+        // A scan must not count as a use of the keys for LRU or LFU.
         let rules = TableRules { evict: Evict::NoEviction, ..self.start.rules };
         let start = TransactionContext::read_only(rules, self.start.now, 0)
             .with_function_calls(self.may_call_function());
@@ -616,9 +640,8 @@ impl<'a> Transaction<'a> {
 
     // ---- Inspecting the stored collections ----
 
-    /// Continues a scan of the collections at `cursor`, or starts one at 0.
-    /// Passes about `count` keys with their members to `visit`. Returns the next cursor, which is 0
-    /// at the end.
+    /// Continues a scan of the collections at `cursor`, or starts one at 0. Passes about `count`
+    /// keys with their elements to `visit`. Returns the next cursor, which is 0 at the end.
     pub fn scan_stored_collections(
         &mut self,
         cursor: u64,
@@ -638,24 +661,24 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Returns true if `key` has records besides its string: members, increments or an expiry.
+    /// Returns true if `key` has records besides its string: elements, increments or an expiry.
     pub fn has_parts(&mut self, key: &[u8]) -> bool {
         self.stored_collection(key).is_some()
     }
 
-    /// Returns true if `key` has the record of a collection's expiry, with or without members.
+    /// Returns true if `key` has the record of a collection's expiry, with or without elements.
     pub fn has_ttl_record(&mut self, key: &[u8]) -> bool {
         self.stored_collection(key).is_some_and(|found| found.ttl_record().is_some())
     }
 
-    /// Returns true if `ttl_record` is a value of that record whose deadline has passed, and
-    /// nothing is left of `key` that it has ended.
+    /// Returns true if `ttl_record` is an encoded TTL record whose deadline has passed, and the
+    /// elements of `key` that expired with it are all freed.
     pub fn is_outlived(&mut self, key: &[u8], ttl_record: &[u8]) -> bool {
         TtlRecord::parse(ttl_record).is_some_and(|it| it.deadline <= self.start.now)
             && !self.has_garbage(key)
     }
 
-    /// Returns true if `key` has expired members or increments that are not removed yet.
+    /// Returns true if `key` has expired elements or increments that are not removed yet.
     pub fn has_garbage(&mut self, key: &[u8]) -> bool {
         let found = self.stored_collection(key);
         found.is_some_and(|found| found.ttl_record().is_some() && found.garbage().next().is_some())
@@ -666,7 +689,8 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Returns true if a deadline lies ahead that would end the increments of another island.
+/// Returns true if the key is a counter, or has no elements, and its TTL record has a future
+/// deadline. Concurrent increments would expire at that deadline.
 fn may_expire_shards(found: &dyn Collection, now: Millis) -> bool {
     let deadline = found.ttl_record().and_then(TtlRecord::expires);
     found.of().is_none_or(|of| of == CollectionType::Counter) && deadline.is_some_and(|at| now < at)

@@ -1,9 +1,15 @@
-//! Client leases: granting, renewing and revoking them, and writing with one.
+//! Client leases: granting, renewing and revoking them, and writing with one
+//! (rule "Client leases").
 //!
-//! A lease is two records, its grant and its term, so each of these operations is an ordinary write
-//! of a transaction. The table of the core derives from those records which leases are live, and
-//! hides the records of all others. A timeout is no write. [`Writer::upkeep`] only drives the steps
-//! in which this node frees its own copy of a lease that has timed out.
+//! A lease makes records disappear when their client stops renewing it. For example, a chat server
+//! takes a lease of 10 s, and adds `ada` to the bag `lobby` inside [`Transaction::with_lease`]. If
+//! the server crashes, all nodes hide `ada` within 10 s.
+//!
+//! A lease is two records. The *grant* is written once, and the *term* is rewritten by each
+//! renewal. So every operation here is an ordinary write of a transaction. The core derives from
+//! those records which leases are live, and hides the records of all others. A timeout is no write:
+//! each node frees its own copy, driven by
+//! [`Writer::collect_garbage`](crate::Writer::collect_garbage).
 
 use crate::error::{TransactionError, TxResult};
 use crate::meter::{LOOKUP, VISIT, WRITE};
@@ -16,7 +22,7 @@ use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, VisibleOwners};
 /// to take a lease, so this bounds the memory that such a user can fill.
 const MAX_LEASES_PER_USER: usize = 100_000;
 
-/// Units of work for what the commit of a grant does besides its writes: it publishes the lease.
+/// Units of work for the commit of a grant, besides its writes: it publishes the lease to readers.
 const GRANT: u64 = WRITE;
 
 /// The same for a revocation, whose commit also publishes the events of the first 16 keys.
@@ -144,7 +150,8 @@ impl Transaction<'_> {
         lease.ok_or(TransactionError::NoLease)
     }
 
-    /// No commit validates this read: a record that comes after the end of its lease ends too.
+    /// Returns the lease `id`, with this transaction's own changes. The commit need not validate
+    /// this read: a record that is written after its lease has ended is simply hidden too.
     pub(crate) fn lease(&self, id: LeaseId) -> Option<ClientLease> {
         ClientLease::read(id, &|record, visit: &mut dyn FnMut(EntryRef<'_>)| match self
             .changes()
@@ -160,7 +167,8 @@ impl Transaction<'_> {
         id.records().iter().try_for_each(|record| self.keep_lease(id, record, None))
     }
 
-    /// Writes or deletes the grant or the term. They do not get the table's time to live.
+    /// Writes the grant or the term of a lease, or deletes it if `value` is `None`. The table's
+    /// default TTL does not apply to these records.
     fn keep_lease(&mut self, id: LeaseId, record: &[u8], value: Option<&[u8]>) -> TxResult {
         let kind = value.map_or(ChangeKind::Delete, |_| ChangeKind::Put(Some(id.keeper())));
         self.write_of_lease(record, kind, value.unwrap_or_default())

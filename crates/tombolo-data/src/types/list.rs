@@ -1,4 +1,9 @@
-//! Lists: elements whose names are their places, so that two islands' elements all stay.
+//! Lists. Each element is a record whose name is its [`ListPosition`], so concurrent pushes never
+//! overwrite each other.
+//!
+//! For example, `RPUSH l a b` and a concurrent `RPUSH l x y` merge to `a b x y` or `x y a b`, the
+//! same on every node. A pop deletes the element's record. To read a list, use
+//! [`Transaction::members`].
 
 use super::Members;
 use super::editor::Editor;
@@ -60,7 +65,8 @@ impl<'a> Transaction<'a> {
 }
 
 impl ListMut<'_, '_> {
-    /// Returns the elements as they are now. A change copies part of the list while they are kept.
+    /// Returns a snapshot of the elements. Drop it before the next change, which otherwise has to
+    /// copy the pages that the snapshot shares.
     pub fn elements(&mut self) -> TxResult<Members> {
         self.0.members()
     }

@@ -1,8 +1,18 @@
-//! The one answer to what a key holds.
+//! The data types: what a key holds, and the operations on it.
 //!
-//! Under a key there may be a string, sums of increments, and members of several types, because two
-//! islands may have written different things. Readers see one of them
-//! (`docs/reference/data-types.md`).
+//! Each submodule adds the operations of one type to [`Transaction`]. The collections share
+//! [`editor`], and [`keys`] has the operations on keys of any type. This file turns the records
+//! under a key into one [`Value`], and reads the elements of a collection ([`Members`]).
+//!
+//! A key can have records of several types at once. For example, during a partition node A runs
+//! `SET k x`, and node B runs `HSET k f 1`. After the merge, both nodes have the string and the
+//! field. [`show`] then decides what readers see:
+//!
+//! 1. A string hides all elements. Counter shards are added to it.
+//! 2. Without a string, the first [`CollectionType`] that has elements wins.
+//!
+//! The garbage collector later deletes the hidden elements. `docs/reference/data-types.md` has all
+//! merge rules.
 
 pub(crate) mod bag;
 pub(crate) mod counter;
@@ -70,7 +80,8 @@ impl<'a> StringValue<'a> {
 }
 
 impl<'a> From<StringValue<'a>> for EntryRef<'a> {
-    /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
+    /// Returns the string as an entry. That of a counter has the dot and HLC timestamp of its
+    /// latest write.
     #[inline]
     fn from(text: StringValue<'a>) -> EntryRef<'a> {
         *text.entry
@@ -84,7 +95,7 @@ impl Value<'_> {
         matches!(self, Value::Missing)
     }
 
-    /// The members, if the value is a collection.
+    /// The elements, if the value is a collection.
     pub fn members(self) -> Option<Members> {
         match self {
             Value::Missing | Value::String(_) => None,
@@ -125,8 +136,8 @@ impl Value<'_> {
     }
 }
 
-/// Returns the type whose records readers see under a key. A string hides all members but the sums
-/// of a counter, which are added to it.
+/// Returns the type whose records readers see under a key. A string hides all elements but the
+/// shards of a counter, which are added to it.
 pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<CollectionType> {
     if has_string { Some(CollectionType::Counter) } else { found.of() }
 }
@@ -206,13 +217,14 @@ impl Transaction<'_> {
         self.value_charged(key, |_| 0, inspect)
     }
 
-    /// Calls `inspect` with the value of `key`, which may read or copy a whole string.
+    /// Does [`Transaction::value`], and charges the meter for all bytes of a string. Use it if
+    /// `inspect` reads or copies the string.
     #[inline]
     pub fn entire_value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
         self.value_charged(key, |length| length, inspect)
     }
 
-    /// Calls `inspect` with the value of `key`. Of a string, it reads `used(length)` bytes.
+    /// Does [`Transaction::value`], and charges the meter for `used(length)` bytes of a string.
     #[inline]
     pub(crate) fn value_charged<R>(
         &mut self,
@@ -287,14 +299,16 @@ impl Transaction<'_> {
             && !self.meter.as_ref().is_some_and(Meter::is_proportional)
     }
 
-    /// Does [`Transaction::read_key`], without a copy of its code for each caller.
+    /// Does [`Transaction::read_key`], but is not inlined, so that its code is not copied into
+    /// every caller.
     #[inline(never)]
     fn read_key_out_of_line(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
         self.read_key(key, visit);
     }
 
-    /// Returns the type of the collection under `key`, with `None` inside for a string. Returns
-    /// `None` if the key is missing. Unlike [`Transaction::value`], this adds up no counter.
+    /// Returns `None` for a missing key, `Some(None)` for a string or a counter, and otherwise the
+    /// type of the collection. Unlike [`Transaction::value`], this does not add up a counter's
+    /// shards.
     pub fn type_of(&mut self, key: &[u8]) -> Option<Option<CollectionType>> {
         if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
             let of = |value: Value<'_>| value.members().map(|members| members.of());
@@ -306,8 +320,9 @@ impl Transaction<'_> {
         })
     }
 
-    /// Calls `inspect` with the members under `key`. That is faster than [`Transaction::members`],
-    /// because it takes no snapshot. `inspect` must not wait: the table frees no memory meanwhile.
+    /// Calls `inspect` with the elements under `key`. That is faster than [`Transaction::members`],
+    /// because it takes no snapshot. `inspect` must not block, because the table cannot free memory
+    /// meanwhile.
     ///
     /// # Errors
     ///
@@ -357,7 +372,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns the members under `key`, which are none if the key is missing.
+    /// Returns the elements under `key`, which are none if the key is missing.
     ///
     /// # Errors
     ///
@@ -385,7 +400,7 @@ fn type_in(
     }
 }
 
-/// Returns the members of a value that must be missing or of the type `of`.
+/// Returns the elements of a value that must be missing or of the type `of`.
 fn members_of(
     value: Value<'_>,
     of: CollectionType,
@@ -398,27 +413,27 @@ fn members_of(
     value.members().filter(|members| members.of() == of).ok_or(TransactionError::WrongType)
 }
 
-// MERGED: The members of a hash, a set, a sorted set or a list, and the records of a stream, for
-// reading.
-
-/// The members under a key, as they were when they were read. Later writes do not change them.
+/// A snapshot of the elements of a hash, set, sorted set, list or stream. Later writes do not
+/// change it.
 ///
-/// A missing key has no members. Finding a member by its name or its rank takes logarithmic time.
+/// A missing key has no elements. An element's *rank* is its index in the collection's order, from
+/// 0. Finding an element by name or by rank takes logarithmic time. Once the transaction's meter
+/// has halted, lookups find nothing and iterators end early.
 ///
-/// The parameters say how the collection and the meter are kept. By default both are shared, which
-/// costs an allocation and several atomic operations. A [`MembersRef`] borrows them.
+/// The type parameters say how the collection and the meter are held. By default both are shared,
+/// which costs an allocation and several atomic operations. A [`MembersRef`] borrows them.
 #[derive(Clone, Copy)]
 pub struct Members<C = Arc<dyn Collection>, M = Meter> {
     of: CollectionType,
-    /// The collection, if it has members.
+    /// The collection, if it has elements.
     pub(crate) found: Option<C>,
     now: Millis,
     offset: ClockOffset,
-    /// The meter of the transaction that has read the members.
+    /// The meter of the transaction that has read the elements.
     pub(crate) meter: Option<M>,
 }
 
-/// Members that are only borrowed; from [`read_members`](crate::Transaction::read_members).
+/// Elements that are only borrowed; from [`read_members`](crate::Transaction::read_members).
 pub type MembersRef<'a> = Members<&'a dyn Collection, &'a Meter>;
 
 impl<C: Deref<Target: Collection>, M: Borrow<Meter>> fmt::Debug for Members<C, M> {
@@ -440,12 +455,12 @@ impl Members {
         Members { of, found, now, offset, meter: None }
     }
 
-    /// The members of a missing key.
+    /// The elements of a missing key.
     pub fn none(of: CollectionType) -> Members {
         Members::new(of, None, Millis(0), ClockOffset::NONE)
     }
 
-    /// Borrows the members.
+    /// Borrows the elements.
     #[inline]
     pub fn borrowed(&self) -> MembersRef<'_> {
         let Members { of, now, offset, .. } = *self;
@@ -474,13 +489,14 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.of
     }
 
-    /// Number of members, without fields that have expired.
+    /// Number of elements, without fields that have expired.
     #[inline]
     pub fn len(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
     }
 
-    /// Number of ranks: the members, and the fields that have expired and are not removed yet.
+    /// Returns the end of the range of ranks. Unlike [`Members::len`], this includes hash fields
+    /// that have expired, but are not removed yet.
     #[inline]
     pub fn ranks(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count())
@@ -491,17 +507,17 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.found.is_none()
     }
 
-    /// The expiry of the whole collection.
+    /// Returns the expiry of the entire collection.
     pub fn expires(&self) -> Option<SystemTime> {
         self.deadline().map(|at| self.offset.shown(at))
     }
 
     pub(crate) fn deadline(&self) -> Option<Millis> {
-        // Members that were written after the deadline are a new collection, which has no expiry.
+        // Elements that were written after the deadline are a new collection, which has no expiry.
         self.found.as_ref()?.ttl_record()?.expires().filter(|at| self.now < *at)
     }
 
-    /// The member with this name, unless its own expiry has passed.
+    /// The element with this name, unless its own expiry has passed.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
@@ -514,20 +530,20 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.meter.as_ref().is_none_or(|meter| meter.borrow().take(units, bytes))
     }
 
-    /// Charges for a stored member, and returns it for a caller. `None` if the meter has halted.
+    /// Charges for a stored element, and returns it for a caller. `None` if the meter has halted.
     #[inline(always)]
     fn visit<'m>(&self, member: Member<'m>) -> Option<Member<'m>> {
         let goes_on = self.charge(VISIT, member.name().len() + member.value().len());
         goes_on.then(|| member.with_offset(self.offset))
     }
 
-    /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
+    /// Returns true unless the element's own expiry has passed, which only fields of hashes have.
     #[inline]
     pub fn shows(&self, member: &Member<'_>) -> bool {
         member.is_visible(self.now)
     }
 
-    /// The rank of a member, from 0: by its score in a sorted set, by its place in a list.
+    /// Returns the rank of an element: by score in a sorted set, and by position in a list.
     pub fn rank(&self, name: &[u8]) -> Option<usize> {
         self.found.as_ref()?.rank(name)
     }
@@ -560,10 +576,10 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
     }
 
-    /// The members with these ranks, in the order in which Redis lists them. Ranks count expired
+    /// The elements with these ranks, in the order in which Redis lists them. Ranks count expired
     /// fields: see [`Members::shows`].
     ///
-    /// A small hash or set is in the order in which its members were first written, except that a
+    /// A small hash or set is in the order in which its elements were first written, except that a
     /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let is_sorted = self.of.has_positions() && self.ranks() <= MAX_ORDERED_ELEMENTS;
@@ -576,12 +592,13 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         })
     }
 
-    /// The members with these ranks, in the order of their positions.
+    /// The elements with these ranks, in the order of their positions.
     fn sorted(&self, ranks: Range<usize>) -> Vec<Member<'_>> {
         let mut sorted = Vec::with_capacity(self.ranks());
         sorted.extend(self.indexed(0..MAX_ORDERED_ELEMENTS));
         sorted.sort_unstable_by_key(|member| member.position);
-        // Integers share a position, and so do members that two islands have added.
+        // Break ties by number, and then by name. Integers share a position, and so may elements
+        // that were added concurrently.
         for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
             equal.sort_by_cached_key(|it| (as_integer(it.name()), it.clone().into_name()));
         }
@@ -601,36 +618,36 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         });
     }
 
-    /// The member of a list, a sorted set or a stream that has this rank.
+    /// The element of a list, a sorted set or a stream that has this rank.
     #[inline]
     pub fn nth(&self, rank: usize) -> Option<Member<'_>> {
         self.visit(self.found.as_ref()?.nth(rank)?)
     }
 
-    /// The members with these ranks in the store's index.
+    /// The elements with these ranks in the store's index.
     fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_, C, M> {
         let mut all = self.found.as_ref().map(|found| found.range(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
 
-    /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
+    /// For a list or a sorted set, the elements of [`Members::range`] from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let mut all = self.found.as_ref().map(|found| found.range_back(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
 
-    /// Returns copies of the names of the members with these ranks. It drops the snapshot, so that
-    /// the caller can change these members without making the store copy their pages.
+    /// Returns copies of the names of the elements with these ranks. It drops the snapshot, so that
+    /// the caller can change these elements without making the store copy their pages.
     pub fn into_names(self, ranks: Range<usize>) -> Vec<Bytes<'static>> {
         self.range(ranks).map(|member| Bytes::copied(member.name())).collect()
     }
 
-    /// All members in their order, without fields that have expired.
+    /// All elements in their order, without fields that have expired.
     pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
         self.range(0..self.ranks()).filter(|member| self.shows(member))
     }
 
-    /// The member that `random` selects, if there is any. For a random one, pass a random number.
+    /// Returns the element that the number `random` selects, if there is any.
     pub fn any(&self, random: u64) -> Option<Member<'_>> {
         let first =
             random.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
@@ -638,8 +655,8 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(member))
     }
 
-    /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `visit`,
-    /// and returns the next cursor, which is 0 at the end and valid on every node. Members that
+    /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` elements to `visit`,
+    /// and returns the next cursor, which is 0 at the end and valid on every node. Elements that
     /// exist throughout a scan are passed once.
     pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(Member<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };

@@ -1,4 +1,9 @@
-//! Sets: members without values. An addition wins over a removal that had not seen it.
+//! Sets. Each member is a record of its own, so this is an add-wins set (an OR-Set).
+//!
+//! For example, node A runs `SREM s m` while node B runs `SADD s m`. A's delete removes only the
+//! version that A had seen, so `m` is in the merged set.
+//!
+//! In a bag table the same methods work on the objects of a key (`bag.rs`).
 
 use super::editor::Editor;
 use crate::encoding::CollectionType;
@@ -29,7 +34,7 @@ impl<'a> Transaction<'a> {
         Editor::open(self, key, CollectionType::Set).map(Open::Collection).map(SetMut)
     }
 
-    /// Tells `visit` for each of some members if the set under `key` has it.
+    /// Calls `visit` once for each of `members`, with true if the set under `key` contains it.
     ///
     /// # Errors
     ///

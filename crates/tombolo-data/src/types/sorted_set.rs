@@ -1,4 +1,8 @@
-//! Sorted sets: members with a score each. The later score counts, and increments are added to it.
+//! Sorted sets. Each member is a record whose value is its score.
+//!
+//! Of concurrent `ZADD`s the later one wins. `ZINCRBY` writes a counter shard, which is added to
+//! that score. For example, `ZADD z 10 m` and a concurrent `ZINCRBY z 1 m` give 11. The store keeps
+//! the members in the order of their scores.
 
 use super::editor::Editor;
 use super::list::End;
@@ -82,7 +86,7 @@ impl SortedSetMut<'_, '_> {
         if result.is_nan() {
             return Err(TransactionError::OutOfRange);
         }
-        // An infinite sum would absorb the increments of all islands, so it is set instead.
+        // An infinite shard would absorb all concurrent increments, so set the score instead.
         if result.is_infinite() {
             return self.set(member, result).map(|()| result);
         }

@@ -1,4 +1,8 @@
-//! Strings: bytes that are replaced as a whole.
+//! Strings: byte values that are always written in full.
+//!
+//! A string is one record under the user's own key, so of two concurrent writes only one counts.
+//! That includes partial changes such as `APPEND` and `SETBIT`. A counter reads as a string too,
+//! with its shards added (`counter.rs`).
 
 use super::{StringValue, Value};
 use crate::error::TransactionError;
@@ -25,8 +29,8 @@ impl Transaction<'_> {
         self.string_part(key, |length| length, inspect)
     }
 
-    /// Does the same as [`Transaction::string`], for a `inspect` that reads only `used(length)`
-    /// bytes.
+    /// Does [`Transaction::string`], but charges the meter for only `used(length)` bytes. `inspect`
+    /// must not read more.
     ///
     /// # Errors
     ///

@@ -1,4 +1,17 @@
-//! Making room in a full table: leftovers go first, and then the keys that the evictor chooses.
+//! Keeps a table within its memory limits: the check of a write, eviction, and the steps of garbage
+//! collection.
+//!
+//! Two limits apply: the table's own `max_bytes`, and the node's limit, which arrives as
+//! [`MemoryPressure`]. For example, a client runs `SET k v` on a full cache:
+//!
+//! 1. [`TableMemory::needed_bytes`] finds the changes that need new memory. Deletes, and values
+//!    that do not grow, need none and always pass.
+//! 2. [`Writer::evict_for`] frees memory in transactions of its own. Garbage goes first, and only
+//!    then the keys that the evictor chooses. The key `k` itself is protected.
+//! 3. [`TableMemory::allows`] decides whether the write may be made now.
+//!
+//! Independently of writes, the node calls [`Writer::collect_garbage`] about once a second. This
+//! file only runs and commits the steps. The modules `gc` and `eviction` decide what to free.
 
 use super::{Keyspace, Writer};
 use crate::encoding::PartKey;
@@ -16,16 +29,16 @@ use tombolo_core::{Budget, Change, Evict, Limits, Millis};
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;
 
-/// Bytes of garbage that are searched for between two transactions that evict.
+/// The bytes of garbage that are looked for between two transactions that evict.
 const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
 
-/// Maximum number of leftovers that one transaction deletes to make room.
+/// The most garbage records that one transaction frees under memory pressure.
 const MAX_FREED_RECORDS: usize = 4_096;
 
-/// Maximum number of steps without a write before a search for leftovers gives up.
+/// The most steps that a search for garbage makes without freeing anything.
 const MAX_GARBAGE_SEARCH_STEPS: usize = 1_024;
 
-/// Number of expired collections that watchers are told of in one step.
+/// The number of expired collections that one step reports to watchers.
 const EXPIRIES_PER_STEP: usize = 256;
 
 impl<S: OpenKeys> Writer<'_, '_, S> {
@@ -44,8 +57,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.memory().allows(bytes, has_evicted)
     }
 
-    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node
-    /// calls this when its own writes do not make enough room.
+    /// Frees about `bytes` bytes, in this table or its neighbours, if this node may write. The node
+    /// calls this if the evictions of its own writes do not free enough.
     pub fn evict(&mut self, bytes: usize) {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);
@@ -61,16 +74,17 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         if policy != Evict::NoEviction && has_victims { self.records.bytes() } else { 0 }
     }
 
-    /// Evicts about `bytes` bytes for a sync (rule 19). Every node merges at its own pace, and none
-    /// may hold the leases meanwhile. So this needs no leader.
+    /// Frees about `bytes` bytes for an incoming sync (rule "Memory for a sync"). This works on any
+    /// node, even in an ordered table: every node merges at its own pace, and there may be no
+    /// leader meanwhile.
     pub fn evict_for_sync(&mut self, bytes: usize) {
         let is_ordered = std::mem::take(&mut self.keyspace.rules.is_ordered);
         self.evict(bytes);
         self.keyspace.rules.is_ordered = is_ordered;
     }
 
-    /// Evicts the keys that the write to another table has displaced, if this node may write.
-    /// Leftovers go in their place, if there are enough.
+    /// Evicts the keys that a write to another table has chosen in this one, if this node may
+    /// write. If the table has enough garbage, that is freed instead.
     pub fn evict_victims(&mut self, victims: &[Victim]) {
         if self.may_write(Order::Table).is_err() {
             return;
@@ -92,7 +106,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.keyspace.evicted += keys as u64;
     }
 
-    /// Deletes and resets always pass, so this commit does not evict in turn.
+    /// Commits a transaction that evicts. It only deletes and resets, which needs no memory, so the
+    /// commit does not evict in turn.
     fn commit_eviction(&mut self, read_write_set: ReadWriteSet) {
         let first = self.table.last_written() + 1;
         let noted = self.keyspace.collector.noted_bytes();
@@ -102,7 +117,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         if self.keyspace.collector.noted_bytes() > noted {
             self.keyspace.collector.evictions.add(first, self.table.last_written());
         }
-        // A clear marker takes memory itself, and only hides the members.
+        // A range tombstone only hides the elements, and takes memory itself. So free elements at
+        // once, until the table is no larger than before.
         while self.records.bytes() > stored && self.table.free_cleared() {}
     }
 
@@ -114,8 +130,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             || self.free_collection_garbage(bytes, is_protected)
     }
 
-    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
-    /// go before any key. Returns false if there was nothing to free.
+    /// Frees memory until `wanted` bytes are freed, and `bytes` more fit within the table's limit.
+    /// Garbage goes before any key. Returns false if there was nothing to free.
     fn evict_until(
         &mut self,
         wanted: usize,
@@ -126,15 +142,16 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let mut displaced = 0;
         let mut evicted = 0;
         let mut has_freed = false;
-        // A round may find only spared keys, or keys that are gone. Several in a row end the
-        // search.
+        // A step may find only protected keys, or keys that are gone. Three such steps in a row end
+        // the search.
         let mut fruitless = 0;
         let mut searched = 0;
         for _ in 0..MAX_EVICTION_STEPS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
             let stored = self.records.bytes();
-            // The search for garbage grows with the bytes that it is to find, while a round evicts
-            // only a few dozen keys. So only a write that may be refused searches far, and once.
+            // Looking for garbage costs time in proportion to the bytes sought, while a step evicts
+            // only a few dozen keys. So seek the full amount only for a write that may be refused,
+            // and only until the first eviction.
             let is_thorough = bytes > 0 && evicted == 0;
             let sought = if is_thorough { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
             if missing > 0 && self.free_garbage(sought, is_protected) {
@@ -142,7 +159,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 has_freed = true;
                 continue;
             }
-            // No write is refused before all keys were looked at.
+            // Do not refuse a write before the search has swept all keys once.
             let has_freed_any = has_freed || evicted > 0 || displaced > 0;
             let must_go_on = bytes > 0
                 && searched < SAMPLE_SLOTS
@@ -156,7 +173,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             }
             let used_bytes = self.used_bytes();
             let mut transaction = self.begin_maintenance();
-            // Other tables share the node's limit, but not this table's own.
+            // Evicting in other tables helps against the node's limit, but not against this table's
+            // own.
             let neighbours = (self.memory().excess(bytes) == 0).then_some(self.neighbours);
             let evictor = &mut self.keyspace.evictor;
             let step =
@@ -173,7 +191,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         evicted > 0 || displaced > 0 || has_freed
     }
 
-    /// Bytes of the records, without the leftovers that are about to be deleted.
+    /// Returns the bytes of the records, without the garbage that the next rounds will free anyway.
     fn used_bytes(&self) -> usize {
         self.records.bytes().saturating_sub(self.keyspace.collector.noted_bytes())
     }
@@ -185,11 +203,14 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
 
     // ---- Garbage collection ----
 
-    /// Does one short step of removing what readers do not see any more, and of folding sums. Call
-    /// this at least once a second while the table has collections or leases, and again at once
-    /// while there is more.
+    /// Does one short step of garbage collection: frees ended leases and the garbage of
+    /// collections, and compacts counter shards.
+    ///
+    /// Call this at least once a second while the table has collections or leases, and again at
+    /// once while [`GcProgress::has_more`] is true.
     pub fn collect_garbage(&mut self) -> GcProgress {
-        // What seems to have expired may have been renewed.
+        // This node has been paused, and may lack TTL updates. What seems to have expired may still
+        // be alive.
         if self.table.defers_expiries() {
             return GcProgress::default();
         }
@@ -199,7 +220,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             return GcProgress { has_more: has_leases_left, ..GcProgress::default() };
         }
         if is_strict {
-            // The leader adds the step to a round: see `Writer::clean_in`.
+            // A strict table changes only through its log: see `Writer::collect_garbage_into`.
             return GcProgress { needs_leader: true, ..GcProgress::default() };
         }
         let leads = self.leads();
@@ -220,8 +241,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
     }
 
-    /// Does one step of telling the watchers of the values and collections that have expired.
-    /// `after` is the last collection of the step before. Returns true if there is more to do.
+    /// Does one step of notifying watchers of expired values and collections. `after` is the last
+    /// collection that was reported, and is advanced. Returns true if there is more to do.
     pub fn notify_expiries(&mut self, after: &mut DueCollection) -> bool {
         let mut due = self.records.due(Some(after), self.now, EXPIRIES_PER_STEP);
         for (_, key) in &due {
@@ -232,12 +253,13 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.table.tell_expiries(self.now, Announcement::RECORD) | has_more
     }
 
-    /// Does one step of folding sums, if there are any to look at.
+    /// Does one step of compacting counter shards, if a pass is due.
     fn compact_shards(&mut self) -> GcProgress {
         if !self.keyspace.compactor.plan(self.table.roster(), self.table.claims()) {
             return GcProgress::default();
         }
-        // Two leaders would answer each other's seals with new ones for ever.
+        // Only one site's leader compacts. Two leaders would freeze the same shards concurrently,
+        // and then freeze each other's siblings for ever.
         let leads = self.leads() && self.table.is_first_site();
         let mut transaction = self.begin_maintenance();
         let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
@@ -250,27 +272,31 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
     }
 
-    /// Deletes about `bytes` bytes of leftovers without waiting for absent members, but none under
-    /// a key that `is_protected`. Returns false if it has found none.
+    /// Frees about `bytes` bytes of the garbage of collections, without waiting for absent nodes.
+    /// Skips protected keys. Returns false if it has found nothing to free.
     fn free_collection_garbage(
         &mut self,
         bytes: usize,
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let usual = self.table.limits();
-        // From other writers, members from just before the deadline may be on their way.
+        // If there are other writers, their elements from just before the deadline may be on their
+        // way. The only writer need not wait for `max_drift`.
         let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_far_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
-        // The node measures its memory only now and then. The writes until then need leftovers too.
+        // Free only as much as this write needs. The node measures its memory only now and then, so
+        // further writes see the same pressure, and must find garbage too.
         let step = (bytes / RECORD_OVERHEAD).clamp(1, MAX_FREED_RECORDS);
         let limits = Limits { max_drift, step, ..usual };
         let due = Millis(self.now.0.saturating_sub(max_drift));
         for _ in 0..MAX_GARBAGE_SEARCH_STEPS {
-            // The keys that a round has left may have nothing to free. That is no reason to evict.
+            // The remaining keys of the present round may have nothing to free. So stop only after
+            // a step with newly found keys has freed nothing.
             let is_last = !self.keyspace.collector.has_work();
             let has_garbage = self.keyspace.rules.has_collections
                 && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
-            // Leftovers that are put off count as freed, and others may be behind them.
+            // Postponed garbage counts as freed, because `used_bytes` leaves it out. More garbage
+            // may follow it.
             let postponed_keys = self.keyspace.collector.postponed_keys();
             let has_freed = has_garbage && self.collect_step(Some(limits), is_protected)
                 || self.keyspace.collector.postponed_keys() > postponed_keys;
@@ -281,8 +307,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         false
     }
 
-    /// Cleans the next keys of a round. With `pressure_limits`, the limits of a step that makes
-    /// room, nothing waits for an absent member. Returns true if it has written.
+    /// Frees the garbage of the round's next keys in one transaction. Under memory pressure,
+    /// `pressure_limits` replaces the table's limits, and nothing waits for absent nodes. Returns
+    /// true if anything was written.
     fn collect_step(
         &mut self,
         pressure_limits: Option<Limits>,
@@ -328,16 +355,15 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     }
 }
 
-// MERGED: The one check of room in memory, for commits and for the rounds of a log.
-
-/// The memory that a table has at one moment.
+/// A table's use of memory at one moment. Commits and the batches of a strict table both use it to
+/// decide whether a write fits.
 #[derive(Clone, Copy)]
 pub(crate) struct TableMemory {
-    /// The shortage of the node's memory.
+    /// The node's memory pressure.
     pub(crate) pressure: MemoryPressure,
     /// Bytes that the records of the table take.
     pub(crate) used_bytes: usize,
-    /// Bytes that they may take.
+    /// The table's limit for `used_bytes`.
     pub(crate) max_bytes: usize,
 }
 
@@ -354,10 +380,12 @@ impl TableMemory {
         bytes == 0 || self.excess(bytes) == 0 && self.pressure <= tolerated
     }
 
-    /// Returns the bytes of `changes` that have to ask for room. A value may always replace
-    /// values that are together at least as long, so a full node can resolve a conflict. Deletes
-    /// and changes of an expiry always pass. `replaced` gives the total size of the values that a
-    /// write of a record replaces.
+    /// Returns the bytes of those `changes` that need new memory. Returns 0 at once if all changes
+    /// fit anyway.
+    ///
+    /// Deletes and TTL updates need none. Nor does a value that replaces values which are together
+    /// at least as long, so a full node can resolve a conflict. `replaced` returns the total size
+    /// of the values that a write of a record replaces.
     pub(crate) fn needed_bytes<'c>(
         self,
         changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,
@@ -370,7 +398,7 @@ impl TableMemory {
             _ => None,
         });
         let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
-        // With enough room, skip the lookups that tell whether each value grows.
+        // If everything fits, skip the lookups that tell whether each value grows.
         if self.pressure == MemoryPressure::None && self.excess(values.clone().map(size).sum()) == 0
         {
             return 0;
@@ -382,13 +410,14 @@ impl TableMemory {
         values.filter(grows).map(size).sum()
     }
 
-    /// Returns true if a value needs more memory than the one of `replaced` bytes that it replaces.
+    /// Returns true if writing `value` needs new memory. `replaced` is the size of the values that
+    /// it replaces. TTL records, tombstones, resets and frozen shards never count.
     fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
         let is_free = PartKey::parse(record).is_some_and(|part| {
             part.role.of().is_none() || part.is_reset(value) || part.is_frozen(value)
         });
-        // Consumers must be able to empty a stream that has filled the memory. They use the
-        // headroom.
+        // Consumers must be able to drain a stream that has filled the memory. So their bookkeeping
+        // may exceed the limit, until the pressure is `Over`.
         let part =
             Subject::of(record).stream_part().filter(|_| self.pressure < MemoryPressure::Over);
         let is_read =
@@ -397,8 +426,9 @@ impl TableMemory {
     }
 }
 
-/// Returns true for the ids and counts of a stream that exists. Removing entries writes them too,
-/// and a stream has only one such record for each writer.
+/// Returns true for a run's record in a stream that exists. A full node must allow that write,
+/// because `XDEL` and `XTRIM` make it too. It is bounded: a stream has only one run for each
+/// writer.
 fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
     let subject = Subject::of(record);
     subject.stream_part() == Some(StreamPart::Run)

@@ -1,14 +1,34 @@
-//! The commit of a staged transaction: it validates the reads, frees memory, and replays the change
-//! list. `transact.rs` has the commit of a direct transaction.
+//! The [`Writer`], which runs and commits transactions under the table's lock.
 //!
-//! For example, a script has run without the table's lock, has read `a`, and has written `b`. Under
-//! the lock, the commit checks that `a` is unchanged, and that there is memory for `b`. It then
-//! passes the change of `b` to a [`TableWriter`], as a direct transaction would have done. If `a`
-//! has changed, the commit returns [`Refusal::Changed`], and the caller runs the script again.
+//! This file has the commits. [`memory`] adds the memory limits, [`requests`] the execution of
+//! requests on the leader, and [`strict`] the Raft entries of strict tables.
 //!
-//! A transaction that ends with thousands of new members brings their pages along
-//! (`changes/put_run.rs`). The replay offers those to the core, and skips the members' changes if
-//! the core has adopted the pages.
+//! # Direct transactions
+//!
+//! [`Writer::transact`] runs a short transaction, such as `INCR hits`, and lets it edit the table
+//! in place. Its commit only publishes the edits, and sends their ops.
+//!
+//! Some work is possible only in a staged transaction, because it cannot be undone, or must see all
+//! changes before it makes the first: writing a range tombstone, replacing siblings, scanning the
+//! table. Such code first calls [`Transaction::stage`]. If nothing was written so far, the
+//! transaction simply continues as a staged one. Otherwise `transact` rolls it back and runs it a
+//! second time, staged from the start.
+//!
+//! Memory is handled in the same way. A direct transaction may write as many bytes as the table is
+//! sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot run
+//! while a direct transaction has open keys.
+//!
+//! # Staged transactions
+//!
+//! [`Writer::commit`] validates the reads, frees memory, and replays the change list. For example,
+//! a script has run without the lock, has read `a`, and has written `b`. Under the lock, the commit
+//! checks that `a` is unchanged, and that there is memory for `b`. It then passes the change of `b`
+//! to a [`TableWriter`], as a direct transaction would have done. If `a` has changed, the commit
+//! returns [`Refusal::Changed`], and the caller runs the script again.
+//!
+//! A transaction that ends with thousands of new elements brings them as ready-made pages
+//! ([`PutRun`]). The replay offers those to the core, and skips the elements' changes if the core
+//! has adopted the pages.
 //!
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
@@ -40,43 +60,45 @@ use tombolo_core::{
     Request, RequestRef, Resolvable, Resolved, Stamp, TOLD_BYTES, Table, TableId, Written,
 };
 
-/// A table, ready to be written. Its caller holds the table's lock, and has read the clock once.
+/// Everything that a write to one table needs. The caller takes the table's lock, reads the clock
+/// once, and builds a `Writer` for as long as it holds the lock.
 pub struct Writer<'w, 'r, S> {
     /// The table of the core.
     pub table: &'w mut Table<S>,
-    /// The state that goes with the table.
+    /// This crate's own state for the table.
     pub keyspace: &'w mut Keyspace,
-    /// The records that `table` stores.
+    /// The view through which transactions read the records of `table`.
     pub records: &'r dyn Records,
-    /// The other tables that can make room for a write.
+    /// The node's other tables, in which a write may evict.
     pub neighbours: &'w dyn NeighbourTables,
     /// The receiver of the ops.
     pub outbox: &'w mut dyn Outbox,
-    /// The time of the table.
+    /// The present time, in the table's [clock](crate::time::ClockOffset).
     pub now: Millis,
-    /// The shortage of the node's memory.
+    /// The node's memory pressure.
     pub pressure: MemoryPressure,
     /// The node's memory limit in bytes, which no transaction may exceed by itself.
     pub memory_limit: usize,
-    /// True if the process has stood still, and does not know yet whether it still leads.
+    /// True if the process was paused, and does not know yet whether it is still the leader.
     pub has_stalled: bool,
 }
 
-// MERGED: The state that the rules of the data types keep for one table.
-
-/// The state that the rules of the data types keep for one table on one node. It lives under the
-/// table's lock, and none of it is replicated.
+/// The state that this crate keeps for one table on one node, such as the progress of garbage
+/// collection and eviction. It lives under the table's lock, and is not sent to other nodes.
 pub struct Keyspace {
     rules: TableRules,
     announces_maintenance: bool,
-    /// The last number that this process has used for a sum or a place.
+    /// The last unique number that this process has used, for example in the name of a counter
+    /// shard.
+    ///
+    /// Invariant: it never decreases, so no name is used twice.
     unique: u64,
-    /// In a strict table, the time of the last entry.
+    /// In a strict table, the time of the last applied log entry.
     time: Millis,
     /// Counts the transactions. It seeds their random numbers.
     transactions: u64,
     buffers: WriteBuffers,
-    /// The memory of the last staged transaction, for the next one.
+    /// The emptied buffers of the last staged transaction, which the next one reuses.
     reusable: Option<Box<Staged>>,
     recent: RecentArrivals,
     evictor: Evictor,
@@ -88,8 +110,9 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Makes this node [announce](crate::Announcement) each eviction as such, and the removal of
-    /// what readers do not see as nothing. Or stops that.
+    /// Sets whether evictions and garbage collection carry [`Announcement`](crate::Announcement)s.
+    /// If they do, watchers get the event `evicted` for an eviction, and no event for freed
+    /// garbage.
     pub fn announce_maintenance(&mut self, announces: bool) {
         self.announces_maintenance = announces;
     }
@@ -124,15 +147,15 @@ impl Keyspace {
         self.rules
     }
 
-    /// Applies the rules of an altered declaration, or with another clock offset.
+    /// Applies the rules of an altered configuration, or with another clock offset.
     pub fn set_rules(&mut self, rules: TableRules) {
         self.rules = rules;
         // The candidates were chosen by the old policy.
         self.evictor = Evictor::default();
     }
 
-    /// Returns the keys of other tables that must make room for the writes since the last call.
-    /// Pass them to [`Writer::evict_victims`](crate::Writer::evict_victims) of their tables.
+    /// Returns the victims that writes since the last call have chosen in other tables. After
+    /// releasing this table's lock, pass them to [`Writer::evict_victims`] of their own tables.
     #[inline]
     pub fn take_displaced(&mut self) -> Vec<(TableId, Victim)> {
         std::mem::take(&mut self.evictor.displaced)
@@ -150,17 +173,17 @@ pub trait Outbox {
     /// Takes the next op.
     fn add(&mut self, op: &OpRef<'_>);
 
-    /// Sends the ops since the last call, of which `seq` is the last. Peers must show those of a
-    /// batch together.
+    /// Sends the ops that were added since the last call. `seq` is the sequence number of the last
+    /// one. If `is_batch`, peers must make them visible together.
     fn send(&mut self, seq: u64, is_batch: bool);
 }
 
-/// Reason why nothing was written.
+/// Why a commit was refused. Nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// The table is paused.
     Paused,
-    /// The write needs the leader, and this node does not hold the leases.
+    /// The write needs the leader, and this node is not acting as the leader.
     NotLeader,
     /// The write needs memory, and there is none.
     MemoryFull,
@@ -168,26 +191,13 @@ pub enum Refusal {
     Changed,
 }
 
-/// The request that a commit executes, with its answer.
+/// The request that a commit executes, with its reply.
 pub(crate) type ExecutedRequest<'a> = (&'a Request, &'a Arc<[u8]>);
 
 /// Changes of records, in the order in which they are made.
 trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
 
 impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {}
-
-// MERGED: Runs a transaction under the table's lock: as a direct one if possible, or else staged.
-//
-// [`Writer::transact`] begins a direct transaction if it can. Some work is possible only in a
-// staged one, because it cannot be undone, or has to see all changes before it makes the first:
-// writing a range tombstone, replacing siblings, scanning the table. Such code first calls
-// [`Transaction::stage`]. If nothing was written so far, the transaction simply goes on as a
-// staged one. Otherwise its further writes fail, and `transact` rolls it back and runs it a second
-// time, staged from the start. Both runs hold the table's lock.
-//
-// Memory is handled in the same way. A direct transaction may write as many bytes as the table is
-// sure to have, and is staged beyond that. Eviction is a transaction of its own, and so cannot
-// run while a direct transaction has open keys.
 
 /// The way in which an attempt at a direct transaction has ended.
 enum DirectAttempt<R> {
@@ -199,7 +209,8 @@ enum DirectAttempt<R> {
     Restart,
 }
 
-/// The request that a transaction executes, and the way to find the reply in its result.
+/// The request that a transaction executes, and a function that finds the reply in the
+/// transaction's result.
 pub(crate) type RequestInProgress<'a, R> = (&'a Request, fn(&R) -> &Arc<[u8]>);
 
 /// The result of a transaction, and the sequence number of its last write if there was any.
@@ -223,7 +234,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     }
 
     /// Returns the id under which this node writes. All leaders of a strict table write as one, so
-    /// that a counter has one sum.
+    /// that a counter has one shard.
     #[inline]
     pub(crate) fn origin(&self) -> Incarnation {
         if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() }
@@ -235,10 +246,12 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.table.leads() && !self.has_stalled
     }
 
-    /// Returns the conditions for a transaction that begins now.
+    /// Returns the context for a transaction that begins now. The transaction itself may run
+    /// without the lock.
     #[inline(always)]
     pub fn start(&mut self) -> TransactionContext {
-        // The time is that of the next stamp, because a lifetime hides members by their stamps.
+        // The transaction's time is that of the next HLC timestamp, which may be ahead of `now`.
+        // TTL records hide elements by their timestamps, so both must use the same clock.
         let stamp = self.next_stamp(self.now);
         let writer = self.origin();
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
@@ -267,16 +280,18 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
     }
 
-    /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
+    /// Returns the HLC timestamp that the next write at `now` gets, unless a wrong clock has run
+    /// ahead.
     #[inline]
     fn next_stamp(&self, now: Millis) -> Stamp {
         let last = self.table.last_stamp();
-        // A stamp far in the future would make every value with an expiry look expired.
+        // An HLC timestamp far in the future would make every value with an expiry look expired.
         let next = if last.millis().is_far_after(now) { 0 } else { last.0 + 1 };
         Stamp(next.max(now.0 << 16))
     }
 
-    /// Begins a transaction that is committed before the table's lock is released.
+    /// Begins a staged transaction whose reads are not validated. So it must be committed before
+    /// the table's lock is released.
     #[inline]
     pub fn begin(&mut self) -> Transaction<'r> {
         Transaction::reusing(self.records, self.start(), self.keyspace.reusable.take())
@@ -364,7 +379,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let Keyspace { buffers, reusable, collector, unique, .. } = self.keyspace;
         let writer = TableWriter::new(self.table, buffers, [now; 2], None);
         let mut table = OpenTable { writer, is_open: true };
-        // The transaction is large, so it is dropped where it lies, and never moved.
+        // A `Transaction` is large, so it lives and is dropped in this block, and is never moved.
         let result = {
             let direct = Direct::new(&mut table, reusable, requester, free_bytes);
             let mut transaction = Transaction::direct(self.records, start, direct);
@@ -414,7 +429,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.end_commit(before, true, request)
     }
 
-    // The staged ways are out of line, to keep their drafts off the stack of direct transactions.
+    // The staged paths are not inlined, to keep their large values off the stack of direct
+    // transactions.
     #[inline(never)]
     fn run_staged<R, E>(
         &mut self,
@@ -437,8 +453,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
 
     // ---- Committing a staged transaction ----
 
-    /// Makes the writes of a transaction as one batch. Returns the sequence number of the last one,
-    /// if there was any.
+    /// Validates the reads of a finished transaction, and makes its writes as one batch. Returns
+    /// the sequence number of the last write, if there was any.
     ///
     /// # Errors
     ///
@@ -453,7 +469,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.commit_for(read_write_set, None)
     }
 
-    /// Commits a transaction, which may execute a request. The caller has checked the lease.
+    /// Does [`Writer::commit`] for a transaction that may execute a `request`. The caller has
+    /// checked that this node may write.
     pub(crate) fn commit_for(
         &mut self,
         read_write_set: ReadWriteSet,
@@ -470,7 +487,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
         let pages = staged.changes.run.take_pages();
         let written = self.write_staged(&staged, pages, start.now, request);
-        // Entries can return to a stream only behind a sync that has broken off.
+        // A stream's gap can fill later only after an interrupted sync, which leaves records beyond
+        // the version vector. Raise the alarm only then.
         if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
@@ -479,13 +497,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         written
     }
 
-    /// Keeps later transactions from using the numbers that `read_write_set` gave to sums and
-    /// places.
+    /// Keeps later transactions from reusing the unique numbers that `read_write_set` has used, for
+    /// example in list positions. A commit does this by itself. Call it for a proposal, which is
+    /// committed elsewhere.
     pub fn reserve(&mut self, read_write_set: &ReadWriteSet) {
         self.keyspace.unique = self.keyspace.unique.max(read_write_set.start.unique);
     }
 
-    /// Makes room for the changes of a transaction that `began` at that time, and replays them.
+    /// Frees memory for the changes of a transaction that `began` at that time, and replays them.
+    /// The changes are amended first if the transaction is a clean-up, or has [`LateKeys`].
     fn write_staged(
         &mut self,
         staged: &Staged,
@@ -537,7 +557,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let times = [began, now];
         let batch = Some(BatchKind::of(writes, changes.bytes()));
         let is_lone_string = writes == 1 && changes.collections().len() == 0;
-        // The pages have the puts as they were staged.
+        // The pages contain the puts as they were staged, so they cannot be used if any change was
+        // amended.
         let is_amended = matches!(late, Some(Some(_))) || yielding.is_some();
         let paged = pages.filter(|_| !is_amended).map(|pages| (&changes.run, pages));
         let Some(all) = announced else {
@@ -559,7 +580,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         deleted.map(|found| found.entries().count()).sum()
     }
 
-    /// Makes room for changes, without evicting a key that `is_protected`.
+    /// Checks that `changes` fit into memory, and evicts if necessary. No protected key is evicted.
     #[inline]
     fn ensure_memory<'c>(
         &mut self,
@@ -629,8 +650,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.end_commit(before, batch.is_some(), request)
     }
 
-    /// Ends a commit whose writes follow the sequence number `before`: remembers the `request` that
-    /// they execute, and sends their ops. Returns the sequence number of the last write.
+    /// Ends a commit whose writes follow the sequence number `before`, and sends their ops. The
+    /// table remembers the `request` with its reply, so that a retry is not executed again. Returns
+    /// the sequence number of the last write.
     #[inline]
     fn end_commit(
         &mut self,
@@ -686,7 +708,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Ok(prepared.map(|()| self.replay([self.now; 2], changes, None, None, None)))
     }
 
-    /// Makes room for strings that [`Writer::put`] is about to write.
+    /// Checks that this node may write, and frees memory for the strings of [`Writer::put`].
     ///
     /// # Errors
     ///
@@ -701,19 +723,21 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.ensure_memory(changes_of(strings.clone(), None), &is_protected)
     }
 
-    /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
+    /// Writes the resolution of a conflict, if the key still has the same siblings
+    /// (rule "Siblings"). Returns the sequence number of the write, if one was made.
     pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
         let value = match resolved {
             Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
             Resolved::Delete | Resolved::Keep(_) => None,
         };
-        // A merged sum is as old as its last increment. As a new write it would escape the deadline
-        // of its collection.
+        // A merged counter shard keeps the timestamp of its last increment. With a new timestamp,
+        // it would escape the deadline of its collection.
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
-        // A forgotten member may have deleted the increments. Its delete would miss the outcome.
-        // Readers merge the siblings by themselves.
+        // If the cluster has shrunk, a forgotten node may have deleted the increments, and its
+        // delete would miss the merged shard. So write nothing: readers merge the siblings by
+        // themselves.
         let lacks_nodes =
             |shard: CounterShard| shard.cluster_size() > self.table.roster().accounted;
         if value
@@ -731,8 +755,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Some(send_single_op(self.outbox, &resolvable.key, value, &written))
     }
 
-    /// Deletes the renewals of values that another node deleted concurrently (rule 9). Call this
-    /// after ops and messages of syncs. Returns true if there were any.
+    /// Deletes values that survive only through a TTL update, although another node deleted them
+    /// concurrently (rule "Expiry and clocks"). Call this after applying ops or a part of a sync.
+    /// Returns true if there were any.
     pub fn delete_overtaken(&mut self) -> bool {
         let before = self.table.last_written();
         while let Some((key, written)) = self.table.delete_overtaken(self.now) {
@@ -750,8 +775,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
     }
 
-    /// Writes keys again with this island's values, to override the writes that only another island
-    /// has (rule 8).
+    /// Rewrites keys with this node's values, to override the `exclusive` writes that only the
+    /// other side of a partition has. This is how the chosen side wins a blocked merge
+    /// (rule "Siblings").
     pub fn override_writes(&mut self, exclusive: &[ExclusiveWrite]) {
         for ExclusiveWrite { key, writes } in exclusive {
             if let Some((written, shown)) = self.table.override_writes(self.now, key, writes) {
@@ -770,10 +796,12 @@ fn changes_of<'c>(
     strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
 }
 
-/// Hands the ops of one commit to the outbox, and to the parts of the keyspace that follow writes.
+/// Passes the ops of one commit to the outbox. Also notes their arrivals for `WATCH`, and wakes the
+/// evictor if a key gets a TTL.
 struct OpSender<'o> {
     outbox: &'o mut dyn Outbox,
-    /// `None` unless the table has one leader, which checks `WATCH` for the other nodes.
+    /// `None` in an `eventual` table. In the others, the leader checks `WATCH` against its own
+    /// writes.
     recent: Option<&'o mut RecentArrivals>,
     /// `None` if the table never evicts.
     evictor: Option<&'o mut Evictor>,
@@ -791,8 +819,8 @@ impl<'o> OpSender<'o> {
         evictor: &'o mut Evictor,
         request: Option<ExecutedRequest<'o>>,
     ) -> OpSender<'o> {
-        // A small reply travels with the op, so that another leader can repeat it. A large one
-        // would only burden the peers.
+        // A small reply is replicated with the op, so that a later leader can repeat it for a
+        // retry. A large reply would only burden the peers, and is marked as lost.
         let request = request.map(|(request, reply)| {
             let payload = Some(&reply[..]).filter(|payload| payload.len() <= TOLD_BYTES);
             RequestRef {
@@ -840,22 +868,19 @@ fn send_single_op(
     written.dot.seq
 }
 
-// MERGED: Staged transactions that are committed after the deadline of a collection that they wrote
-// to.
-//
-// A TTL record hides the elements that were written before its deadline. An element with a later
-// HLC timestamp counts as a new collection, which never expires. For example, a script runs
-// `SADD s a` while `s` has a millisecond to live, and is committed two milliseconds later. If `a`
-// were written, `s` would return with one member and without its TTL.
-//
-// So such a collection gains no element (rule 12, "requests"). A value that the transaction has
-// replaced must go all the same: readers would see it if their clocks are behind the timestamps,
-// or if the other side of a network partition has extended the TTL.
-//
-// A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
-// millisecond in which it began, it is rolled back, and runs again as a staged one.
-
-/// The collections whose deadline passes before the last timestamp of a commit.
+/// The collections that a staged transaction has changed, and that expire before its commit ends.
+///
+/// A TTL record hides the elements that were written before its deadline. An element with a later
+/// HLC timestamp counts as a new collection, which never expires. For example, a script runs
+/// `SADD s a` while `s` has a millisecond to live, and is committed two milliseconds later. If `a`
+/// were written, `s` would return with one member and without its TTL.
+///
+/// So such a collection gains no element (rule "Requests to the leader"). A value that the
+/// transaction has replaced must go all the same: readers would see it if their clocks are behind
+/// the timestamps, or if the other side of a network partition has extended the TTL.
+///
+/// A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
+/// millisecond in which it began, it is rolled back, and runs again as a staged one.
 struct LateKeys<'c> {
     keys: BTreeSet<&'c [u8]>,
     /// The changed records of elements that are stored, and that no range tombstone of the
@@ -921,8 +946,9 @@ impl<'c> LateKeys<'c> {
         let is_late = |part: &PartKey<'_>| self.keys.contains(part.key) && !part.is_reset(value);
         match PartKey::parse(record).filter(is_late).map(|part| part.role) {
             None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
-            // A counter shard keeps its earlier increments. One that follows a delete has a new
-            // record. The marks of a stream must match its entries, so only its deletes are made.
+            // Skip the write. A counter shard then keeps its earlier increments; after a delete it
+            // would be a new record anyway. A stream's marks must match its entries, so only its
+            // deletes are made.
             Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
             // A TTL update has the time of the old value, so the deadline covers it.
             Some(RecordRole::Element(_)) if self.stored.contains(record) => {

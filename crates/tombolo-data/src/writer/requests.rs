@@ -1,4 +1,16 @@
-//! The work of a table's leader: requests (rule 12) and upkeep. Both are transactions.
+//! How the leader executes a request (rule "Requests to the leader"). Strict tables use `strict.rs`
+//! instead.
+//!
+//! For example, the follower B forwards `INCR k` to the leader A as a [`Call`]. A runs the call's
+//! procedure in a transaction, and commits it. The first op of that commit carries the request's id
+//! and its reply. So every node that has the write also knows that the request was executed, and a
+//! retry gets the same reply instead of a second increment.
+//!
+//! A short call runs under the table's lock, in [`Writer::serve`]. A long call takes three steps:
+//!
+//! 1. Under the lock, [`Writer::early_result`] checks that the request must be executed.
+//! 2. Without the lock, [`Call::run`] runs the procedure in an optimistic transaction.
+//! 3. Under the lock again, [`Writer::commit_request`] validates the reads and commits.
 
 use super::{Refusal, Transacted, Writer};
 use crate::call::{self, Call, Procedure};
@@ -17,8 +29,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let checked_run = |transaction: &mut Transaction<'_>| {
             let reply = call.run(transaction, run);
-            // The conflict function may be missing on the leader, and a slow one would delay the
-            // requests for all other keys. So the requester runs the call, and proposes it.
+            // The leader does not call conflict functions: it may lack them, and a slow one would
+            // delay the requests for all other keys. After this refusal, the requester runs the
+            // call itself, and sends a proposal.
             transaction.check_decided().or(Err(Refused::UnresolvedConflict))?;
             reply.map(Arc::from)
         };
@@ -43,10 +56,12 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         result
     }
 
-    /// Returns the result of a request that has an answer already, or must not be executed here.
+    /// Returns the result of a request that must not be executed: this node does not lead, the
+    /// request was executed before, or a watched key may have changed.
     ///
-    /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass
-    /// an optimistic transaction to [`Call::run`], and both results to [`Writer::reply`].
+    /// After `None`, a long request may run without the lock. Take [`Writer::start`], pass an
+    /// optimistic transaction to [`Call::run`], and pass the finished transaction and the reply to
+    /// [`Writer::commit_request`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
         if !self.leads() {
             return Some(Served::Reply(Reply::Again));
@@ -56,7 +71,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         early.or_else(|| self.has_missed(call).then_some(changed))
     }
 
-    /// Returns true if a key that a call watches may have come and gone, unseen by its asker.
+    /// Returns true if a key that `call` watches may have had an arrival that the requester has not
+    /// seen.
     pub fn has_missed(&self, call: &Call<'_>) -> bool {
         let condition = &call.condition;
         let me = self.origin();
@@ -82,14 +98,15 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         read_write_set: ReadWriteSet,
         reply: Result<Vec<u8>, Refused>,
     ) -> Option<Served> {
-        // While the transaction ran without the lock, the leases may have been lost, or a watched
-        // key may have been written.
+        // While the transaction ran without the lock, this node may have lost the leadership, or a
+        // watched key may have been written.
         if let Some(served) = self.early_result(request, call) {
             return Some(served);
         }
         let payload: Arc<[u8]> = match reply {
             Ok(reply) => reply.into(),
-            // The refusal may be the result of reads that never held together.
+            // The procedure may have failed only because its reads were inconsistent, so run it
+            // again.
             Err(_) if !read_write_set.is_valid(self.records) => return None,
             Err(refused) => return Some(Served::Reply(Reply::Refused(refused))),
         };
@@ -130,8 +147,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
     }
 
-    /// Executes a shared call for which there is no memory as a whole. Only the parts that need
-    /// memory are refused, so that a delete, for example, does not fail beside an insert.
+    /// Executes a shared call again that did not fit into memory. This time only the parts that
+    /// need memory are refused, so that one caller's delete does not fail because of another
+    /// caller's insert.
     fn serve_when_full(&mut self, request: &Request, call: &Call<'_>) -> Transacted<Arc<[u8]>> {
         let mut transaction = self.begin();
         let memory = self.memory();
@@ -147,8 +165,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         let reply = call::execute_parts(&mut transaction, call.argument, needs_memory);
         let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
-        // Without a refused write, a later part may have read siblings that need a conflict
-        // function.
+        // In the first run, an earlier part may have overwritten a key in conflict. If that part is
+        // refused now, a later part reads the siblings.
         transaction.check_decided().or(Err(Refusal::MemoryFull))?;
         let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
         Ok((reply, last))

@@ -1,10 +1,18 @@
-//! The rules of strict tables (rule 17): the leader computes an entry of the log, and every node
-//! applies it.
+//! The Raft entries of strict tables: how the leader computes one, and how every node applies it
+//! (rule "Strict tables").
 //!
-//! An entry holds effects, not commands. The leader executes a *round* of requests in one
-//! transaction, so that each sees the writes of those before it, and nothing is visible before the
-//! entry is committed. The entry has the time of the round, and the writes and the answer of each
-//! request that wrote.
+//! An entry contains effects, and not commands. So followers run no scripts, and need not be
+//! deterministic. For example, two clients send `INCR k` while `k` is 5:
+//!
+//! 1. The leader calls [`Writer::begin_entry`], and executes this *batch* of requests in one staged
+//!    transaction ([`LogEntryBuilder`]). The second request sees the write of the first.
+//! 2. The entry gets the batch's time, and one *step* for each request that wrote: its changes and
+//!    its reply, here 6 and 7. Nothing is visible yet.
+//! 3. Once Raft has committed the entry, every node calls [`Writer::apply`], the leader too. The
+//!    requesters find their replies in the steps.
+//!
+//! Invariant: an entry is applied to exactly the state on which it was computed. It names the last
+//! write of that state, and `apply` fails with [`LogMismatch`] on any other.
 
 use super::Writer;
 use super::memory::TableMemory;
@@ -20,7 +28,7 @@ use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 /// The beginning of an entry. It is followed by the steps.
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {
-    /// Number of the last write of the state that the round was computed on.
+    /// The sequence number of the last write in the state on which the batch was computed.
     after: u64,
     time: u64,
 }
@@ -28,18 +36,19 @@ struct EntryHeader {
 /// The effect of one request.
 #[derive(Serialize, Deserialize)]
 struct EntryStep<'a> {
-    /// The origin and the number of the request. `None` for the upkeep.
+    /// The origin and the number of the request. `None` for a step of garbage collection.
     request: Option<(u64, u64)>,
     #[serde(with = "crate::encoding::bytes")]
     reply: &'a [u8],
-    /// The last number that was used for a sum or a place.
+    /// The last unique number that the leader has used. Every node adopts it, so that the next
+    /// leader does not use a number again.
     unique: u64,
     #[serde(borrow)]
     writes: Vec<EncodedChange<'a>>,
 }
 
 impl<'a> EntryStep<'a> {
-    /// Puts the writes between those of the record with their announcements.
+    /// Wraps the step's writes in the puts and the delete of the record that carries `announced`.
     fn announce(&mut self, announced: &'a [u8]) {
         let record = transaction::Announcement::RECORD;
         let write = |value, effect| EncodedChange::new(record, value, effect);
@@ -71,7 +80,7 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
 pub struct LogPosition {
     /// The time of the last entry, in milliseconds since the Unix epoch.
     pub time: u64,
-    /// Number of the last write.
+    /// The sequence number of the last write.
     pub logged: u64,
     stamp: u64,
     unique: u64,
@@ -104,12 +113,13 @@ impl<'a> LogEntry<'a> {
     }
 }
 
-/// The entry of a round while it is computed; from [`Writer::begin_entry`]. It needs no lock,
-/// because the table changes only by entries, and a table has one round at a time. A round that
-/// was given up may still run, but its entry is never proposed.
+/// Computes the log entry for one batch of requests; from [`Writer::begin_entry`].
+///
+/// The builder needs no lock, because a strict table changes only by entries, and has one batch at
+/// a time. The builder of a cancelled batch may still be running, but its entry is never proposed.
 pub struct LogEntryBuilder<'r> {
     transaction: Transaction<'r>,
-    /// The room before the writes of the round.
+    /// The table's use of memory before the writes of the batch.
     memory: TableMemory,
     /// The entry so far.
     entry: Vec<u8>,
@@ -117,7 +127,9 @@ pub struct LogEntryBuilder<'r> {
 }
 
 impl LogEntryBuilder<'_> {
-    /// Executes a request. Returns its result, unless it has written: then the entry has that.
+    /// Executes a request. If it has written, its changes and its reply are added to the entry, and
+    /// the result is `None`. Otherwise returns the reply or the refusal, which the caller must send
+    /// itself.
     pub fn execute(
         &mut self,
         id: RequestId,
@@ -150,7 +162,7 @@ impl LogEntryBuilder<'_> {
         result.transpose()
     }
 
-    /// Returns the time of the round.
+    /// Returns the time of the batch.
     pub fn time(&self) -> Millis {
         self.transaction.start.now
     }
@@ -165,7 +177,7 @@ impl LogEntryBuilder<'_> {
         self.has_steps
     }
 
-    /// Returns the entry, behind the bytes that the round began with.
+    /// Returns the buffer that was passed to [`Writer::begin_entry`], with the entry appended.
     pub fn finish(self) -> Vec<u8> {
         self.entry
     }
@@ -204,8 +216,12 @@ fn fits(memory: TableMemory, transaction: &Transaction<'_>, step: &EntryStep<'_>
 }
 
 impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
-    /// Begins a round at `time`, or at the time of the last entry if that is later. The entry will
-    /// be appended to `entry`.
+    /// Begins a batch at `time`, or at the time of the last entry if that is later. The encoded
+    /// entry will be appended to `entry`.
+    ///
+    /// # Panics
+    ///
+    /// If the table is not strict.
     pub fn begin_entry(&mut self, time: Millis, mut entry: Vec<u8>) -> LogEntryBuilder<'r> {
         assert!(self.keyspace.rules.is_strict, "only a strict table has a log");
         self.now = time.max(self.keyspace.time);
@@ -217,8 +233,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }
 
-    /// Adds a short step of removing what readers do not see any more to a round without requests.
-    /// Returns true if another step should follow at once.
+    /// Adds one short step of garbage collection to a batch without requests. Returns true if
+    /// another step should follow at once.
     pub fn collect_garbage_into(&mut self, batch: &mut LogEntryBuilder<'_>) -> bool {
         let collector = &mut self.keyspace.collector;
         collector.begin_round(self.table, self.records, batch.transaction.start.now, true);
@@ -239,7 +255,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         collector.has_work()
     }
 
-    /// Applies an entry. Calls `on_reply` for each request, with the number of its last write.
+    /// Applies a committed entry. Calls `on_reply` for each request in it, with the request's id,
+    /// its reply, and the sequence number of its last write.
     ///
     /// # Errors
     ///

@@ -1,4 +1,23 @@
-//! The consumer groups of a stream, for reading.
+//! Consumer groups: reading their state ([`Group`]), and delivering, claiming and acknowledging
+//! entries ([`GroupMut`]).
+//!
+//! A group has one *mark* in each run of its stream: the id up to which it has delivered that run
+//! (see the [parent module](super)). `XREADGROUP` merges the undelivered entries of all runs by id,
+//! writes a pending entry for each, and advances the marks.
+//!
+//! # Gaps
+//!
+//! A mark may pass ids whose entries are missing. Usually they were deleted. But suppose that node
+//! A crashes during a sync, and node B has entries 1 and 3 of A's run, but not 2. B's group
+//! delivers 1 and 3, and its mark remembers the [`Gap`] between them. If entry 2 arrives later, the
+//! mark goes back, and the group delivers 2, and 3 again. A mark remembers only [`MAX_GAPS`] gaps,
+//! and a lost gap may raise an alarm.
+//!
+//! # Snapshots
+//!
+//! Each method that writes first finds its entries in a snapshot of the stream, and drops the
+//! snapshot before the writes. Otherwise they would have to copy the pages that the snapshot
+//! shares.
 
 use super::{Stream, StreamEntry, StreamMut, entries_ever_added};
 use crate::encoding::stream::{
@@ -12,28 +31,23 @@ use crate::types::stream;
 use std::ops::{Range, RangeInclusive};
 use tombolo_core::Millis;
 
-// MERGED: The work of a consumer group: delivering, claiming and acknowledging entries.
-//
-// Each method finds its entries in a snapshot of the stream, and drops that before it writes.
-// Otherwise the write would have to copy the pages that the snapshot shares.
-
-/// Precision of a consumer's times, in milliseconds. It spares a busy consumer most writes.
+/// The precision of a consumer's idle time, in milliseconds. A busy consumer's record is rewritten
+/// only this often.
 const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 
-/// Number of pending entries that a claim looks at, for each that it may return.
+/// `XAUTOCLAIM` examines at most this many pending entries for each one that it may return, as in
+/// Redis.
 const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 
-// MERGED: The gaps that a mark passes in a run, and to which it goes back if they fill.
-
-/// Number of gaps that a mark remembers: the first half of them, and the latest.
+/// The most gaps that a mark remembers. Beyond that, it keeps the first 16 and the latest 16.
 const MAX_GAPS: usize = 32;
 
 /// Maximum number of entries that are searched to tell if a gap has filled. Entries of other runs
 /// may lie in the gap, and every read of the group repeats the search.
 const MAX_GAP_SEARCH: usize = 64;
 
-/// Number of the last skipped entries among which gaps are noted. Creating or moving a group must
-/// not take time in proportion to its stream.
+/// When a group is created or moved, gaps are noted only among this many of the last skipped
+/// entries. Those commands must not take time in proportion to the stream.
 const MAX_SKIPPED_SEARCH: usize = 256;
 
 /// A consumer group; from [`Stream::group`].
@@ -49,7 +63,7 @@ pub struct Group<'s> {
 }
 
 impl<'s> Group<'s> {
-    /// Counts the gaps that are not searched to their ends.
+    /// Returns the sum of [`Stream::count_crowded_gaps`] over all marks of the group.
     pub(super) fn count_crowded_gaps(&self) -> u64 {
         self.marks.iter().map(|(run, mark)| self.stream.count_crowded_gaps(*run, &mark.gaps)).sum()
     }
@@ -64,8 +78,9 @@ impl<'s> Group<'s> {
         self.progress.delivered
     }
 
-    /// An id below every entry that is still to be delivered, for a server that keeps one id for a
-    /// group. It is lower than [`Group::last_delivered`] only after a split.
+    /// Returns an id below every entry that is still to be delivered. An export to Redis uses it,
+    /// because Redis has only one id for each group. It is lower than [`Group::last_delivered`]
+    /// only after a partition.
     pub fn delivered_through(&self) -> StreamId {
         let before = self.next_id().and_then(StreamId::previous);
         before.unwrap_or(StreamId::MAX).min(self.progress.delivered)
@@ -83,20 +98,22 @@ impl<'s> Group<'s> {
     /// Returns true if the group has yet to deliver the entry `id`, or waits for its
     /// acknowledgement.
     pub fn needs(&self, id: StreamId) -> bool {
-        // After a split, entries below the last delivered one may still be waiting.
+        // After a partition, entries below the last delivered one may still be waiting.
         let is_ahead = self.stream.get(id).map_or(id > self.progress.delivered, |entry| {
             id > self.mark(entry.run).map_or(self.floor, |mark| mark.passed.max(self.floor))
         });
         is_ahead || self.pending_at(id).is_some()
     }
 
-    /// Number of the entries ever added that the group has read, if that can be told.
+    /// Returns `entries-read` of `XINFO GROUPS`: how many of the entries ever added the group has
+    /// read. `None` if that is unknown.
     pub fn entries_read(&self) -> Option<u64> {
         self.progress.read
     }
 
-    /// Number of entries that are still to be delivered, if that can be told without counting them.
-    /// After a split it may be wrong until the group has read them all.
+    /// Returns `lag` of `XINFO GROUPS`: the number of entries that are still to be delivered.
+    /// `None` if that is unknown without counting them. After a partition it may be wrong until the
+    /// group has read all entries.
     pub fn lag(&self) -> Option<i64> {
         let runs = self.stream.covering_runs();
         let counts = EntryCounts::of(self.stream, &runs, self.stream.head());
@@ -168,7 +185,7 @@ impl<'s> Group<'s> {
         Section::Deliveries.name_in(self.name, &id.to_bytes())
     }
 
-    /// Returns the first name of the pending entries with these ids, and a name just behind them.
+    /// Returns the half-open range of record names for the pending entries with these ids.
     fn deliveries(&self, ids: RangeInclusive<StreamId>) -> (Bytes<'static>, Bytes<'static>) {
         let mut behind = self.delivery(*ids.end());
         behind.extend(&[0]);
@@ -190,7 +207,7 @@ impl<'s> Group<'s> {
         Some(&self.marks[self.marks.binary_search_by_key(&run, |(id, _)| *id).ok()?].1)
     }
 
-    /// Returns the id up to which the group is done with a run.
+    /// Returns the id up to which the group has delivered or skipped the entries of a run.
     pub(super) fn passed(&self, id: RunId, run: &Run) -> StreamId {
         let marked = self.mark(id).map_or(StreamId::MIN, |mark| mark.passed);
         marked.max(self.floor).max(run.first.previous().unwrap_or_default())
@@ -213,7 +230,7 @@ pub struct Consumer<'a> {
 pub struct PendingEntry<'a> {
     /// The id of the entry.
     pub id: StreamId,
-    /// The consumer that has the entry. After a split the group may lack that consumer.
+    /// The consumer that has the entry. After a partition the group may lack that consumer.
     pub consumer: &'a [u8],
     /// The time of the last delivery, in milliseconds since the Unix epoch.
     pub delivered: u64,
@@ -222,7 +239,7 @@ pub struct PendingEntry<'a> {
 }
 
 impl<'a> PendingEntry<'a> {
-    /// The number of deliveries from which no more are counted.
+    /// The count of deliveries saturates at this number.
     pub const MAX_DELIVERIES: u64 = i64::MAX as u64;
 
     /// An entry that its consumer has given back. Any other may claim it at once.
@@ -262,14 +279,15 @@ impl<'a> Consumer<'a> {
     }
 }
 
-/// The numbers from which Redis tells how many entries came before an id.
+/// The figures from which `entries-read` and `lag` are estimated, by the same rules as in Redis.
 pub(super) struct EntryCounts {
     pub(super) added: u64,
     len: u64,
     first: StreamId,
     last: StreamId,
     deleted: StreamId,
-    /// True if islands of a split may each have counted their own deliveries.
+    /// True if the runs have different writers. Two sides of a partition may then each have counted
+    /// their own deliveries.
     pub(super) has_several_writers: bool,
 }
 
@@ -301,7 +319,7 @@ impl EntryCounts {
             .then(|| self.added - self.len + u64::from(id == self.first))
     }
 
-    /// Returns true if an entry from `id` on may have been removed by itself.
+    /// Returns true if `XDEL` may have removed an entry from `id` on.
     fn has_gaps_from(&self, id: StreamId) -> bool {
         self.len > 0 && self.deleted > StreamId::MIN && id <= self.deleted
     }
@@ -331,8 +349,8 @@ impl Stream {
         self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
     }
 
-    /// The pending entries whose group is missing, each with that group's name. Another island
-    /// has destroyed that group, or it has not arrived yet. Looks at all pending entries.
+    /// The pending entries whose group is missing, each with that group's name. Another side of a
+    /// partition has destroyed that group, or it has not arrived yet. Looks at all pending entries.
     pub fn orphans(&self) -> impl Iterator<Item = (&[u8], PendingEntry<'_>)> {
         self.with_prefix(Section::Deliveries.name(&[]))
             .map(|record| (Section::split(record.stored_name()).0, PendingEntry::of(record)))
@@ -345,7 +363,8 @@ impl Stream {
         let marks = self.with_prefix(mark_name(name, generation, &[]));
         let mut marks: Vec<(RunId, GroupMark)> =
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
-        // Amid a sync, a mark may arrive before the removals that made its gaps.
+        // Move a mark back if one of its gaps has filled. Not while the table is catching up,
+        // though: the mark may have arrived before the deletes that made its gaps.
         for (run, mark) in marks.iter_mut().filter(|_| !self.is_catching_up) {
             if let Some(at) = mark.gaps.iter().position(|gap| self.is_filled(*run, gap)) {
                 mark.passed = mark.gaps[at].back_to;
@@ -357,8 +376,8 @@ impl Stream {
         Group { stream: self, name, floor, generation, marks, progress }
     }
 
-    /// Returns the gaps of a mark that skips these ids of `run`, and the number of those that it
-    /// may have lost.
+    /// Returns the gaps that a mark must remember if it skips these ids of `run`. Also returns the
+    /// number of gaps that may have been missed or dropped.
     pub(super) fn gaps_in(&self, run: RunId, ids: RangeInclusive<StreamId>) -> (Vec<Gap>, u64) {
         let last = *ids.end();
         let unsearched = self.range_back(ids.clone()).nth(MAX_SKIPPED_SEARCH);
@@ -374,7 +393,8 @@ impl Stream {
         (gaps, lost)
     }
 
-    /// Counts the gaps that have too many entries of other runs to be searched to their ends.
+    /// Counts the gaps that contain more than [`MAX_GAP_SEARCH`] entries of other runs.
+    /// [`Stream::is_filled`] may overlook a late entry in such a gap.
     pub(super) fn count_crowded_gaps(&self, run: RunId, gaps: &[Gap]) -> u64 {
         let is_crowded = |gap: &&Gap| {
             self.entries_around_run(run, gap.first..=gap.last).nth(MAX_GAP_SEARCH).is_some()
@@ -401,7 +421,7 @@ pub struct GroupMut<'g, 't, 'a> {
 /// The result of [`GroupMut::claim_idle`], besides the entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClaimResult {
-    /// The id at which the next claim goes on; the lowest id after the last pending entry.
+    /// The id at which the next claim continues, or [`StreamId::MIN`] if no pending entry is left.
     pub next: StreamId,
     /// The ids that are no longer pending, because the stream lacks their entries.
     pub missing: Vec<StreamId>,
@@ -419,7 +439,8 @@ impl<'t, 'a> StreamMut<'t, 'a> {
 }
 
 impl GroupMut<'_, '_, '_> {
-    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
+    /// Returns a snapshot of the stream. Drop it before the next change, which otherwise has to
+    /// copy the pages that the snapshot shares.
     pub fn stream(&mut self) -> TxResult<Stream> {
         self.stream.stream()
     }
@@ -488,7 +509,9 @@ impl GroupMut<'_, '_, '_> {
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
             let is_complete = !stream.is_catching_up || self.stream.has_written(run);
             let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
-            // Another leader's gaps in this writer's run are searched only once the table is whole.
+            // This writer has all entries of its own run, so it can forget that run's gaps. But
+            // while the table is catching up, the gaps that another leader has noted were not
+            // checked yet, and must stay.
             let gaps = (stream.is_catching_up || !self.stream.has_written(run)).then(known);
             let later = stream.entries_around_run(*id, from..=run.last);
             let last = run.last;
@@ -526,7 +549,8 @@ impl GroupMut<'_, '_, '_> {
             progress.read = Some(counts.added);
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
-        // A later sync may crowd a gap, so each delivery looks at the earlier ones again.
+        // A later sync may fill a gap with entries of other runs. So each delivery checks the
+        // earlier gaps again.
         let mut lost_gaps = if ids.is_empty() { 0 } else { group.count_crowded_gaps() };
         let mut marks = Vec::new();
         for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
@@ -609,11 +633,11 @@ impl GroupMut<'_, '_, '_> {
         Ok(ClaimResult { next, missing })
     }
 
-    /// Delivers to `consumer` up to `count` entries that are [idle](PendingEntry::is_idle), the one
-    /// that has waited longest first. `visit` gets each with its delivery before. Returns their
+    /// Delivers to `consumer` up to `count` entries that are [idle](PendingEntry::is_idle), the
+    /// longest idle first. `visit` gets each entry with its previous delivery. Returns their
     /// number.
     ///
-    /// Looks at all pending entries of the group.
+    /// Takes time in proportion to the number of pending entries in the group.
     pub fn deliver_idle(
         &mut self,
         consumer: &[u8],
@@ -640,8 +664,8 @@ impl GroupMut<'_, '_, '_> {
         Ok(again.len())
     }
 
-    /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
-    /// Returns true if it has ended one.
+    /// Removes `id` from the pending entries, because the stream lacks that entry. Does nothing if
+    /// the entry may still arrive. Returns true if it was removed.
     pub fn drop_missing(&mut self, id: StreamId) -> TxResult<bool> {
         if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
     }
@@ -651,7 +675,7 @@ impl GroupMut<'_, '_, '_> {
         self.stream.may_arrive(id, &Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }
 
-    /// Ends the delivery of an entry. Returns true if it was pending.
+    /// Removes `id` from the pending entries, as `XACK` does. Returns true if it was pending.
     pub fn acknowledge(&mut self, id: StreamId) -> TxResult<bool> {
         self.stream.editor.remove(&Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }
@@ -756,8 +780,8 @@ struct Backlog<'s, I> {
 }
 
 impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
-    /// Finds the next entry, and passes the ids before it. The mark never passes an entry that may
-    /// still arrive: it would never be delivered.
+    /// Finds the run's next entry, and moves `passed` up to just before it. The mark never passes
+    /// an entry that may still arrive, because that entry would never be delivered.
     fn advance(&mut self) {
         let next = self.later.find(|entry| entry.run == self.run);
         self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
@@ -777,7 +801,8 @@ pub(super) fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) ->
     let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
     let is_full = gaps.len() >= MAX_GAPS;
     if is_full {
-        // The later gaps now stand for this one, too.
+        // Forget a gap in the middle. If a later gap fills, the mark goes back far enough for this
+        // one too.
         let Gap { back_to, .. } = gaps.remove(MAX_GAPS / 2);
         gaps[MAX_GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
     }

@@ -1,8 +1,22 @@
-//! Streams: entries in the order of their ids, and consumer groups that deliver each at least once.
+//! Streams: entries in the order of their ids, and consumer groups that deliver each entry at least
+//! once.
 //!
-//! After a split the entries of two islands lie between each other, so one id cannot tell what a
-//! group has delivered. Each entry therefore belongs to the *run* of its writer, and a group keeps
-//! a mark in every run (`docs/internals/decisions/a-group-marks-each-run.md`).
+//! In Redis, a group remembers one id: the last that it has delivered. That fails after a
+//! partition. Suppose that node A adds entry 5, while node B adds entry 7 and its group reads it.
+//! After the merge the group is at 7, and would never deliver 5.
+//!
+//! So each entry belongs to a *run*: the entries that one writer has added. A group keeps one
+//! *mark* in each run. In the example the group has passed 7 in B's run, and nothing in A's run, so
+//! it delivers 5 next.
+//!
+//! Invariant: within a run, ids ascend in the order of the writes, and only the run's writer adds
+//! to it. So a mark is enough to tell which entries of a run were delivered.
+//!
+//! Each run also stores its share of the stream's counters, and a copy of the [`StreamHead`]. Runs
+//! that have no entries left are [compacted](StreamMut::compact_runs).
+//!
+//! This file reads ([`Stream`]) and changes ([`StreamMut`]) the entries. [`groups`] has the
+//! consumer groups, [`producers`] the idempotent `XADD`, and `encoding/stream.rs` the records.
 
 mod groups;
 mod producers;
@@ -27,12 +41,8 @@ use std::mem;
 use std::ops::{Range, RangeInclusive};
 use xxhash_rust::xxh3::xxh3_64;
 
-// MERGED: Changes of a stream: its entries, its ids, and which groups it has.
-
-/// Number of entries after which a writer looks for runs that have none left.
+/// After adding this many entries, a writer looks for empty runs to compact.
 const RUN_COMPACTION_PERIOD: u64 = 256;
-
-// MERGED: The entries of a stream, for reading.
 
 /// A stream as it was when it was read. Later writes do not change it.
 ///
@@ -40,13 +50,15 @@ const RUN_COMPACTION_PERIOD: u64 = 256;
 #[derive(Clone, Debug)]
 pub struct Stream {
     records: Members,
-    /// True if earlier entries may still arrive, because the table is catching up (rule 16).
+    /// True if earlier entries may still arrive, because the table is catching up
+    /// (rule "Catching up").
     is_catching_up: bool,
 }
 
 impl From<Members> for Stream {
-    /// Returns the stream in a [`Value::Stream`](crate::Value::Stream), for a look at its content.
-    /// Readers that remember their place use [`Transaction::stream`].
+    /// Wraps the records of a [`Value::Stream`](crate::Value::Stream), to display them. A reader
+    /// that continues from an id must use [`Transaction::stream`] instead, which knows whether
+    /// earlier entries may still arrive.
     fn from(records: Members) -> Stream {
         debug_assert_eq!(records.of(), CollectionType::Stream);
         Stream { records, is_catching_up: false }
@@ -74,7 +86,7 @@ impl Stream {
         self.head().last
     }
 
-    /// The highest id that was removed by itself, not by trimming.
+    /// Returns the highest id that `XDEL` has removed.
     pub fn max_deleted_id(&self) -> StreamId {
         self.head().deleted
     }
@@ -86,7 +98,7 @@ impl Stream {
 
     /// Number of entries that were ever added.
     pub fn entries_added(&self) -> u64 {
-        // The record that has counted an entry may be lost.
+        // An entry may have arrived without the run's record that counts it.
         entries_ever_added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
     }
 
@@ -160,7 +172,8 @@ impl Stream {
         runs.filter_map(|record| parse_run(&record))
     }
 
-    /// Returns runs that cover every entry, also one whose run has an older record or none.
+    /// Returns the runs, completed from the entries. A run whose record is missing or outdated gets
+    /// the id of its last stored entry as `last`.
     fn covering_runs(&self) -> Vec<(RunId, Run)> {
         self.cover(self.runs().collect())
     }
@@ -181,7 +194,8 @@ impl Stream {
         runs
     }
 
-    /// Returns the entries with these ids among which those of `run` lie.
+    /// Returns the entries with these `ids`, narrowed to the range in which `run` has entries. The
+    /// result may include entries of other runs.
     fn entries_around_run(
         &self,
         run: RunId,
@@ -259,7 +273,7 @@ impl<'a> Transaction<'a> {
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn stream(&mut self, key: &[u8]) -> Result<Stream, TransactionError> {
         let records = self.members(key, CollectionType::Stream)?;
-        // Ask afterwards: the table may begin to catch up during the read.
+        // Check after the read, because the table may begin to catch up during it.
         Ok(Stream { records, is_catching_up: self.records.is_catching_up() })
     }
 
@@ -269,7 +283,8 @@ impl<'a> Transaction<'a> {
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<StreamMut<'t, 'a>> {
-        // A proposal extends its leader's run. Two leaders could extend a run of its own.
+        // A proposal adds to the run of its leader, and so only that leader may commit it. With a
+        // run of the proposer, two leaders could extend the same run concurrently.
         if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
             reads.note_leader(self.start.leader);
         }
@@ -278,7 +293,7 @@ impl<'a> Transaction<'a> {
         let mut stream =
             StreamMut { editor, runs, head, len: Some(0), is_catching_up: false, buffer };
         stream.read_summary()?;
-        // Ask afterwards: the table may begin to catch up during the read.
+        // Check after the read, because the table may begin to catch up during it.
         stream.is_catching_up = stream.editor.transaction.records.is_catching_up();
         Ok(stream)
     }
@@ -287,9 +302,9 @@ impl<'a> Transaction<'a> {
 /// The id of a new entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NewId {
-    /// The next id by the clock.
+    /// An id from the clock, as with `XADD key *`.
     Generated,
-    /// The next id with this `ms`.
+    /// The next id with this `ms`, as with `XADD key ms-*`.
     At(u64),
     /// This id.
     Exact(StreamId),
@@ -320,9 +335,8 @@ pub struct StreamMut<'t, 'a> {
     buffer: Vec<u8>,
 }
 
-// MERGED: Removals of entries that heed what the consumer groups still need.
-
-/// The treatment of an entry that a group has yet to deliver, or has pending.
+/// What a removal does with an entry that a group has yet to deliver, or has pending. These are the
+/// options `KEEPREF`, `DELREF` and `ACKED` of Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum References {
     /// The entry is removed, and stays pending.
@@ -366,7 +380,8 @@ impl StreamMut<'_, '_> {
         self.len != Some(0)
     }
 
-    /// Returns the stream as it is now. A change copies part of the stream while that is kept.
+    /// Returns a snapshot of the stream. Drop it before the next change, which otherwise has to
+    /// copy the pages that the snapshot shares.
     pub fn stream(&mut self) -> TxResult<Stream> {
         Ok(Stream { records: self.editor.members()?, is_catching_up: self.is_catching_up })
     }
@@ -376,7 +391,7 @@ impl StreamMut<'_, '_> {
         !self.runs.is_empty() || self.editor.had_elements()
     }
 
-    /// Makes the key exist.
+    /// Creates an empty stream if the key is missing.
     pub fn create(&mut self) -> TxResult {
         if self.runs.is_empty() { self.change_own_run(|_| ()).map(drop) } else { Ok(()) }
     }
@@ -423,7 +438,8 @@ impl StreamMut<'_, '_> {
         }
         let mut value = self.take_buffer();
         link.append_to(&mut value, fields);
-        // The run comes after its entry, so that no deadline hides the run and leaves the entry.
+        // Write the entry before its run. The run then has the later timestamp, so no deadline can
+        // hide the run and leave the entry.
         self.editor.put(&entry_name(id), &value, None)?;
         self.buffer = value;
         self.len = self.len.map(|len| len + 1);
@@ -439,7 +455,8 @@ impl StreamMut<'_, '_> {
         if writes_run || is_first || is_compaction_due {
             self.change_own_run(|_| ())?;
         }
-        // With holes, a group may be ahead only because the entries before its place are missing.
+        // While the table is catching up, a group may only seem to be ahead, because entries are
+        // missing.
         if is_first && self.head.lowerings > 0 && !self.is_catching_up {
             self.hide_from_groups_ahead(id)?;
         }
@@ -452,14 +469,16 @@ impl StreamMut<'_, '_> {
     /// Returns the batch that the next entry may join.
     fn open_batch(&self) -> TrimBatch {
         let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
-        // Two islands must not fill one batch: it could grow beyond the limit of a trim.
+        // Two sides of a partition must not fill one batch: it could grow beyond the limit of a
+        // trim.
         let is_open =
             |run: &&Run| self.has_entries() && (self.has_written(run) || self.is_only_writer());
         latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
     }
 
-    /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
-    /// Concerns only this writer's run, which begins with the id `first`.
+    /// After `XSETID` has lowered the last id, a group may be ahead of new entries, and Redis would
+    /// not deliver those. This gives each such group a mark in this writer's new run, whose first
+    /// id is `first`.
     fn hide_from_groups_ahead(&mut self, first: StreamId) -> TxResult {
         let stream = self.stream()?;
         let at = self.own_run();
@@ -487,11 +506,12 @@ impl StreamMut<'_, '_> {
         }
     }
 
-    /// Returns true if, for all this node knows, no other island has entries that it lacks.
+    /// Returns true if, as far as this node knows, no other node has entries that this node lacks,
+    /// or is adding any.
     fn is_only_writer(&self) -> bool {
         let TransactionContext { rules, leads_all, is_proposal, .. } =
             self.editor.transaction.start;
-        // A proposal may wait for its leader until after a split.
+        // A proposal may be committed much later, when a partition has begun.
         let may_wait = is_proposal && !rules.is_strict;
         leads_all && !self.is_catching_up && !may_wait
     }
@@ -499,7 +519,8 @@ impl StreamMut<'_, '_> {
     /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
     /// names the record that makes it pending.
     fn may_arrive(&mut self, id: StreamId, delivery: &[u8]) -> bool {
-        // The runs of several sites overlap, and only the tag tells whose an id is.
+        // The runs of several sites overlap in their ids. Only the tag in an id tells which run it
+        // is from.
         let has_had = |(_, run): &(RunId, Run)| {
             (run.first..=run.last).contains(&id)
                 && [run.first, run.last]
@@ -507,12 +528,13 @@ impl StreamMut<'_, '_> {
                     .filter_map(tag_of)
                     .any(|it| Some(it) == tag_of(id))
         };
-        // The delivery of an entry by a second site may overtake the entry itself (rule 21).
+        // The delivery of an entry by a second site may overtake the entry itself (rule "Sites").
         let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
         self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
     }
 
-    /// Returns true if other sites may write, whose writes can overtake each other.
+    /// Returns true if the leaders of other sites may be writing. Their writes can arrive out of
+    /// order.
     fn has_sites(&self) -> bool {
         self.editor.transaction.start.rules.is_zonal && !self.is_only_writer()
     }
@@ -531,10 +553,10 @@ impl StreamMut<'_, '_> {
         Ok(true)
     }
 
-    /// Removes the first entries, with one write for each. Returns their number.
+    /// Removes the oldest entries, as `XTRIM` does, with one write for each. Returns their number.
     ///
-    /// With `approximate_limit`, at most that many go, and only in the batches in which Redis
-    /// removes them: 100 entries or 4 KiB.
+    /// With an `approximate_limit` (`~`), at most that many entries go, and only in entire batches
+    /// of 100 entries or 4 KiB, as in Redis.
     pub fn trim(&mut self, keep: Keep, approximate_limit: Option<usize>) -> TxResult<usize> {
         let len = self.len()?;
         let excess = match keep {
@@ -576,7 +598,7 @@ impl StreamMut<'_, '_> {
         if self.runs.len() == 1 {
             return len - stream.ranks_of(entry.batch..=StreamId::MAX).len();
         }
-        // After a split, any number of the other side's entries may lie within the batch.
+        // After a partition, any number of the other side's entries may lie within the batch.
         let before = stream.range_back(StreamId::MIN..=entry.id).skip(1);
         index - before.take_while(|other| other.batch == entry.batch).count()
     }
@@ -622,8 +644,9 @@ impl StreamMut<'_, '_> {
             return Ok(false);
         }
         self.create()?;
-        // Another island may have used an earlier group of this name while it was destroyed here.
-        // But a group may also be on its way, with marks that have passed these deliveries.
+        // An earlier group of this name may have left records: another side of a partition used it
+        // while it was destroyed here. Remove them, unless they may belong to a group that is still
+        // on its way. That group's marks have passed these pending entries, so they would be lost.
         if !self.is_catching_up && !self.has_sites() {
             self.remove_records_of(name)?;
         }
@@ -653,17 +676,21 @@ impl StreamMut<'_, '_> {
         records.try_for_each(|record| self.editor.remove_known(record.name()))
     }
 
-    /// Writes a group that is done with the known entries up to `progress`, and with no others.
+    /// Writes the definition and the marks of a group, for `XGROUP CREATE` and `XGROUP SETID`. The
+    /// group skips the entries up to `progress` that this node has, but none that arrive later from
+    /// another side of a partition.
     fn write_group(&mut self, group: &[u8], progress: GroupProgress) -> TxResult {
         let stream = self.stream()?;
         for mark in stream.with_prefix(Section::Marks.name_in(group, &[])) {
             self.editor.remove_known(mark.name())?;
         }
         let after = progress.delivered;
-        // A floor would also cover the entries of another island, which this one has not seen.
+        // A floor also skips entries that this node has not seen. So use one only for an id beyond
+        // the stream's end, which marks cannot express.
         let floor = if after > self.head.last { after } else { StreamId::MIN };
-        // Two islands that each create a stream with its group should not repeat each other's work.
-        // But a mark also passes the entries below its floor, so it counts for no other floor.
+        // If two sides each create an empty stream with the same group, they should share their
+        // marks, and not repeat each other's deliveries. So the generation is not random then. It
+        // depends on the floor, because a mark has also passed the entries below its floor.
         let generation = match !self.has_entries() && !self.is_catching_up {
             true if floor == StreamId::MIN => Generation::default(),
             true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
@@ -707,7 +734,8 @@ impl StreamMut<'_, '_> {
         run.writer == self.writer()
     }
 
-    /// Returns the index of the run that this writer extends, which may not be written yet.
+    /// Returns the index in `runs` of the run that this writer extends. If there is none, adds a
+    /// new run there, without writing its record.
     fn own_run(&mut self) -> usize {
         let StreamHead { lowerings, last, .. } = self.head;
         let is_own = |run: &Run| {
@@ -737,9 +765,11 @@ impl StreamMut<'_, '_> {
         self.editor.put(&name, &self.buffer, None).map(|()| run)
     }
 
-    /// Folds the runs without entries into this writer's run, and drops the marks in them.
+    /// Deletes the other runs that have no entries left, with the groups' marks in them. Their
+    /// shares of `entries-added` move to this writer's run.
     fn compact_runs(&mut self) -> TxResult {
-        // The writer of a run may be adding to it on another island. It would count twice then.
+        // Another writer may be extending its run on another side of a partition. Its share would
+        // then count twice.
         if !self.is_only_writer() {
             return Ok(());
         }
@@ -769,8 +799,9 @@ impl StreamMut<'_, '_> {
         Ok(())
     }
 
-    /// Removes entries. Returns for each id true if its entry was there, and `None` if a group
-    /// needs it and it stays.
+    /// Removes entries, as `XDELEX` does. Returns one result for each id: `Some(true)` if the entry
+    /// was removed, `Some(false)` if it was missing, and `None` if it stays because a group needs
+    /// it.
     pub fn remove_each(
         &mut self,
         ids: &[StreamId],
@@ -795,8 +826,8 @@ impl StreamMut<'_, '_> {
         ids.iter().zip(plans).map(remove).collect()
     }
 
-    /// Does what [`StreamMut::trim`] does. Unless it keeps the references, it removes single
-    /// entries, and passes those that stay.
+    /// Does [`StreamMut::trim`] with a choice of [`References`]. Except with [`References::Keep`],
+    /// batches are ignored, and entries that must stay are skipped.
     pub fn trim_with_references(
         &mut self,
         keep: Keep,
@@ -835,21 +866,24 @@ fn parse_run(record: &Member<'_>) -> Option<(RunId, Run)> {
 /// Returns the head of a stream with these runs, whose last entry has the id `last`.
 fn merged_head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> StreamHead {
     let head = runs.map(|run| run.head).fold(StreamHead::default(), StreamHead::merge);
-    // The run of the last entry may still arrive, or another island has lowered the last id.
+    // The last entry may have arrived before its run, or another side of a partition may have
+    // lowered the last id.
     StreamHead { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
 }
 
 /// Returns the number of entries that were ever added to a stream with these runs.
 fn entries_ever_added(runs: impl Iterator<Item = Run>) -> u64 {
-    // Two islands that both lowered the number may have taken away more than there was.
+    // If two sides of a partition have both lowered the count, the sum may be negative.
     runs.map(|run| run.added).fold(0, u64::wrapping_add).cast_signed().max(0).cast_unsigned()
 }
 
-/// Returns the lowest `seq` from `least` on that a writer may generate.
+/// Returns the lowest `seq` from `least` on whose low 32 bits are `tag`. Without a tag, returns
+/// `least`.
 ///
-/// A leader that may not be the only one puts its tag into the low half. Its ids then differ from
-/// those of other such leaders, and are far from the consecutive ones of a leader that has not
-/// noticed the split. The first two million of a millisecond are below 2^53, for JavaScript.
+/// A leader that may not be the only one has a tag: a hash of its id. Its stream ids then differ
+/// from those of other tagged leaders, and are far from the consecutive ids of a leader that has
+/// not noticed the partition. The first two million ids of a millisecond stay below 2^53, so that
+/// JavaScript can parse them.
 fn free_seq(least: u64, tag: Option<u32>) -> Option<u64> {
     let Some(tag) = tag else { return Some(least) };
     least.checked_add(u64::from(tag.wrapping_sub(least as u32)))
@@ -871,7 +905,8 @@ fn removable(stream: &Stream, keep: Keep, limit: usize, references: References) 
         Keep::Last(count) => (StreamId::MAX, stream.len().saturating_sub(count)),
         Keep::From(id) => (id.previous().unwrap_or_default(), usize::MAX),
     };
-    // Without this end, each trim would pass the whole backlog of a slow group.
+    // Stop at the slowest group's last delivery. Otherwise each trim would walk that group's entire
+    // backlog.
     let last = groups.iter().map(|group| group.last_delivered()).fold(below, StreamId::min);
     let ids = stream.range(StreamId::MIN..=last).map(|entry| entry.id);
     ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(limit)).collect()

@@ -1,12 +1,19 @@
-//! Idempotent producers. A stream remembers for a while the names that producers gave their
-//! messages, so that a message which is sent again is not added again.
+//! Idempotent `XADD` (the option `IDMP` of Redis).
 //!
-//! | name, behind [`PRODUCERS`] | value |
+//! A producer that gets no reply sends its message again, which would add a second entry. So the
+//! producer names each message, and the stream remembers the names for a while. For example, a
+//! second `XADD s IDMP p 1 * f a` adds nothing, and returns the id of the first entry.
+//!
+//! The state is stored in these records of the stream:
+//!
+//! | name, after [`PRODUCERS`] | value |
 //! |---|---|
 //! | `0` | [`DedupLimits`] |
 //! | `1` | the numbers of added and of repeated messages |
 //! | `2`, producer, message | the id of the entry |
 //! | `3`, producer, id | the name of the message |
+//!
+//! Each message has two records: one to find it by name, and one to forget the oldest first.
 
 use super::{Stream, StreamMut};
 use crate::encoding::StreamId;
@@ -20,7 +27,8 @@ const COUNTS: u8 = 1;
 const BY_NAME: u8 = 2;
 const BY_ID: u8 = 3;
 
-/// Number of random messages that each new one checks, so that those of idle producers go too.
+/// The number of random messages that each new message checks for expiry. So the messages of idle
+/// producers are forgotten too.
 const EXPIRY_SAMPLES: usize = 3;
 
 /// A message, as its producer names it.
@@ -35,9 +43,10 @@ pub struct Message<'a> {
 /// The limits within which a stream remembers messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DedupLimits {
-    /// Seconds since the time in the id of a message's entry. The default is 100.
+    /// How long a message is remembered, in seconds from the time in its entry's id. The default is
+    /// 100.
     pub seconds: u64,
-    /// Number of the latest messages of each producer. The default is 100.
+    /// How many of each producer's latest messages are remembered. The default is 100.
     pub messages: u64,
 }
 
@@ -92,8 +101,8 @@ impl Stream {
         self.records.get(&name_prefix(SETTINGS)).map(|it| decode(it.value())).unwrap_or_default()
     }
 
-    /// Numbers of the named messages that were added, and of those that were repeated. After a
-    /// split they are those of one island.
+    /// Returns the numbers of named messages that were added, and that were repeated. After a
+    /// partition they are the counts of only one side.
     pub fn message_counts(&self) -> [u64; 2] {
         self.records.get(&name_prefix(COUNTS)).map(|it| decode(it.value())).unwrap_or_default()
     }
