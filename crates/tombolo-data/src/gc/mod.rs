@@ -664,8 +664,7 @@ impl KeyVisit<'_, '_, '_> {
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record();
         let deadline = ttl_record.map(|it| it.deadline).filter(|at| *at <= now);
-        // Wait `max_drift` beyond the deadline, so that a node with a fast clock does not expire
-        // the key for all nodes.
+        // Wait `max_drift` more, so that one fast clock does not expire the key for all nodes.
         if deadline.is_some_and(|at| now < at.plus(cluster.limits.max_drift)) {
             return Ok(NextVisit::WhenFound);
         }
@@ -678,8 +677,8 @@ impl KeyVisit<'_, '_, '_> {
         let before = self.transaction.written();
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
         let are_many = || found.garbage().nth(cluster.limits.step).is_some();
-        // The first records may wait for hours, and must not block those after them. So also try a
-        // random place.
+        // The first records may wait for hours, and must not block the others. So also try
+        // elsewhere.
         if self.transaction.written() == before && are_many() {
             let rank = self.transaction.random() as usize;
             self.free_elements(rank, bytes.is_some())?;
@@ -687,8 +686,7 @@ impl KeyVisit<'_, '_, '_> {
         // The TTL record hides the elements that were just freed, so it goes in a later
         // transaction.
         if self.transaction.written() > before {
-            // Under memory pressure no key may wait, so `None` does not mean that this key is too
-            // large.
+            // Under memory pressure no key may wait, so `None` says nothing about the key's size.
             if bytes.is_none() && !cluster.is_under_pressure && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
@@ -699,8 +697,8 @@ impl KeyVisit<'_, '_, '_> {
         let is_consistent = !self.transaction.records.is_catching_up();
         let bare = ttl_record.filter(|_| is_consistent && is_leaving && has_no_garbage);
         let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
-        // Deletes leave no record whose dot could be checked. So wait until all writes are stable
-        // that this node had when it first found the key empty.
+        // Deletes leave no dot to check, so all writes up to when the key was found empty must be
+        // stable.
         let since = waited.map_or_else(|| Arc::clone(&cluster.seen), |wait| wait.since);
         let name = record.to_bytes();
         let is_stable = cluster.is_stable(&name);

@@ -309,7 +309,7 @@ impl EntryCounts {
         }
     }
 
-    /// Returns the number of entries that were added up to `id`, if that can be told.
+    /// Returns the number of entries that were added up to `id`, if that is known.
     fn up_to(&self, id: StreamId) -> Option<u64> {
         if self.added == 0 || id == self.last || self.len == 0 && id < self.last {
             return Some(self.added);

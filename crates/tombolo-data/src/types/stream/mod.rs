@@ -718,7 +718,7 @@ impl StreamMut<'_, '_> {
         self.editor.put(name, &self.buffer, None)
     }
 
-    /// Takes the buffer out, empty and with room for most records.
+    /// Takes the buffer out, empty and with enough capacity for most records.
     fn take_buffer(&mut self) -> Vec<u8> {
         self.buffer.clear();
         self.buffer.reserve(128);
