@@ -39,7 +39,7 @@ const CHECK_PERIOD_UNITS: u64 = 4_096;
 
 /// Returns the units for reading or copying `bytes` bytes.
 #[inline]
-pub(crate) fn of_bytes(bytes: usize) -> u64 {
+fn of_bytes(bytes: usize) -> u64 {
     (bytes / BYTES_PER_UNIT) as u64
 }
 

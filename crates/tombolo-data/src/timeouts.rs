@@ -16,7 +16,7 @@
 use tombolo_core::Limits;
 
 /// The longest time between two rounds of garbage collection, in milliseconds.
-pub(crate) const MAX_GC_ROUND_MS: u64 = 1_000;
+const MAX_GC_ROUND_MS: u64 = 1_000;
 
 /// Returns the time between two rounds, in milliseconds. It is at most `max_drift`, the tolerated
 /// difference between clocks.

@@ -113,7 +113,7 @@ impl Arrivals {
     }
 
     /// Removes a watcher of `key`.
-    pub(crate) fn unwatch(&mut self, key: &[u8]) {
+    fn unwatch(&mut self, key: &[u8]) {
         let watched = self.watched.get_mut(key).expect("the key has this watcher");
         watched.watchers -= 1;
         if watched.watchers == 0 {

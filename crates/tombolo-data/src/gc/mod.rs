@@ -331,10 +331,10 @@ pub(crate) struct ClusterView<'k> {
     /// The writes that every node has.
     pub(crate) stable: VersionVector,
     /// See [`ClusterProgress::settled`].
-    pub(crate) settled: VersionVector,
-    pub(crate) absence: Option<Absence>,
+    settled: VersionVector,
+    absence: Option<Absence>,
     /// The writes that every present node has. This lags by a few rounds.
-    pub(crate) confirmed: VersionVector,
+    confirmed: VersionVector,
     /// The writes that have safely reached all [recipients](cluster_progress::DeliveryProgress).
     /// `None` if no write of another process can still reach a recipient after the ops of this
     /// step.
@@ -342,7 +342,7 @@ pub(crate) struct ClusterView<'k> {
     pub(crate) has_far_peers: bool,
     /// True if an open sync brings entries that this node lacks. They may be older than every
     /// stable write, because no report names the entries that a peer has beyond a gap.
-    pub(crate) is_receiving: bool,
+    is_receiving: bool,
     /// Covers the TTL records whose elements can no longer arrive, or be restored by a sync.
     final_ttl_records: VersionVector,
     /// True if the step frees memory for a write. Nothing waits for absent nodes then.
@@ -384,12 +384,12 @@ impl<'k> ClusterView<'k> {
     /// Returns true if elements may still arrive for the TTL record `record`. It may have overtaken
     /// its elements, or it may have extended the TTL of reclaimed elements that a sync is about to
     /// restore (rule "Expired collections").
-    pub(crate) fn may_await_elements(&self, record: &[u8]) -> bool {
+    fn may_await_elements(&self, record: &[u8]) -> bool {
         !self.covers(&self.final_ttl_records, record)
     }
 
     /// Returns the earliest creation time in the TTL records of the collection `key`.
-    pub(crate) fn creation_time(&self, key: &[u8]) -> Option<Millis> {
+    fn creation_time(&self, key: &[u8]) -> Option<Millis> {
         let mut creation_times = Vec::new();
         let record = PartKey::ttl(key).to_bytes();
         self.store
@@ -458,6 +458,7 @@ impl NotedKeys {
 
     fn remove(&mut self, key: &[u8]) {
         self.bytes -= self.keys.remove(key).unwrap_or(0);
+        debug_assert!(!self.keys.is_empty() || self.bytes == 0, "`bytes` is the sum over `keys`");
     }
 
     /// Removes and returns all keys, except the protected ones.

@@ -294,6 +294,7 @@ impl<'a> Transaction<'a> {
 
     #[inline]
     fn begin_staging(&mut self, mut staged: Box<Staged>) {
+        debug_assert!(self.direct.is_none(), "a transaction is never both direct and staged");
         staged.begin(self.start.writer.0, self.start.stamp, self.start.rules.keeps_copies);
         self.staged = Some(staged);
     }
@@ -1114,7 +1115,7 @@ impl<'a> Transaction<'a> {
     /// Notes the read of a key in conflict, and returns the conflict function's decision. Without a
     /// decision, returns the newest sibling, and marks the transaction as unresolved.
     #[cold]
-    pub(crate) fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
+    fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
         if let Some(reads) = &mut self.reads {
             reads.note_conflict(record, &siblings);
             self.version = None;
@@ -1123,11 +1124,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Does [`Transaction::read_conflict`] for a caller that has noted the read.
-    pub(crate) fn decide_conflict(
-        &mut self,
-        record: &[u8],
-        mut siblings: Vec<Entry>,
-    ) -> Option<Entry> {
+    fn decide_conflict(&mut self, record: &[u8], mut siblings: Vec<Entry>) -> Option<Entry> {
         if self.may_call_function()
             && let Ok(decided) = self.records.decide(record, &siblings)
         {
@@ -1166,7 +1163,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns the stored values of `record` that readers will see after the commit, the newest
     /// last. Returns `None` if no revocation of this transaction hides a value of the record.
-    pub(crate) fn siblings_after_revocation(&self, record: &[u8]) -> Option<Vec<Entry>> {
+    fn siblings_after_revocation(&self, record: &[u8]) -> Option<Vec<Entry>> {
         if self.revoked_leases().is_empty() {
             return None;
         }
@@ -1188,7 +1185,7 @@ impl<'a> Transaction<'a> {
     /// Returns the entry that `record` shows, if a revocation of this transaction hides one of its
     /// values. `Some(None)` means that no value is left.
     #[cold]
-    pub(crate) fn read_after_revocation(&mut self, record: &[u8]) -> Option<Option<Entry>> {
+    fn read_after_revocation(&mut self, record: &[u8]) -> Option<Option<Entry>> {
         if let Some(change) = self.changes()?.last(record) {
             return self.has_revoked(change.kind.owner()?).then_some(None);
         }

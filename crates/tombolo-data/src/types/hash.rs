@@ -22,7 +22,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::WrongType`] if the key holds another type.
+    /// [`WrongType`](crate::TransactionError::WrongType) if the key holds another type.
     pub fn hash_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<HashMut<'t, 'a>> {
         Editor::open(self, key, CollectionType::Hash).map(HashMut)
     }

@@ -162,7 +162,7 @@ impl Transaction<'_> {
         })
     }
 
-    pub(crate) fn end_lease(&mut self, id: LeaseId) -> TxResult {
+    fn end_lease(&mut self, id: LeaseId) -> TxResult {
         self.charge(REVOCATION, 0)?;
         id.records().iter().try_for_each(|record| self.keep_lease(id, record, None))
     }

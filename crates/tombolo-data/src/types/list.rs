@@ -47,7 +47,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::WrongType`] if the key holds another type.
+    /// [`WrongType`](crate::TransactionError::WrongType) if the key holds another type.
     pub fn list_appender<'t>(&'t mut self, key: &'t [u8]) -> TxResult<ListAppender<'t, 'a>> {
         let mut editor = Editor::open(self, key, CollectionType::List)?;
         let last = editor.outermost(End::Right)?.1.map(|element| Bytes::copied(element.name()));
@@ -58,7 +58,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::WrongType`] if the key holds another type.
+    /// [`WrongType`](crate::TransactionError::WrongType) if the key holds another type.
     pub fn list_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<ListMut<'t, 'a>> {
         Editor::open(self, key, CollectionType::List).map(ListMut)
     }

@@ -226,7 +226,7 @@ impl Transaction<'_> {
 
     /// Does [`Transaction::value`], and charges the meter for `used(length)` bytes of a string.
     #[inline]
-    pub(crate) fn value_charged<R>(
+    fn value_charged<R>(
         &mut self,
         key: &[u8],
         used: impl FnOnce(usize) -> usize,
@@ -470,7 +470,7 @@ impl Members {
 
 impl<'a> MembersRef<'a> {
     #[inline]
-    pub(crate) fn borrowing(
+    fn borrowing(
         of: CollectionType,
         found: Option<&'a dyn Collection>,
         now: Millis,

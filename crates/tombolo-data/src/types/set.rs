@@ -26,7 +26,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::WrongType`] if the key holds another type.
+    /// [`WrongType`](crate::TransactionError::WrongType) if the key holds another type.
     pub fn set_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<SetMut<'t, 'a>> {
         if self.has_sets() {
             return Ok(SetMut(Open::Objects(self, key)));
@@ -38,7 +38,7 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::WrongType`] if the key holds another type.
+    /// [`WrongType`](crate::TransactionError::WrongType) if the key holds another type.
     #[inline]
     pub fn set_has<'m>(
         &mut self,

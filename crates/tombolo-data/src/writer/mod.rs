@@ -297,7 +297,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Transaction::reusing(self.records, self.start(), self.keyspace.reusable.take())
     }
 
-    pub(crate) fn begin_maintenance(&mut self) -> Transaction<'r> {
+    fn begin_maintenance(&mut self) -> Transaction<'r> {
         let mut transaction = self.begin();
         if self.keyspace.announces_maintenance {
             transaction.begin_announcing();
@@ -341,7 +341,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Does [`Writer::transact`] for a transaction that may execute a request. The caller has
     /// checked that this node may write.
     #[inline]
-    pub(crate) fn transact_for<R, E>(
+    fn transact_for<R, E>(
         &mut self,
         request: Option<RequestInProgress<'_, R>>,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
@@ -393,6 +393,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
                     return Ok(DirectAttempt::Restart);
                 }
                 Some(false) => {
+                    debug_assert!(transaction.start.unique >= *unique, "no number is used twice");
                     *unique = transaction.start.unique;
                     result?
                 }
@@ -471,7 +472,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
 
     /// Does [`Writer::commit`] for a transaction that may execute a `request`. The caller has
     /// checked that this node may write.
-    pub(crate) fn commit_for(
+    fn commit_for(
         &mut self,
         read_write_set: ReadWriteSet,
         request: Option<ExecutedRequest<'_>>,
@@ -768,7 +769,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
 
     /// Deletes the grant of a lease, also on a node that does not lead. Every node then removes the
     /// other entries by itself.
-    pub(crate) fn delete_grant(&mut self, id: LeaseId) {
+    fn delete_grant(&mut self, id: LeaseId) {
         let [grant, _] = id.records();
         if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
             send_single_op(self.outbox, &grant, None, &written);

@@ -288,7 +288,7 @@ pub(super) struct EntryCounts {
     deleted: StreamId,
     /// True if the runs have different writers. Two sides of a partition may then each have counted
     /// their own deliveries.
-    pub(super) has_several_writers: bool,
+    has_several_writers: bool,
 }
 
 impl EntryCounts {
@@ -403,7 +403,7 @@ impl Stream {
     }
 
     /// Returns true if an entry of `run` has arrived in `gap`.
-    pub(super) fn is_filled(&self, run: RunId, gap: &Gap) -> bool {
+    fn is_filled(&self, run: RunId, gap: &Gap) -> bool {
         self.entries_around_run(run, gap.first..=gap.last)
             .take(MAX_GAP_SEARCH)
             .any(|entry| entry.run == run)
@@ -797,7 +797,7 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
 
 /// Notes that a run has no entry after the id `passed`, up to `last`. Returns the number of gaps
 /// that were forgotten for this one.
-pub(super) fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
+fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
     let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
     let is_full = gaps.len() >= MAX_GAPS;
     if is_full {
