@@ -1,3 +1,5 @@
+//! The syntax check of a `HOST:PORT` address, which all backends share.
+
 use std::net::{Ipv4Addr, SocketAddrV6};
 
 /// Longest name in the DNS, in bytes.

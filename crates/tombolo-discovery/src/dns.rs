@@ -1,3 +1,5 @@
+//! The backend that finds nodes by A, AAAA or SRV records.
+
 use std::io;
 use std::net::ToSocketAddrs;
 

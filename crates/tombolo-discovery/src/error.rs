@@ -1,3 +1,5 @@
+//! The error of a backend that cannot return any addresses.
+
 use std::error::Error;
 use std::io;
 use std::path::PathBuf;
@@ -32,7 +34,7 @@ pub enum DiscoveryError {
         /// Largest size that is read, in bytes.
         limit: u64,
     },
-    /// An error of a backend outside this crate.
+    /// Any other error, for example of a DNS lookup, a database, or a backend of your own.
     #[error(transparent)]
     Other(Box<dyn Error + Send + Sync>),
 }

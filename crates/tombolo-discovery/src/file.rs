@@ -1,3 +1,9 @@
+//! The backend that reads addresses from a file.
+//!
+//! A node polls its backends every few seconds, so the parsed file is cached together with its
+//! size, modification time and inode. The cache is not trusted for a file that was modified within
+//! the last two seconds, because a second change might not alter any of the three.
+
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -5,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use crate::{AddressError, Discovery, DiscoveryError, Found, Problem};
 
-/// Largest file that is read, in bytes. It has room for tens of thousands of addresses, and limits
-/// the cost of a wrong path.
+/// The size of the largest file that is read, in bytes. That is enough for tens of thousands of
+/// addresses, and limits the cost of a wrong path.
 const LARGEST: u64 = 1024 * 1024;
 
 /// Age at which a modification time is reliable. A younger file may change again without a new
@@ -34,7 +40,7 @@ pub struct File {
     last: Option<Reading>,
 }
 
-/// Result of reading the file, with the stamp that tells if it is still valid.
+/// The result of the last read, with the file's version at that time.
 #[derive(Debug)]
 struct Reading {
     stamp: Stamp,
@@ -56,7 +62,7 @@ impl File {
             return Err(DiscoveryError::NotAFile { path: path.clone() });
         }
         let file = fs::File::open(path).map_err(unreadable)?;
-        // Take the stamp before reading the content, so that a later write changes the stamp.
+        // Take the version before reading the content, so that a later write changes the version.
         let stamp = Stamp::of(&file.metadata().map_err(unreadable)?);
         if let Some(last) = &self.last
             && last.stamp.still_holds(&stamp)
@@ -125,7 +131,7 @@ fn read_line(line: &[u8], found: &mut Found) -> Result<(), AddressError> {
     }
 }
 
-/// Metadata that shows a change of the file without reading it.
+/// The metadata from which a change of the file can be detected without reading it.
 #[derive(Debug, PartialEq, Eq)]
 struct Stamp {
     size: u64,
@@ -151,7 +157,8 @@ impl Stamp {
         }
     }
 
-    /// Returns true if a file read with this stamp is unchanged, given its stamp `now`.
+    /// Returns true if the file has certainly not changed between this version and the version
+    /// `now`.
     fn still_holds(&self, now: &Self) -> bool {
         self.settled && self == now
     }

@@ -1,3 +1,5 @@
+//! What a backend returns, and what it is told about the local node.
+
 use std::path::PathBuf;
 
 use crate::AddressError;

@@ -1,3 +1,9 @@
+//! The backend in which nodes register themselves in a PostgreSQL table.
+//!
+//! Each lookup is also a heartbeat. For example, node `n1` upserts its own row in `tombolo_nodes`
+//! with the current time, and then reads the addresses of the rows with a recent heartbeat. So the
+//! address of a node that has stopped disappears without anybody removing it.
+
 mod encryption;
 mod stream;
 
@@ -12,8 +18,8 @@ use self::encryption::Check;
 use self::stream::Tls;
 use crate::{Discovery, DiscoveryError, Found, Problem, Registration};
 
-/// Time limit for connecting and for asking. A database that is out of reach must not hold up the
-/// answer longer than its operator would wait for an error.
+/// The timeout of one lookup, including connecting. An unreachable database should show up as an
+/// error soon.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Creates the table. The lock is needed because two nodes may do this at the same time, which
@@ -38,7 +44,7 @@ const CLEAN: &str = "DELETE FROM tombolo_nodes WHERE heard < now() - interval '1
 
 /// Finds the nodes whose last heartbeat is at most 30 seconds older than the newest of any other
 /// node. Comparing with the current time would briefly hide all nodes after a database outage. A
-/// node that starts then would begin a cluster of its own.
+/// node that started then would bootstrap a cluster of its own.
 const FIND: &str = "SELECT address FROM tombolo_nodes
 WHERE cluster = ANY($1) AND heard > (
     SELECT max(heard) - interval '30 seconds' FROM tombolo_nodes

@@ -1,3 +1,5 @@
+//! Creates a backend from a string, such as `file:/etc/tombolo/nodes`.
+
 use std::path::Path;
 
 use crate::{Discovery, File};

@@ -1,4 +1,8 @@
-//! Lookup of SRV records, which the standard library does not offer.
+//! A minimal DNS client for SRV records, which the standard library cannot look up.
+//!
+//! It sends one UDP query to each server in `/etc/resolv.conf`, until one replies. If the reply is
+//! truncated, it repeats the query over TCP. Nothing is cached, and priorities and weights are
+//! ignored, because a node wants all addresses.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,11 +16,12 @@ use tokio::time::timeout;
 
 /// File of the system that names the DNS servers.
 const SERVERS: &str = "/etc/resolv.conf";
-/// Maximum number of servers that are asked, the same as in the C library.
+/// The most servers that are tried, as in the C library.
 const MOST: usize = 3;
-/// Time limit for one server. A lost query is not repeated: nodes soon look the name up again.
+/// The timeout for one server. A lost query is not repeated, because the node soon looks the name
+/// up again.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Maximum size of a UDP answer to a query without extensions, in bytes.
+/// The maximum size of a UDP reply to a query without EDNS, in bytes.
 const DATAGRAM: usize = 512;
 
 /// Returns the host and port of each SRV record of `name`. There may be none.
@@ -74,7 +79,7 @@ async fn ask(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Vec<u8>
     Ok(answer)
 }
 
-/// Asks over TCP, where an answer has room for the records of thousands of nodes.
+/// Repeats the query over TCP, where the reply can have the records of thousands of nodes.
 async fn ask_for_all(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(invalid)?;

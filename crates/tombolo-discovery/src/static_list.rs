@@ -1,3 +1,5 @@
+//! The backend with a fixed list of addresses.
+
 use crate::{AddressError, Discovery, DiscoveryError, Found};
 
 /// A list of addresses that never changes.

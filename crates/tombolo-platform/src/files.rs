@@ -1,10 +1,11 @@
-//! The operations that a platform's file system has.
+//! The traits of a file system, which the operating system and the simulated disk implement.
 
 use std::fs::TryLockError;
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-/// A file system. A change of names is durable after [`Disk::sync_dir`].
+/// A file system. Creating, renaming or removing a file is durable only after [`Disk::sync_dir`] of
+/// its directory.
 pub trait Disk: Send + Sync {
     /// Creates or empties a file that only its owner can read, and opens it for writing.
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>>;
@@ -33,14 +34,14 @@ pub trait Disk: Send + Sync {
     /// Returns the paths in a directory, sorted.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Returns the kind of thing that has this path. `None` if there is none, or after an error.
+    /// Returns what is at `path`. `None` if there is nothing, or after an error.
     fn kind(&self, path: &Path) -> Option<Kind>;
 
     /// Returns the path that symbolic links lead to, or `path` if nothing is there.
     fn follow_links(&self, path: &Path) -> PathBuf;
 }
 
-/// The kind of thing that has a path.
+/// What a path refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A regular file, with its size in bytes.

@@ -1,8 +1,13 @@
 //! Everything that a node takes from its surroundings: time, randomness, tasks, sockets and disks.
 //!
-//! The functions of this crate ask the [`current`] [`Platform`]. That is the operating system,
-//! unless a simulator has [entered](enter) a platform of its own. So the simulated node is the
-//! node that ships, in the same build. Clippy forbids the crates of a node every other way.
+//! The node simulator runs entire nodes deterministically, with simulated networks, disks and
+//! clocks. That is possible only if a node never calls the operating system directly. So it calls
+//! the functions of this crate, and Clippy forbids the alternatives in the crates of a node.
+//!
+//! Each function passes the call to the thread's [`current`] [`Platform`]. Normally that is the
+//! operating system. A simulator [enters](enter) a platform of its own whenever it runs code of a
+//! simulated node. For example, [`wall`] then returns that node's clock, which may be wrong on
+//! purpose. So the simulated node is the node that ships, in the same build.
 //!
 //! Timers and `Instant`s are those of Tokio, whose clock a simulator pauses.
 
@@ -26,16 +31,16 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// A future on the heap.
+/// A boxed future.
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The result of a task, of whatever type.
+/// The result of a task, with its type erased, so that [`Platform`] can be a trait object.
 pub type Output = Box<dyn Any + Send>;
 
-/// Work for a thread that may block.
+/// A closure to run on a thread that may block.
 pub type Work = Box<dyn FnOnce() -> Output + Send>;
 
-/// One process on one machine.
+/// The surroundings of one process on one machine: the real ones, or simulated ones.
 pub trait Platform: Sync {
     /// Returns the machine's clock, which may jump.
     fn wall(&self) -> SystemTime;
@@ -44,17 +49,19 @@ pub trait Platform: Sync {
     /// the time since.
     fn steady(&self) -> Duration;
 
-    /// The milliseconds by which the process believes the true time to be ahead of
-    /// [`steady`](Platform::steady). Initially 0.
+    /// Returns the cell with the process's clock correction: the milliseconds to add to
+    /// [`steady`](Platform::steady) to get the cluster time. It is 0 at first.
     fn correction(&self) -> &AtomicI64;
 
-    /// Returns 64 random bits, which are fit for passwords.
+    /// Returns 64 random bits, which are cryptographically secure outside a simulator.
     fn random(&self) -> u64;
 
-    /// Makes a future a task of this process, before it is spawned.
+    /// Wraps a future that is about to be spawned, so that it belongs to this process. A simulator
+    /// enters this platform whenever the task is polled. The operating system returns the task
+    /// unchanged.
     fn adopt(&'static self, task: Boxed<Output>) -> Boxed<Output>;
 
-    /// Runs work on one of the threads of `runtime` that may block.
+    /// Runs `work` on the blocking pool of `runtime`.
     fn blocking(&'static self, runtime: &Handle, work: Work) -> JoinHandle<Output>;
 
     /// Runs work on a new thread. Fails if the system refuses one.
@@ -63,16 +70,18 @@ pub trait Platform: Sync {
     /// Returns a runtime on a new thread, which lasts at least until `end` is ready.
     fn runtime(&'static self, name: &str, end: Boxed<()>) -> io::Result<Handle>;
 
-    /// Blocks a thread that may block until `future` is ready, or `limit` is over.
+    /// Blocks the calling thread until `future` is ready, or `limit` has passed. Must not be called
+    /// on a thread that runs tasks.
     fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>, limit: Option<Duration>);
 
     /// Returns a runtime whose timers last as long as the process. Only the first call can fail.
     fn timers(&self) -> io::Result<&Handle>;
 
-    /// Opens a port, on the current runtime.
+    /// Listens on a TCP port, on the current runtime.
     fn listen(&'static self, address: SocketAddr) -> io::Result<Listener>;
 
-    /// Opens a connection. `ConnectionRefused` means that the machine has answered.
+    /// Opens a TCP connection. `ConnectionRefused` means that the machine is reachable, but nothing
+    /// listens on the port.
     fn connect(&'static self, address: SocketAddr) -> Boxed<io::Result<Stream>>;
 
     /// Looks up the addresses of `HOST:PORT`.
@@ -81,7 +90,8 @@ pub trait Platform: Sync {
     /// Returns the file system.
     fn disk(&self) -> Arc<dyn Disk>;
 
-    /// Returns the part of this process in the `allocated` bytes of all records of the program.
+    /// Given the bytes that the allocator counts for all records, returns the part that belongs to
+    /// this process. That is all of them, except in a simulator, whose nodes share one allocator.
     fn own_records(&self, allocated: usize) -> usize;
 }
 
@@ -95,7 +105,8 @@ pub fn current() -> &'static dyn Platform {
     CURRENT.get()
 }
 
-/// Runs `step` on another platform.
+/// Runs `step` with `platform` as the thread's current platform. The previous one is restored
+/// afterwards, also after a panic.
 pub fn enter<R>(platform: &'static dyn Platform, step: impl FnOnce() -> R) -> R {
     struct Before(&'static dyn Platform);
 

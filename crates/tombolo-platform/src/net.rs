@@ -1,5 +1,8 @@
-//! TCP. The [`Platform`](crate::Platform) opens ports and connections. Each function fails with the
-//! error of the system.
+//! TCP connections and listeners, which work on any [`Platform`](crate::Platform).
+//!
+//! Code uses [`Stream`] and [`Listener`], much like the types of Tokio. They wrap the traits
+//! [`Socket`] and [`Port`], which the operating system and the simulator implement. Each function
+//! fails with the error of the system.
 
 use std::fmt::Debug;
 use std::future::poll_fn;
@@ -23,7 +26,8 @@ pub trait Socket: Debug + Send + Sync {
     /// Reads some bytes, and leaves them for the next read.
     fn poll_peek(&self, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>>;
 
-    /// Returns true if the peer has closed its direction, also behind bytes that are not read yet.
+    /// Returns true if the peer has shut down its sending side, even if earlier bytes are still
+    /// unread.
     fn has_input_ended(&self) -> bool;
 
     /// Resolves when a write may succeed.
@@ -37,14 +41,14 @@ pub trait Socket: Debug + Send + Sync {
         self.try_write(pieces.iter().find(|piece| !piece.is_empty()).map_or(&[], |piece| piece))
     }
 
-    /// Closes directions. Bytes that were written are still sent.
+    /// Shuts down reading, writing or both. Bytes that were written are still sent.
     fn shutdown(&self, how: Shutdown) -> io::Result<()>;
 
-    /// Sends small packets at once, and probes the peer of an idle connection.
+    /// Turns on `TCP_NODELAY`, and TCP keepalive with these settings.
     fn tune(&self, keepalive: Keepalive) -> io::Result<()>;
 
-    /// Sets the time after which the connection fails with `TimedOut`, if the peer acknowledges
-    /// nothing. `None` stands for the system's default of many minutes.
+    /// Sets `TCP_USER_TIMEOUT`: the time after which the connection fails with `TimedOut` if the
+    /// peer acknowledges nothing. `None` stands for the system's default of many minutes.
     fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()>;
 
     /// Makes writes fail with `WouldBlock` while about this many `bytes` wait to be sent, as
@@ -64,7 +68,7 @@ pub trait Socket: Debug + Send + Sync {
     fn descriptor(&self) -> i32;
 }
 
-/// The probes of an idle connection.
+/// The settings of TCP keepalive, which probes the peer of an idle connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
     /// Idle time before the first probe.
@@ -167,7 +171,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// An open port.
+/// A listening socket, as a platform implements it.
 pub trait Port: Debug + Send + Sync {
     /// Takes the next connection, with the address of its other end.
     fn poll_accept(&self, context: &mut Context<'_>) -> Poll<io::Result<(Stream, SocketAddr)>>;
@@ -176,7 +180,8 @@ pub trait Port: Debug + Send + Sync {
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
-/// An open port, which closes when it is dropped. One can be made from a listener of Tokio.
+/// A listening socket, which closes when it is dropped. It can be converted from Tokio's
+/// `TcpListener`.
 #[derive(Debug)]
 pub struct Listener(Box<dyn Port>);
 
@@ -186,7 +191,7 @@ impl Listener {
         Listener(Box::new(port))
     }
 
-    /// Waits for the next connection. Safe to drop. Only one task at a time may wait.
+    /// Waits for the next connection. This is cancel safe. Only one task at a time may wait.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         poll_fn(|context| self.0.poll_accept(context)).await
     }

@@ -1,4 +1,8 @@
-//! Tasks and threads.
+//! Spawning tasks and threads, and blocking on futures.
+//!
+//! These functions replace those of Tokio and `std::thread`. They go through the current
+//! [`Platform`](crate::Platform), so that a simulator knows to which node each task belongs, and
+//! decides when it runs. On the operating system they behave like the originals.
 
 use crate::{Boxed, Output, current};
 use std::io;
@@ -26,7 +30,8 @@ impl Runtime {
         Runtime(Handle::current())
     }
 
-    /// Starts a runtime on a new thread. It ends when the sender is used or dropped.
+    /// Starts a single-threaded runtime on a new thread. The runtime ends when the returned sender
+    /// is used or dropped.
     ///
     /// # Errors
     ///
@@ -42,7 +47,7 @@ impl Runtime {
         self.0.enter()
     }
 
-    /// Starts a task. It goes on if the handle is dropped.
+    /// Starts a task. It keeps running if the handle is dropped.
     pub fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -50,7 +55,7 @@ impl Runtime {
         self.0.spawn(Typed::adopt(task))
     }
 
-    /// Runs work on a thread that may block. It goes on if the result is dropped.
+    /// Runs `work` on a thread that may block. It keeps running if the returned future is dropped.
     pub fn spawn_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -82,10 +87,11 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
     current().thread(name, Box::new(work))
 }
 
-/// Blocks the thread until `future` is ready. Not for the threads that run tasks.
+/// Blocks the thread until `future` is ready. Must not be called on a thread that runs tasks.
 ///
-/// A simulator runs other work during this wait, as during each operation of the disk. So a lock
-/// that is held over either must be one of Tokio, and be taken through this function.
+/// During this wait, and during each disk operation, a simulator runs other work on the same
+/// thread. An ordinary lock that is held across either could deadlock. So such a lock must be one
+/// of Tokio's, and be taken through this function.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     wait(future, None).expect("the wait has no limit")
 }
@@ -106,8 +112,8 @@ fn wait<T>(future: impl Future<Output = T>, limit: Option<Duration>) -> Option<T
     output
 }
 
-/// The result of work on a thread that may block. An error means that the work has panicked, or
-/// that the runtime has ended before it began.
+/// A future for the result of [`spawn_blocking`]. An error means that the work has panicked, or
+/// that the runtime ended before the work began.
 #[derive(Debug)]
 pub struct Blocking<T>(JoinHandle<Output>, PhantomData<fn() -> T>);
 
@@ -142,7 +148,8 @@ impl<T: Send + 'static> TaskSet<T> {
         self.0.spawn(Typed::adopt(task))
     }
 
-    /// Waits for the end of any task. Returns `None` if the set is empty. Safe to drop.
+    /// Waits until any task ends, and returns its result. Returns `None` if the set is empty. This
+    /// is cancel safe.
     pub async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
         self.0.join_next().await
     }
@@ -153,7 +160,7 @@ impl<T: Send + 'static> TaskSet<T> {
     }
 }
 
-/// A task of a platform, with the type of its result.
+/// A task that the platform has adopted. Polling it restores the type of its result.
 struct Typed<T>(Boxed<Output>, PhantomData<fn() -> T>);
 
 impl<T: Send + 'static> Typed<T> {
@@ -170,7 +177,8 @@ impl<T: 'static> Future for Typed<T> {
     }
 }
 
-/// A task without the type of its result. An `async` block would hold the task twice.
+/// Erases the type of a task's result. An `async` block could do that too, but would store the task
+/// twice.
 struct Erased<T>(Boxed<T>);
 
 impl<T: Send + 'static> Future for Erased<T> {

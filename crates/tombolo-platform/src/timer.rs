@@ -1,4 +1,4 @@
-//! Timers for the futures that a program polls.
+//! Timers for futures that an application polls, possibly outside any Tokio runtime.
 //!
 //! Tokio's own timers panic on a thread without a runtime, on a runtime without timers, and after
 //! their runtime has ended. A future may also outlive the runtime of its node. So these timers
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::runtime::EnterGuard;
 use tokio::time::{Instant, Sleep, Timeout};
 
-/// Starts the runtime of the timers, unless it runs.
+/// Starts the runtime of the timers, unless it is running already.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Errors in the files of certificates.
+//! The errors of loading certificates and keys.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::pem;
 
-/// Error in the files of a certificate.
+/// Why the files of a certificate, a key or a CA cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
@@ -27,7 +27,7 @@ pub enum TlsError {
         /// The cause.
         error: pem::Error,
     },
-    /// The certificate of an authority is of an unknown kind.
+    /// A CA certificate cannot be used.
     #[error("{}: {error}", .file.display())]
     Authority {
         /// The file.
@@ -35,7 +35,7 @@ pub enum TlsError {
         /// The cause.
         error: rustls::Error,
     },
-    /// The files do not fit together, or are of an unknown kind.
+    /// The key does not match the certificate, or one of the files has an unsupported format.
     #[error("{} and {} cannot be used together: {error}", .certificate.display(), .key.display())]
     Unfit {
         /// The file of the certificate.

@@ -1,4 +1,14 @@
-//! Certificates in files, which are read again while a node runs.
+//! Certificates that are loaded from files, and reloaded while the node runs.
+//!
+//! Certificates expire, and replacing one must not need a restart. So [`Certificate::follow`] reads
+//! the files every 5 s. For example, an operator overwrites the certificate, and a moment later the
+//! key. In between the two do not match, so the node logs an error and keeps the old pair. At the
+//! next read it loads the new pair, and uses it for new connections.
+//!
+//! Invariant: a [`Certificate`] always has a usable configuration, from the last set of files that
+//! could be loaded.
+//!
+//! The module also finds out when the certificates expire, and warns 14 days before.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,7 +26,7 @@ use tombolo_status::CertificateStatus;
 
 use crate::TlsError;
 
-/// Days before the end of a certificate from which on warnings ask for a new one.
+/// Warnings begin this many days before a certificate expires.
 const SOON: u64 = 14;
 
 /// Seconds of a day.
@@ -28,8 +38,8 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 /// Interval of the warnings in the log.
 const WARN_EVERY: Duration = Duration::from_secs(DAY);
 
-/// Says when a certificate ends, if that is within the next 14 days or over. Both times are in
-/// seconds since the Unix epoch.
+/// Returns a phrase such as "expires in 3 days", if the certificate has expired or will within 14
+/// days. Both times are in seconds since the Unix epoch.
 fn ending(expires: u64, now: u64) -> Option<String> {
     match expires.checked_sub(now).map(|left| left / DAY) {
         None => Some("has expired".to_owned()),
@@ -38,7 +48,8 @@ fn ending(expires: u64, now: u64) -> Option<String> {
     }
 }
 
-/// Describes the files of a certificate that is shown to `nodes` or `clients`.
+/// Converts the expiries of certificate files into entries of the node's status. `shown_to` says
+/// who gets the certificate: `nodes` or `clients`.
 pub fn statuses(shown_to: &str, ends: Vec<End>) -> Vec<CertificateStatus> {
     let status = |end: End| CertificateStatus {
         shown_to: shown_to.to_owned(),
@@ -58,19 +69,20 @@ pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<Strin
     Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
 }
 
-/// The end of the certificates in a file: the earliest, if there are several.
+/// The expiry of a certificate file: the earliest one, if the file has several certificates.
 #[derive(Clone, Debug)]
 pub struct End {
     /// The file.
     pub file: PathBuf,
-    /// True if it is the file of the authority.
+    /// True if the file has CA certificates, and false if it has the node's own.
     pub is_authority: bool,
-    /// Seconds since the Unix epoch.
+    /// The expiry, in seconds since the Unix epoch.
     pub expires: u64,
 }
 
 impl End {
-    /// Reads the end of an authority. `None` if no certificate tells it.
+    /// Reads the expiry of a CA file. Returns `None` if the expiry of none of its certificates can
+    /// be parsed.
     ///
     /// # Errors
     ///
@@ -80,23 +92,23 @@ impl End {
     }
 
     fn of(file: &Path, certificates: &[CertificateDer<'_>], is_authority: bool) -> Option<End> {
-        // Peers refuse a certificate as soon as one of its issuers has ended.
+        // Peers refuse a certificate as soon as one of its issuers has expired.
         let expires = certificates.iter().filter_map(expiry).min()?;
         Some(End { file: file.to_owned(), is_authority, expires })
     }
 }
 
-/// Content of the files, as rustls takes it.
+/// The parsed content of the files, in the types of rustls.
 pub(crate) struct Content {
     /// The certificate, with those of its issuers after it.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
-    /// Certificates of the authority, if one was named.
+    /// The CA certificates. Empty if no CA file was given.
     pub(crate) authority: Vec<CertificateDer<'static>>,
 }
 
-/// A certificate from files, and the configuration `C` that is made of it. All clones are the
-/// same.
+/// A certificate that is loaded from files, and the TLS configuration `C` that is built from it.
+/// Clones share this state, so all of them see a reload.
 #[derive(Clone)]
 pub struct Certificate<C> {
     files: Arc<Files>,
@@ -124,11 +136,11 @@ impl Files {
 }
 
 struct Current<C> {
-    /// The content of all files.
+    /// The raw content of the files, to detect a change.
     bytes: Vec<Vec<u8>>,
     configuration: C,
     ends: Vec<End>,
-    /// Certificates of the authority.
+    /// The CA certificates, to detect that one was removed.
     trusted: Vec<CertificateDer<'static>>,
 }
 
@@ -152,7 +164,7 @@ impl<C: Clone> Certificate<C> {
         Ok(Certificate { files: Arc::new(files), configure, current: Arc::new(current.into()) })
     }
 
-    /// Returns the end of the certificate, and that of the authority if one was named.
+    /// Returns the expiry of the certificate file, and that of the CA file if there is one.
     pub fn ends(&self) -> Vec<End> {
         self.current().ends.clone()
     }
@@ -161,9 +173,12 @@ impl<C: Clone> Certificate<C> {
         self.current().configuration.clone()
     }
 
-    /// Reads the files again and again until `shutdown`. New connections get the new certificate.
-    /// While the files are unusable, the last good certificate stays. `distrust` is called when a
-    /// certificate has left the file of the authority, so that older connections can be closed.
+    /// Reloads the files every 5 s, until `shutdown`. New connections get the new certificate.
+    /// While the files are unusable, the last good certificate stays in use. Also logs a warning
+    /// once a day if a certificate expires soon.
+    ///
+    /// `distrust` is called when a certificate was removed from the CA file, so that the caller can
+    /// close connections that relied on it.
     pub async fn follow(&self, shutdown: CancellationToken, distrust: impl Fn()) {
         let mut wrong = String::new();
         let mut warned = None;
@@ -188,7 +203,7 @@ impl<C: Clone> Certificate<C> {
         }
     }
 
-    /// Logs the certificates that end soon. Returns true if there are any.
+    /// Logs a warning for each certificate that expires soon. Returns true if there are any.
     fn warn(&self) -> bool {
         let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut has_warned = false;
@@ -221,7 +236,7 @@ impl<C: Clone> Certificate<C> {
     }
 
     fn current(&self) -> MutexGuard<'_, Current<C>> {
-        // The content is only ever replaced as a whole, so it is sound even after a panic.
+        // The value is only ever replaced in one assignment, so it is valid even after a panic.
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -274,10 +289,10 @@ pub(crate) fn certificates(
     if chain.is_empty() { Err(wrong(pem::Error::NoItemsFound)) } else { Ok(chain) }
 }
 
-/// Returns the end of a certificate in seconds since the Unix epoch, if rustls can read it.
+/// Returns the expiry of a certificate in seconds since the Unix epoch, if rustls can parse it.
 fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // rustls tells the end of a certificate only in its refusal of one that has expired. It looks
-    // at the time first, so that neither an authority nor an algorithm is needed.
+    // rustls reveals the expiry only in the error for an expired certificate. So verify it at the
+    // end of time. The time is checked first, so no CA and no algorithm is needed.
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let verified = ParsedCertificate::try_from(certificate).and_then(|parsed| {
         let roots = RootCertStore::empty();

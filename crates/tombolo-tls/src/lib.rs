@@ -1,13 +1,15 @@
-//! TLS of Tombolo: between nodes, for their clients, and for the command line.
+//! TLS for Tombolo: between nodes, for their clients, and for the command line.
 //!
-//! Nodes have their certificates in files, which may change while they run. Each type stands for
-//! one side of a connection:
+//! A node has its certificates in files, which are reloaded while it runs ([`Certificate`]). There
+//! is one type for each side of a connection:
 //!
 //! | type | side |
 //! |---|---|
 //! | [`Tls`] | a node, towards its clients |
 //! | [`MutualTls`] | a node, towards other nodes, in both directions |
 //! | [`Trust`] | a client, towards a node |
+//!
+//! After the handshake, [`split`] lets a caller do the socket I/O of a connection by itself.
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod error;

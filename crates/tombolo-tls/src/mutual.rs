@@ -1,4 +1,9 @@
-//! TLS between nodes: each shows a certificate of their common authority.
+//! Mutual TLS between nodes: each presents a certificate that their common CA has issued.
+//!
+//! Ordinary TLS also checks that a certificate names the host that was dialled. Nodes change their
+//! addresses too often for that, for example in Kubernetes. So [`ByAuthority`] checks only the
+//! issuer and the validity, in both directions. The CA should therefore issue certificates only to
+//! nodes.
 
 use std::io;
 use std::path::Path;
@@ -23,14 +28,13 @@ use tombolo_platform::net::Stream;
 use crate::files::Content;
 use crate::{Certificate, TlsError, provider};
 
-/// The certificate that a node shows to other nodes, and the authority that it checks theirs by.
-/// All clones are the same.
+/// The certificate that a node presents to other nodes, and the CA against which it checks theirs.
+/// Clones share their state.
 ///
-/// Every holder of a certificate of that authority counts as a node, under whatever name and
-/// address. Nodes come and go with their addresses, so certificates could not keep up with these.
+/// Every holder of a certificate from that CA counts as a node, whatever its name and address.
 pub type MutualTls = Certificate<Both>;
 
-/// Both roles of a node.
+/// The TLS configurations for both roles of a node: accepting connections, and opening them.
 #[derive(Clone)]
 pub struct Both {
     acceptor: TlsAcceptor,
@@ -38,8 +42,8 @@ pub struct Both {
 }
 
 impl MutualTls {
-    /// Reads a certificate, with those of its issuers after it, its private key, and the
-    /// certificate of the authority.
+    /// Loads the node's certificate chain (its own certificate first), its private key, and the CA
+    /// certificate. All files are in the PEM format.
     ///
     /// # Errors
     ///
@@ -57,8 +61,9 @@ impl MutualTls {
         self.configuration().acceptor.accept(stream).await.map(TlsStream::from)
     }
 
-    /// Does the TLS handshake of a connection that this node opened. The other side checks this
-    /// node's certificate after that, so its refusal is the first thing to be read.
+    /// Does the TLS handshake of a connection that this node opened. In TLS 1.3 the other node
+    /// checks this node's certificate only after this call has returned. So a refusal appears as an
+    /// error of the first read.
     ///
     /// # Errors
     ///
@@ -85,7 +90,7 @@ pub fn describe(error: &io::Error) -> Option<String> {
         rustls::Error::AlertReceived(alert) => {
             format!("the other node rejected this node's certificate ({alert:?}): {same}")
         }
-        // The first message of the other side was no TLS, or not the version that nodes use.
+        // The other node's first message was not TLS, or not TLS 1.3.
         rustls::Error::InvalidMessage(_) | rustls::Error::PeerIncompatible(_) => {
             "the other node does not use TLS between nodes: start it with --link-cert".to_owned()
         }
@@ -105,7 +110,7 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     server.send_tls13_tickets = 0;
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        // Only the check of names is given up. `ByAuthority` still checks the certificate.
+        // Only the check of the host name is skipped. `ByAuthority` still verifies the certificate.
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
@@ -116,16 +121,17 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     Ok(Both { acceptor, connector })
 }
 
-/// Accepts every valid certificate of an authority, whichever name it is for. Its errors have the
-/// name.
+/// A verifier that accepts every valid certificate from a CA, whichever host it names. Its errors
+/// include the names in the certificate, to tell the operator which one was refused.
 #[derive(Debug)]
 pub(crate) struct ByAuthority {
     roots: Arc<RootCertStore>,
-    /// The part of rustls for one of the roles. It has none for the other that ignores names.
+    /// The verifier of rustls for client certificates, which checks no names. rustls has none like
+    /// it for server certificates, so `verify_server_cert` checks those itself.
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-/// Error for a certificate that the authority has not issued, or that is not valid any more.
+/// The error for a certificate that the CA has not issued, or that is no longer valid.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate of {names:?} is refused: {cause}")]
 struct Refused {

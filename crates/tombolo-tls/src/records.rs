@@ -1,5 +1,8 @@
-//! The two directions of a TLS connection apart from its socket, for callers that read and write
-//! the socket themselves.
+//! Encryption and decryption of a TLS connection, separated from its socket.
+//!
+//! The links between nodes read and write their sockets themselves. After the handshake, [`split`]
+//! therefore returns the bare socket, a [`Sealer`] that encrypts the bytes to send, and an
+//! [`Opener`] that decrypts the bytes received.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,11 +11,11 @@ use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::{self, Connection};
 use tombolo_platform::net::Stream;
 
-/// Room for the content of one record.
+/// The most plaintext bytes in one TLS record.
 const RECORD: usize = 16 * 1024;
 
-/// State of a connection. rustls keeps both directions in one, because either may ask the other
-/// for new keys.
+/// The TLS session. rustls keeps both directions in one object, because a key update that arrives
+/// in one direction is answered in the other.
 type Shared = Arc<Mutex<Connection>>;
 
 /// The encrypting direction.
@@ -23,7 +26,7 @@ pub struct Sealer(Shared);
 #[derive(Debug)]
 pub struct Opener(Shared);
 
-/// Splits a connection after its handshake.
+/// Splits a connection, after its handshake, into the socket and the two directions.
 pub fn split(stream: TlsStream<Stream>) -> (Stream, Sealer, Opener) {
     let (socket, connection) = match stream {
         TlsStream::Client(stream) => {
@@ -35,17 +38,17 @@ pub fn split(stream: TlsStream<Stream>) -> (Stream, Sealer, Opener) {
             (socket, Connection::Server(connection))
         }
     };
-    // Both directions share the state of the connection, for example when keys are renewed.
     let shared = Arc::new(Mutex::new(connection));
     (socket, Sealer(Arc::clone(&shared)), Opener(shared))
 }
 
 impl Sealer {
-    /// Appends the records of `clear`, for the socket.
+    /// Encrypts `clear`, and appends the TLS records to `sealed`. The caller writes them to the
+    /// socket.
     pub fn seal(&mut self, mut clear: &[u8], sealed: &mut Vec<u8>) {
         let mut connection = lock(&self.0);
         while !clear.is_empty() {
-            // rustls takes some 64 KiB at once.
+            // rustls accepts at most about 64 KiB at a time.
             let taken = connection.writer().write(clear);
             clear = &clear[taken.expect("rustls buffers in memory")..];
             // Messages of TLS itself, such as a change of keys, go out here, too.
@@ -57,14 +60,16 @@ impl Sealer {
 }
 
 impl Opener {
-    /// Decrypts bytes from the socket. Appends their content to the first `end` bytes of `clear`,
-    /// which grows if it has to. The content of an incomplete record follows with its rest.
+    /// Decrypts the bytes `sealed` from the socket. Writes the plaintext to `clear` from the offset
+    /// `end` on, grows `clear` if necessary, and advances `end`. An incomplete record is kept until
+    /// a later call brings its rest.
     ///
-    /// The first call also returns what came right behind the handshake, so it may have no bytes.
+    /// Data may have arrived together with the handshake. A first call with empty `sealed` returns
+    /// it.
     ///
     /// # Errors
     ///
-    /// If the bytes were changed, repeated or left out on their way.
+    /// If the bytes were changed, repeated or dropped in transit, or follow the end of the session.
     pub fn open(
         &mut self,
         mut sealed: &[u8],
@@ -83,7 +88,7 @@ impl Opener {
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
                         return Err(rustls::Error::General(error.to_string()));
                     }
-                    // All content was taken, or the other side has said goodbye.
+                    // All plaintext was taken, or the peer has sent `close_notify`.
                     _ => break,
                 }
             }
@@ -91,7 +96,7 @@ impl Opener {
                 return Ok(());
             }
             let read = connection.read_tls(&mut sealed);
-            // After a goodbye rustls takes in nothing more, and this loop would never end.
+            // After `close_notify` rustls reads nothing more, and this loop would never end.
             if read.map_err(|error| rustls::Error::General(error.to_string()))? == 0 {
                 return Err(rustls::Error::General(
                     "received data after the end of the TLS session".to_owned(),

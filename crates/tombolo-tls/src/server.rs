@@ -1,4 +1,4 @@
-//! TLS of a node towards its clients.
+//! TLS for the connections that clients open to a node. Clients need no certificate.
 
 use std::io;
 use std::path::Path;
@@ -12,11 +12,12 @@ use tombolo_platform::net::Stream;
 use crate::files::Content;
 use crate::{Certificate, TlsError, provider};
 
-/// The certificate that a node shows to clients. All clones are the same.
+/// The certificate that a node presents to clients. Clones share their state.
 pub type Tls = Certificate<TlsAcceptor>;
 
 impl Tls {
-    /// Reads a certificate, with those of its issuers after it, and its private key.
+    /// Loads the node's certificate chain (its own certificate first) and its private key, both in
+    /// the PEM format.
     ///
     /// # Errors
     ///

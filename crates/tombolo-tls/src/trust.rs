@@ -1,4 +1,5 @@
-//! TLS of a client that waits for a node's answers: the command line.
+//! TLS for blocking clients: the command line, which connects to a node, or to a Redis server as a
+//! replica.
 #![allow(clippy::disallowed_types, reason = "the command line uses this, and no node")]
 
 use std::io;
@@ -20,12 +21,13 @@ use crate::{TlsError, provider};
 /// A connection to a node over TLS.
 pub type Secured = StreamOwned<ClientConnection, TcpStream>;
 
-/// The authorities by which a client checks the certificates of nodes.
+/// The TLS configuration of a client: the CAs against which it checks a server's certificate.
 #[derive(Clone, Debug)]
 pub struct Trust(Arc<ClientConfig>);
 
 impl Trust {
-    /// Trusts the authorities in `file`, or those that the system trusts.
+    /// Trusts the CAs in `file`, or without a file, those that the system trusts. The server's
+    /// certificate must name its host.
     ///
     /// # Errors
     ///
@@ -34,9 +36,9 @@ impl Trust {
         Ok(Trust(Arc::new(by_name(file)?.with_no_client_auth())))
     }
 
-    /// Trusts a primary as the replicas of Redis do: any certificate of the authority in `file`,
-    /// whichever name it is for. Without a file it is as [`Trust::open`]. `own` are the files of
-    /// the certificate that this side shows, and of its key.
+    /// Trusts a Redis primary as a Redis replica would: accepts any certificate from the CA in
+    /// `file`, whichever host it names. Without a file, checks as [`Trust::open`] does. `own` has
+    /// the files of a client certificate and its key, if the primary requires one.
     ///
     /// # Errors
     ///
@@ -47,7 +49,8 @@ impl Trust {
             Some(file) => {
                 let verifier = ByAuthority::new(certificates(file, &read(file)?)?)
                     .map_err(|error| TlsError::Authority { file: file.to_owned(), error })?;
-                // Only the check of names is given up: certificates for Redis often have none.
+                // Only the check of the host name is skipped, because certificates for Redis often
+                // name no host.
                 builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier))
             }
         };
@@ -61,17 +64,18 @@ impl Trust {
             key: key.to_owned(),
             error,
         })?;
-        // The certificate is not parsed, so that one of version 1 serves too, as in OpenSSL.
+        // Do not parse the certificate, so that an X.509 version 1 certificate works too, as with
+        // OpenSSL.
         let own = SingleCertAndKey::from(CertifiedKey::new(chain, private));
         Ok(Trust(Arc::new(builder.with_client_cert_resolver(Arc::new(own)))))
     }
 
-    /// Uses TLS on a connection to the node called `host`: a host name or an IP address. The
-    /// handshake is part of the first write.
+    /// Wraps `stream` in TLS. `host` is the server's host name or IP address. The handshake happens
+    /// during the first write.
     ///
     /// # Errors
     ///
-    /// If `host` is neither.
+    /// If `host` is neither a valid host name nor an IP address.
     pub fn connect(&self, host: &str, stream: TcpStream) -> Result<Secured, rustls::Error> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| rustls::Error::General(format!("{host}: {error}")))?;
@@ -80,7 +84,8 @@ impl Trust {
     }
 }
 
-/// Returns true if a [`Secured`] connection has failed because the answer is not TLS at all.
+/// Returns true if a [`Secured`] connection has failed because the server's reply is not TLS at
+/// all.
 #[must_use]
 pub fn is_plain_answer(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -93,11 +98,12 @@ fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("the provider has ciphers for each version")
 }
 
-/// Checks the name in a certificate, and its issuer by the authorities in `file` or of the system.
+/// Returns a configuration that checks the host name in a certificate, and its issuer against the
+/// CAs in `file` or those of the system.
 fn by_name(file: Option<&Path>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
     let authorities = match file {
         Some(file) => certificates(file, &read(file)?)?,
-        // Unreadable files are left out: if their authority is needed, the handshake says so.
+        // Unreadable files are skipped. If one has the CA that is needed, the handshake fails.
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();

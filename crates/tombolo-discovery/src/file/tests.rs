@@ -2,7 +2,7 @@ use super::*;
 
 use std::fs::FileTimes;
 
-/// A time long ago, so that the stamp of a file made with it is settled.
+/// Returns a time long ago. A file with this modification time counts as settled.
 fn long_ago() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000)
 }

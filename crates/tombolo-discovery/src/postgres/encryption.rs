@@ -1,4 +1,7 @@
-//! Encryption of the connection to the database, configured as for PostgreSQL's own programs.
+//! TLS for the connection to PostgreSQL, configured by `sslmode` and `sslrootcert` as in libpq.
+//!
+//! `tokio_postgres` knows neither `sslmode=verify-full` nor `sslrootcert`. So this module takes
+//! them out of the URL, and builds a TLS connector that makes the requested check.
 
 use std::error::Error;
 use std::io;
@@ -19,13 +22,13 @@ use tokio_rustls::rustls::{
 
 use crate::DiscoveryError;
 
-/// Check of the database's certificate.
+/// How the database's certificate is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
     /// Accepts every certificate, as `sslmode=prefer` and `require` do.
     None,
-    /// `sslmode=verify-full`: accepts a certificate for the database's host by an authority in a
-    /// file, or by one that the system trusts.
+    /// `sslmode=verify-full`: the certificate must name the database's host. Its CA must be in the
+    /// given file, or without a file, be trusted by the system.
     Full(Option<PathBuf>),
 }
 
@@ -56,7 +59,7 @@ pub fn divide(url: &str) -> Result<(String, Check), String> {
     if authority.is_some() && !is_full {
         return Err("sslrootcert has an effect only with sslmode=verify-full".into());
     }
-    // As in PostgreSQL's own programs, `system` means the system's trusted authorities.
+    // As in libpq, `system` means the CAs that the system trusts.
     let authority = authority.filter(|file| *file != "system");
     let authority =
         authority.map(|file| percent_decode_str(file).decode_utf8_lossy().as_ref().into());
@@ -65,7 +68,7 @@ pub fn divide(url: &str) -> Result<(String, Check), String> {
 }
 
 impl Check {
-    /// Reads the authorities, and prepares connections that check certificates by them.
+    /// Reads the CA certificates, if any are needed, and returns a connector that makes this check.
     pub fn connector(&self) -> Result<TlsConnector, DiscoveryError> {
         #[expect(
             deprecated,
@@ -86,7 +89,7 @@ impl Check {
     }
 }
 
-/// Reads the authorities in `file`, or those that the system trusts.
+/// Reads the CA certificates in `file`, or without a file, those that the system trusts.
 fn authorities(file: Option<&Path>) -> Result<RootCertStore, DiscoveryError> {
     let certificates = match file {
         Some(path) => {
@@ -97,8 +100,8 @@ fn authorities(file: Option<&Path>) -> Result<RootCertStore, DiscoveryError> {
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
-    // Skip old certificates that rustls cannot parse. If the database's authority is among them,
-    // the handshake reports that.
+    // Skip old certificates that rustls cannot parse. If the database's CA is among them, the
+    // handshake reports that.
     roots.add_parsable_certificates(certificates);
     Ok(roots)
 }

@@ -1,7 +1,7 @@
-//! TLS by rustls for `tokio_postgres`.
+//! The adapter through which `tokio_postgres` uses rustls.
 //!
-//! The crate `tokio-postgres-rustls` does the same, and also binds passwords to the certificate.
-//! That would add seven dependencies.
+//! The crate `tokio-postgres-rustls` does the same, and also supports SCRAM channel binding. But it
+//! would add seven dependencies.
 
 use std::convert::Infallible;
 use std::io;

@@ -1,5 +1,13 @@
-//! A disk in memory, for tests and simulators. It fails on request, and a power cut loses and
-//! tears everything that is not flushed.
+//! A disk in memory, for tests and simulators.
+//!
+//! Code that saves files must survive failed operations and power cuts, which a real disk does not
+//! produce on demand. A [`Drive`] keeps two states of every file and directory: what a process
+//! sees, and what has been flushed. [`Drive::cut_power`] loses or corrupts a random part of the
+//! difference. For example, a file that was renamed before it was flushed may have garbage under
+//! its new name afterwards.
+//!
+//! Each operation first calls the function that was passed to [`Drive::mount`], which can delay it
+//! or make it fail.
 
 use crate::files::{Disk, File, Kind};
 use parking_lot::Mutex;
@@ -29,7 +37,8 @@ pub enum Operation<'a> {
     Sync,
 }
 
-/// Sees each operation first, with the path that it was opened by. It may wait, or fail it.
+/// A hook that is called before each operation, with the path concerned. It may block, or return an
+/// error that the operation then fails with.
 type Guard = dyn Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync;
 
 /// A disk in memory, with absolute paths. It begins with an empty root. Clones share it.
@@ -40,7 +49,8 @@ pub struct Drive(Arc<Mutex<Names>>);
 struct Names {
     seen: BTreeMap<PathBuf, Entry>,
     durable: BTreeMap<PathBuf, Entry>,
-    /// Changes that are not flushed, oldest first. Each is atomic, and within one directory.
+    /// Changes of names that are not flushed, oldest first. Each is atomic, and within one
+    /// directory.
     pending: Vec<Vec<(PathBuf, Option<Entry>)>>,
 }
 
@@ -59,7 +69,8 @@ struct Inode {
 }
 
 impl Drive {
-    /// Returns the file system for a new process. The locks of earlier ones are released.
+    /// Returns the file system for a new process, and releases the file locks of earlier processes.
+    /// `guard` is called before each operation, and may block or make the operation fail.
     pub fn mount(
         &self,
         guard: impl Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync + 'static,
@@ -68,7 +79,8 @@ impl Drive {
         Arc::new(Mounted { drive: self.clone(), guard: Arc::new(guard) })
     }
 
-    /// Keeps any subset of the changes that are not flushed. Sectors may also get other bytes.
+    /// Simulates a power cut. A random subset of the unflushed changes survives. A sector with an
+    /// unflushed write may also end up with zeros or random bytes.
     pub fn cut_power(&self, rng: &mut impl Rng) {
         let names = &mut *self.0.lock();
         for change in mem::take(&mut names.pending) {
@@ -76,7 +88,8 @@ impl Drive {
                 relink(&mut names.durable, &change);
             }
         }
-        // A directory comes before its content.
+        // Drop entries whose directory was lost. The paths are sorted, so a directory comes before
+        // its content.
         names.seen.clear();
         for (path, entry) in mem::take(&mut names.durable) {
             if names.check_parent(&path).is_ok() {
@@ -92,7 +105,11 @@ impl Drive {
         self.0.lock().inodes().map(|(path, _)| path.clone()).collect()
     }
 
-    /// Changes a file behind the back of its user, durably. Panics if there is no such file.
+    /// Changes the content of a file durably, to simulate corruption.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such file.
     pub fn damage<R>(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let inode = self.0.lock().inode(path).expect("the file exists");
         let inode = &mut *inode.lock();

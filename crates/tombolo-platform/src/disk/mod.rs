@@ -1,4 +1,10 @@
-//! Files that survive a power cut. Every file that Tombolo saves ends in [`NewFile::keep`].
+//! Saving files so that they survive a power cut.
+//!
+//! Overwriting a snapshot in place could leave half of it after a crash. So Tombolo saves a file as
+//! a [`NewFile`]. It writes under a temporary name, and [`NewFile::keep`] then flushes the content,
+//! renames the file, and flushes the directory.
+//!
+//! Invariant: at every moment, the final name has either the previous file or the complete new one.
 //!
 //! Each function blocks, and fails with the error of the file system.
 
@@ -24,14 +30,14 @@ pub fn exists(path: &Path) -> bool {
     disk().kind(path).is_some()
 }
 
-/// Reads a whole file.
+/// Reads an entire file.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     disk().open(path)?.read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Reads a whole file of UTF-8.
+/// Reads an entire file of UTF-8 text.
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     io::read_to_string(disk().open(path.as_ref())?)
 }
@@ -48,10 +54,10 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    /// Begins a file that is to replace `path`, or the file that a link there leads to.
+    /// Creates a file that will replace `path`, or the target if `path` is a symbolic link.
     ///
-    /// The temporary name is `PATH-RANDOM.tmp`, so that two writers of one path each save a whole
-    /// file. A path that is no regular file, such as `/dev/null`, is refused.
+    /// The temporary name is `PATH-RANDOM.tmp`, so that two concurrent writers of one path do not
+    /// mix their content. A path that is not a regular file, such as `/dev/null`, is refused.
     pub fn create(path: &Path) -> io::Result<NewFile> {
         if let Some(Kind::Directory | Kind::Other) = disk().kind(path) {
             return Err(io::Error::other("it is not a regular file"));
@@ -62,8 +68,12 @@ impl NewFile {
         NewFile::create_as(temporary.into(), path)
     }
 
-    /// Begins a file under the name `temporary`, which no other writer may use meanwhile. Both
-    /// names must be in one directory.
+    /// Does [`NewFile::create`] with a given `temporary` name, which no other writer may use
+    /// meanwhile.
+    ///
+    /// # Panics
+    ///
+    /// If the two names are not in the same directory.
     pub fn create_as(temporary: PathBuf, path: PathBuf) -> io::Result<NewFile> {
         assert_eq!(temporary.parent(), path.parent(), "only one directory is flushed");
         let disk = disk();
@@ -85,10 +95,12 @@ impl NewFile {
         self.disk.open_to_write(&self.temporary)
     }
 
-    /// Gives the file its name, and returns when both are on the disk. After an error, or a power
-    /// cut during the call, the name has either the whole file or the previous one.
+    /// Renames the file to its final name, and returns when both content and name are durable.
+    /// After an error, or a power cut during the call, the name has either the complete new file or
+    /// the previous one.
     pub fn keep(mut self) -> io::Result<()> {
-        // The content comes first, or a power cut could leave an empty file under the name.
+        // Flush the content before the rename, or a power cut could leave an empty file under the
+        // final name.
         self.file.sync()?;
         self.disk.rename(&self.temporary, &self.path)?;
         self.is_renamed = true;
@@ -112,8 +124,8 @@ pub fn save(path: &Path, bytes: &[u8]) -> io::Result<()> {
     new.keep()
 }
 
-/// Creates a directory and those above it, as far as they are missing, with the Unix permissions
-/// `mode`. Returns when they are on the disk: a power cut would otherwise take their files too.
+/// Creates a directory and its missing parents, with the Unix permissions `mode`. Returns when they
+/// are durable. Otherwise a power cut could lose them, with all files in them.
 pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     let disk = disk();
     let path = std::path::absolute(path)?;
@@ -125,7 +137,7 @@ pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     })
 }
 
-/// Flushes the directory that has the name `path`.
+/// Makes the name `path` durable, by flushing its parent directory.
 fn flush_name(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     // The parent of a bare name is empty, and cannot be opened.
     let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());

@@ -74,7 +74,7 @@ impl File for fs::File {
 
     fn set_mode(&mut self, mode: u32) -> io::Result<()> {
         self.set_permissions(Permissions::from_mode(mode))?;
-        // `sync` need not write the mode.
+        // `sync` flushes only the data, which need not include the permissions.
         self.sync_all()
     }
 }

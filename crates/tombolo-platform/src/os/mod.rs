@@ -1,4 +1,4 @@
-//! The platform of the operating system.
+//! The [`Platform`] that ships: it passes each call to the operating system or to Tokio.
 
 mod disk;
 mod net;
@@ -74,7 +74,8 @@ impl Platform for Os {
         while future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
             match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
                 Some(Duration::ZERO) => return,
-                // A future that parks the thread by itself has used up the wake-up of `unpark`.
+                // Check the flag too. If the future has parked the thread itself, it has consumed
+                // the token of `unpark`, and parking again would miss the wake-up.
                 _ if unpark.is_woken.swap(false, AcqRel) => {}
                 None => thread::park(),
                 Some(left) => thread::park_timeout(left),

@@ -62,8 +62,8 @@ impl Socket for OsSocket {
             let mut read = None;
             let _ = self.0.try_io(Interest::READABLE, || {
                 let room = into.remaining();
-                // A short read has emptied the socket. Telling Tokio so spares the system call
-                // that would only find nothing.
+                // A short read means that the socket is empty now. Reporting `WouldBlock` to Tokio
+                // saves the next system call, which would find nothing.
                 match read.insert(self.0.try_read_buf(into)) {
                     Ok(count) if (1..room).contains(count) => Err(io::ErrorKind::WouldBlock.into()),
                     _ => Ok(()),
@@ -84,7 +84,8 @@ impl Socket for OsSocket {
     #[cfg(target_os = "linux")]
     fn has_input_ended(&self) -> bool {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        // Tokio takes a new socket for readable, and learns of its end only with its next events.
+        // Ask the kernel directly. Tokio assumes that a new socket is readable, and learns that it
+        // was closed only when it next polls for events.
         let mut asked = [PollFd::new(&self.0, PollFlags::RDHUP)];
         poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
     }
