@@ -3,9 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddrV6};
 
 /// Longest name in the DNS, in bytes.
-const LONGEST_NAME: usize = 253;
+const MAX_NAME_BYTES: usize = 253;
 /// Longest label of a name, that is, the part between two dots, in bytes.
-const LONGEST_LABEL: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// Checks that `address` is `HOST:PORT`: a name or an IPv4 address, or an IPv6 address in
 /// brackets, and a port from 1 to 65535. Nothing is resolved.
@@ -78,14 +78,14 @@ fn is_name(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     // A name whose last label has only digits is a mistyped IPv4 address, such as `10.0.0.256`.
     let last = host.rsplit('.').next().unwrap_or(host);
-    host.len() <= LONGEST_NAME
+    host.len() <= MAX_NAME_BYTES
         && host.split('.').all(is_label)
         && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 fn is_label(label: &str) -> bool {
     let bytes = label.as_bytes();
-    (1..=LONGEST_LABEL).contains(&bytes.len())
+    (1..=MAX_LABEL_BYTES).contains(&bytes.len())
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
         && !label.starts_with('-')
         && !label.ends_with('-')
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn names_and_numbers_are_accepted() {
-        let longest = format!("{}.{}:1", "a".repeat(LONGEST_LABEL), "b".repeat(LONGEST_LABEL));
+        let longest = format!("{}.{}:1", "a".repeat(MAX_LABEL_BYTES), "b".repeat(MAX_LABEL_BYTES));
         for address in [
             "localhost:7381",
             "node-1.example.org:1",
@@ -188,8 +188,8 @@ mod tests {
 
     #[test]
     fn a_host_is_a_name_or_a_number() {
-        let long_label = format!("{}:1", "a".repeat(LONGEST_LABEL + 1));
-        let long_name = format!("{}:1", "a.".repeat(LONGEST_NAME / 2 + 1) + "a");
+        let long_label = format!("{}:1", "a".repeat(MAX_LABEL_BYTES + 1));
+        let long_name = format!("{}:1", "a.".repeat(MAX_NAME_BYTES / 2 + 1) + "a");
         for address in [
             ":7381",
             ".:7381",
@@ -217,14 +217,14 @@ mod tests {
 
     #[test]
     fn messages_say_what_is_accepted() {
-        let words = |address| check_address(address).unwrap_err().to_string();
-        assert_eq!(words("a"), "`a` has no port. An address is HOST:PORT");
+        let message = |address| check_address(address).unwrap_err().to_string();
+        assert_eq!(message("a"), "`a` has no port. An address is HOST:PORT");
         assert_eq!(
-            words("::1:7"),
+            message("::1:7"),
             "`::1:7` has more than one colon. Put an IPv6 address in brackets: [::1]:7381"
         );
         assert_eq!(
-            words("a b:7"),
+            message("a b:7"),
             "`a b:7` has the host `a b`. A host is a name, an IPv4 address, \
              or an IPv6 address in brackets"
         );

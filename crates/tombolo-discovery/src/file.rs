@@ -13,11 +13,11 @@ use crate::{AddressError, Discovery, DiscoveryError, Found, Problem};
 
 /// The size of the largest file that is read, in bytes. That is enough for tens of thousands of
 /// addresses, and limits the cost of a wrong path.
-const LARGEST: u64 = 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Age at which a modification time is reliable. A younger file may change again without a new
 /// time, because file systems count time in steps of up to two seconds (FAT).
-const SETTLING: Duration = Duration::from_secs(2);
+const MTIME_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// A file with one address per line.
 ///
@@ -37,13 +37,13 @@ const SETTLING: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct File {
     path: PathBuf,
-    last: Option<Reading>,
+    last: Option<CachedFile>,
 }
 
 /// The result of the last read, with the file's version at that time.
 #[derive(Debug)]
-struct Reading {
-    stamp: Stamp,
+struct CachedFile {
+    file_version: FileVersion,
     found: Found,
 }
 
@@ -54,7 +54,7 @@ impl File {
     }
 
     /// Reads the file, unless the last result is still valid.
-    fn look(&mut self) -> Result<Found, DiscoveryError> {
+    fn read_if_changed(&mut self) -> Result<Found, DiscoveryError> {
         let path = &self.path;
         let unreadable = |source| DiscoveryError::Unreadable { path: path.clone(), source };
         // Check the file type before opening, because opening a pipe would wait for its writer.
@@ -63,21 +63,21 @@ impl File {
         }
         let file = fs::File::open(path).map_err(unreadable)?;
         // Take the version before reading the content, so that a later write changes the version.
-        let stamp = Stamp::of(&file.metadata().map_err(unreadable)?);
+        let file_version = FileVersion::of(&file.metadata().map_err(unreadable)?);
         if let Some(last) = &self.last
-            && last.stamp.still_holds(&stamp)
+            && last.file_version.is_unchanged(&file_version)
         {
             return Ok(last.found.clone());
         }
         let mut bytes = Vec::new();
         // Read one byte more than allowed, to tell a file that is too large from one that just
         // fits.
-        file.take(LARGEST + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-        if bytes.len() as u64 > LARGEST {
-            return Err(DiscoveryError::TooLarge { path: path.clone(), limit: LARGEST });
+        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(DiscoveryError::TooLarge { path: path.clone(), limit: MAX_FILE_BYTES });
         }
         let found = read_lines(path, &bytes);
-        self.last = Some(Reading { stamp, found: found.clone() });
+        self.last = Some(CachedFile { file_version, found: found.clone() });
         Ok(found)
     }
 }
@@ -88,7 +88,7 @@ impl Discovery for File {
     }
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        match self.look() {
+        match self.read_if_changed() {
             // Deployments may start a node before they write the file, so this is not an error.
             Err(DiscoveryError::Unreadable { path, source })
                 if source.kind() == io::ErrorKind::NotFound =>
@@ -96,7 +96,7 @@ impl Discovery for File {
                 let problems = vec![Problem::NotThereYet { path }];
                 Ok(Found { addresses: Vec::new(), problems })
             }
-            answer => answer,
+            result => result,
         }
     }
 }
@@ -133,7 +133,7 @@ fn read_line(line: &[u8], found: &mut Found) -> Result<(), AddressError> {
 
 /// The metadata from which a change of the file can be detected without reading it.
 #[derive(Debug, PartialEq, Eq)]
-struct Stamp {
+struct FileVersion {
     size: u64,
     /// `None` if the file system keeps no modification time. The file is then read every time.
     modified: Option<SystemTime>,
@@ -142,7 +142,7 @@ struct Stamp {
     settled: bool,
 }
 
-impl Stamp {
+impl FileVersion {
     fn of(metadata: &Metadata) -> Self {
         let modified = metadata.modified().ok();
         // A time in the future has no age. Such a file is read every time.
@@ -153,13 +153,13 @@ impl Stamp {
             // Compare the inode, because a file that was renamed over this one may have the same
             // size and time.
             inode: inode(metadata),
-            settled: age.is_some_and(|age| age >= SETTLING),
+            settled: age.is_some_and(|age| age >= MTIME_SETTLE_TIME),
         }
     }
 
     /// Returns true if the file has certainly not changed between this version and the version
     /// `now`.
-    fn still_holds(&self, now: &Self) -> bool {
+    fn is_unchanged(&self, now: &Self) -> bool {
         self.settled && self == now
     }
 }

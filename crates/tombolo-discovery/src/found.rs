@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_name_the_place() {
+    fn problems_name_the_file_and_the_line() {
         let path = PathBuf::from("nodes.txt");
         let error = crate::check_address("a:0").unwrap_err();
         let wrong = Problem::WrongLine { path: path.clone(), line: 3, error };

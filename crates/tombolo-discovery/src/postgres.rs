@@ -14,17 +14,17 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Config};
 
-use self::encryption::Check;
-use self::stream::Tls;
+use self::encryption::CertificateCheck;
+use self::stream::TlsFactory;
 use crate::{Discovery, DiscoveryError, Found, Problem, Registration};
 
 /// The timeout of one lookup, including connecting. An unreachable database should show up as an
 /// error soon.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates the table. The lock is needed because two nodes may do this at the same time, which
 /// `IF NOT EXISTS` alone does not allow.
-const CREATE: &str = "BEGIN;
+const CREATE_TABLE_SQL: &str = "BEGIN;
 SELECT pg_advisory_xact_lock(7381);
 CREATE TABLE IF NOT EXISTS tombolo_nodes (
     cluster text NOT NULL,
@@ -35,17 +35,17 @@ CREATE TABLE IF NOT EXISTS tombolo_nodes (
 );
 COMMIT;";
 
-const REGISTER: &str = "INSERT INTO tombolo_nodes (cluster, name, address, heard)
+const REGISTER_SQL: &str = "INSERT INTO tombolo_nodes (cluster, name, address, heard)
 VALUES ($1, $2, $3, now())
 ON CONFLICT (cluster, name) DO UPDATE SET address = excluded.address, heard = excluded.heard";
 
 /// Deletes rows that were not renewed for a day. Their nodes are assumed to be gone.
-const CLEAN: &str = "DELETE FROM tombolo_nodes WHERE heard < now() - interval '1 day'";
+const DELETE_STALE_SQL: &str = "DELETE FROM tombolo_nodes WHERE heard < now() - interval '1 day'";
 
 /// Finds the nodes whose last heartbeat is at most 30 seconds older than the newest of any other
 /// node. Comparing with the current time would briefly hide all nodes after a database outage. A
 /// node that started then would bootstrap a cluster of its own.
-const FIND: &str = "SELECT address FROM tombolo_nodes
+const FIND_NODES_SQL: &str = "SELECT address FROM tombolo_nodes
 WHERE cluster = ANY($1) AND heard > (
     SELECT max(heard) - interval '30 seconds' FROM tombolo_nodes
     WHERE cluster = ANY($1) AND name <> $2)
@@ -63,7 +63,7 @@ ORDER BY name, cluster";
 /// does.
 pub struct Postgres {
     config: Config,
-    check: Check,
+    check: CertificateCheck,
     node: Registration,
     client: Option<Client>,
 }
@@ -76,18 +76,18 @@ impl Postgres {
     ///
     /// Returns the reason why `url` is not valid. The reason does not contain the password.
     pub fn new(url: &str) -> Result<Self, String> {
-        let (url, check) = encryption::divide(url)?;
+        let (url, check) = encryption::split_url(url)?;
         let mut config: Config = url.parse().map_err(|error| describe(&error))?;
-        config.connect_timeout(PATIENCE).application_name("tombolo");
+        config.connect_timeout(LOOKUP_TIMEOUT).application_name("tombolo");
         Ok(Self { config, check, node: Registration::default(), client: None })
     }
 
-    async fn ask(&mut self) -> Result<Found, DiscoveryError> {
+    async fn look_up(&mut self) -> Result<Found, DiscoveryError> {
         // Take the client out, so that a connection that fails or hangs is not used again.
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let tls = Tls(self.check.connector()?);
+                let tls = TlsFactory(self.check.connector()?);
                 self.connect(tls).await.map_err(|error| self.failure(&describe(&error)))?
             }
         };
@@ -97,7 +97,7 @@ impl Postgres {
         Ok(found)
     }
 
-    async fn connect(&self, tls: Tls) -> Result<Client, tokio_postgres::Error> {
+    async fn connect(&self, tls: TlsFactory) -> Result<Client, tokio_postgres::Error> {
         let (client, connection) = self.config.connect(tls).await?;
         // The task ends when the client is dropped. A connection error surfaces in the next query.
         tokio::spawn(async move { drop(connection.await) });
@@ -105,7 +105,7 @@ impl Postgres {
         let known =
             client.query_one("SELECT to_regclass('tombolo_nodes') IS NOT NULL", &[]).await?;
         if !known.get::<_, bool>(0) {
-            client.batch_execute(CREATE).await?;
+            client.batch_execute(CREATE_TABLE_SQL).await?;
         }
         Ok(client)
     }
@@ -116,11 +116,11 @@ impl Postgres {
         // A node registers only under its preferred cluster name, but finds the nodes of all names
         // that it accepts.
         if let Some(cluster) = clusters.first() {
-            client.execute(REGISTER, &[cluster, name, address]).await?;
-            client.execute(CLEAN, &[]).await?;
+            client.execute(REGISTER_SQL, &[cluster, name, address]).await?;
+            client.execute(DELETE_STALE_SQL, &[]).await?;
         }
         let mut found = Found::default();
-        for row in client.query(FIND, &[clusters, name]).await? {
+        for row in client.query(FIND_NODES_SQL, &[clusters, name]).await? {
             // A row may have been written by hand. A wrong one must not hide the others.
             if let Err(error) = found.add(row.get(0)) {
                 found.problems.push(Problem::Other(format!("the table tombolo_nodes: {error}")));
@@ -158,9 +158,9 @@ impl Discovery for Postgres {
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
         let runtime = Handle::try_current().map_err(|error| self.failure(&error.to_string()))?;
-        let asked = runtime.block_on(async { timeout(PATIENCE, self.ask()).await });
-        asked.unwrap_or_else(|_| {
-            Err(self.failure(&format!("no reply within {} s", PATIENCE.as_secs())))
+        let result = runtime.block_on(async { timeout(LOOKUP_TIMEOUT, self.look_up()).await });
+        result.unwrap_or_else(|_| {
+            Err(self.failure(&format!("no reply within {} s", LOOKUP_TIMEOUT.as_secs())))
         })
     }
 }

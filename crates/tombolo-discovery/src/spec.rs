@@ -97,8 +97,11 @@ mod tests {
     #[test]
     fn refusals_say_what_is_accepted() {
         for spec in ["", "/etc/nodes", "File:/etc/nodes", ":x", "consul:x"] {
-            let words = refusal(spec);
-            assert!(words.contains("file:PATH") && words.contains("dns:HOST:PORT"), "{words}");
+            let message = refusal(spec);
+            assert!(
+                message.contains("file:PATH") && message.contains("dns:HOST:PORT"),
+                "{message}"
+            );
         }
         assert!(refusal("file:").contains("file:PATH"));
     }
@@ -119,7 +122,7 @@ mod tests {
     fn a_password_is_in_no_text() {
         let database = parse("postgres://me:geheim@db.example/shop").unwrap();
         assert_eq!(database.name(), "the database shop at db.example");
-        let words = refusal("postgres://me:geheim@db.example:port/shop");
-        assert!(words.contains("DATABASE") && !words.contains("geheim"), "{words}");
+        let message = refusal("postgres://me:geheim@db.example:port/shop");
+        assert!(message.contains("DATABASE") && !message.contains("geheim"), "{message}");
     }
 }

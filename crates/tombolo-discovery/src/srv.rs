@@ -15,14 +15,14 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 /// File of the system that names the DNS servers.
-const SERVERS: &str = "/etc/resolv.conf";
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The most servers that are tried, as in the C library.
-const MOST: usize = 3;
+const MAX_SERVERS: usize = 3;
 /// The timeout for one server. A lost query is not repeated, because the node soon looks the name
 /// up again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of a UDP reply to a query without EDNS, in bytes.
-const DATAGRAM: usize = 512;
+const MAX_UDP_REPLY_BYTES: usize = 512;
 
 /// Returns the host and port of each SRV record of `name`. There may be none.
 ///
@@ -34,13 +34,13 @@ pub(crate) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     let question = question(id, name).map_err(invalid)?;
     // Read the configuration each time, because the servers change when a machine moves to another
     // network.
-    let system = resolv_conf::Config::parse(std::fs::read(SERVERS)?).map_err(invalid)?;
-    let mut failure = io::Error::other(format!("{SERVERS} lists no DNS server"));
-    for server in system.get_nameservers_or_local().iter().take(MOST) {
+    let system = resolv_conf::Config::parse(std::fs::read(RESOLV_CONF)?).map_err(invalid)?;
+    let mut failure = io::Error::other(format!("{RESOLV_CONF} lists no DNS server"));
+    for server in system.get_nameservers_or_local().iter().take(MAX_SERVERS) {
         let server = SocketAddr::new(IpAddr::from(server), 53);
-        let answer = timeout(PATIENCE, ask(server, id, &question)).await;
-        let answer = answer.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
-        match answer.and_then(|answer| services(&answer).map_err(io::Error::other)) {
+        let reply = timeout(QUERY_TIMEOUT, query_server(server, id, &question)).await;
+        let reply = reply.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+        match reply.and_then(|reply| services(&reply).map_err(io::Error::other)) {
             Ok(services) => return Ok(services),
             Err(error) => failure = io::Error::new(error.kind(), format!("{server}: {error}")),
         }
@@ -56,7 +56,7 @@ fn question(id: u16, name: &str) -> simple_dns::Result<Vec<u8>> {
     packet.build_bytes_vec()
 }
 
-async fn ask(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_server(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -64,33 +64,33 @@ async fn ask(server: SocketAddr, id: u16, question: &[u8]) -> io::Result<Vec<u8>
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
-    let mut answer = vec![0; DATAGRAM];
+    let mut reply = vec![0; MAX_UDP_REPLY_BYTES];
     loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = socket.recv(&mut reply).await?;
         // Anybody can send a datagram in the server's name, but only the server knows the query id.
-        if header_buffer::id(&answer[..length]) == Ok(id) {
-            answer.truncate(length);
+        if header_buffer::id(&reply[..length]) == Ok(id) {
+            reply.truncate(length);
             break;
         }
     }
-    if header_buffer::has_flags(&answer, PacketFlag::TRUNCATION).map_err(invalid)? {
-        return ask_for_all(server, question).await;
+    if header_buffer::has_flags(&reply, PacketFlag::TRUNCATION).map_err(invalid)? {
+        return query_over_tcp(server, question).await;
     }
-    Ok(answer)
+    Ok(reply)
 }
 
 /// Repeats the query over TCP, where the reply can have the records of thousands of nodes.
-async fn ask_for_all(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(invalid)?;
     stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
-    let mut answer = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
+    let mut reply = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut reply).await?;
+    Ok(reply)
 }
 
-fn services(answer: &[u8]) -> Result<Vec<(String, u16)>, String> {
-    let packet = Packet::parse(answer).map_err(|error| error.to_string())?;
+fn services(reply: &[u8]) -> Result<Vec<(String, u16)>, String> {
+    let packet = Packet::parse(reply).map_err(|error| error.to_string())?;
     // Treat a name that does not exist yet like a name without records.
     if !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError) {
         return Err(format!("the DNS server refused the query ({:?})", packet.rcode()));
@@ -115,7 +115,7 @@ mod tests {
 
     const NAME: &str = "_tombolo._tcp.example.org";
 
-    fn answer(hosts: &[&str], code: RCODE) -> Vec<u8> {
+    fn reply(hosts: &[&str], code: RCODE) -> Vec<u8> {
         let question = question(7, NAME).unwrap();
         let mut packet = Packet::parse(&question).unwrap().into_reply();
         *packet.rcode_mut() = code;
@@ -131,15 +131,15 @@ mod tests {
 
     #[test]
     fn each_record_is_a_host_and_a_port() {
-        let found = services(&answer(&["n1.example.org", "n2.example.org"], RCODE::NoError));
+        let found = services(&reply(&["n1.example.org", "n2.example.org"], RCODE::NoError));
         let expected = ["n1", "n2"].map(|name| (format!("{name}.example.org"), 7381));
         assert_eq!(found, Ok(expected.to_vec()));
     }
 
     #[test]
     fn a_missing_name_has_no_records_and_a_failing_server_is_an_error() {
-        assert_eq!(services(&answer(&[], RCODE::NameError)), Ok(Vec::new()));
-        assert!(services(&answer(&[], RCODE::ServerFailure)).is_err());
+        assert_eq!(services(&reply(&[], RCODE::NameError)), Ok(Vec::new()));
+        assert!(services(&reply(&[], RCODE::ServerFailure)).is_err());
         assert!(services(&[0; 5]).is_err());
     }
 }

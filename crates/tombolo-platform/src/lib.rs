@@ -108,15 +108,15 @@ pub fn current() -> &'static dyn Platform {
 /// Runs `step` with `platform` as the thread's current platform. The previous one is restored
 /// afterwards, also after a panic.
 pub fn enter<R>(platform: &'static dyn Platform, step: impl FnOnce() -> R) -> R {
-    struct Before(&'static dyn Platform);
+    struct RestorePlatform(&'static dyn Platform);
 
-    impl Drop for Before {
+    impl Drop for RestorePlatform {
         fn drop(&mut self) {
             CURRENT.set(self.0);
         }
     }
 
-    let _before = Before(CURRENT.replace(platform));
+    let _before = RestorePlatform(CURRENT.replace(platform));
     step()
 }
 

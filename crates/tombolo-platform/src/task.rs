@@ -52,7 +52,7 @@ impl Runtime {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        self.0.spawn(Typed::adopt(task))
+        self.0.spawn(TypedTask::adopt(task))
     }
 
     /// Runs `work` on a thread that may block. It keeps running if the returned future is dropped.
@@ -145,7 +145,7 @@ impl<T> Default for TaskSet<T> {
 impl<T: Send + 'static> TaskSet<T> {
     /// Starts a task on the current runtime.
     pub fn spawn(&mut self, task: impl Future<Output = T> + Send + 'static) -> AbortHandle {
-        self.0.spawn(Typed::adopt(task))
+        self.0.spawn(TypedTask::adopt(task))
     }
 
     /// Waits until any task ends, and returns its result. Returns `None` if the set is empty. This
@@ -161,15 +161,15 @@ impl<T: Send + 'static> TaskSet<T> {
 }
 
 /// A task that the platform has adopted. Polling it restores the type of its result.
-struct Typed<T>(Boxed<Output>, PhantomData<fn() -> T>);
+struct TypedTask<T>(Boxed<Output>, PhantomData<fn() -> T>);
 
-impl<T: Send + 'static> Typed<T> {
-    fn adopt(task: impl Future<Output = T> + Send + 'static) -> Typed<T> {
-        Typed(current().adopt(Box::pin(Erased(Box::pin(task)))), PhantomData)
+impl<T: Send + 'static> TypedTask<T> {
+    fn adopt(task: impl Future<Output = T> + Send + 'static) -> TypedTask<T> {
+        TypedTask(current().adopt(Box::pin(ErasedTask(Box::pin(task)))), PhantomData)
     }
 }
 
-impl<T: 'static> Future for Typed<T> {
+impl<T: 'static> Future for TypedTask<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -179,9 +179,9 @@ impl<T: 'static> Future for Typed<T> {
 
 /// Erases the type of a task's result. An `async` block could do that too, but would store the task
 /// twice.
-struct Erased<T>(Boxed<T>);
+struct ErasedTask<T>(Boxed<T>);
 
-impl<T: Send + 'static> Future for Erased<T> {
+impl<T: Send + 'static> Future for ErasedTask<T> {
     type Output = Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Output> {

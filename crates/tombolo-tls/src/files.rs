@@ -27,24 +27,24 @@ use tombolo_status::CertificateStatus;
 use crate::TlsError;
 
 /// Warnings begin this many days before a certificate expires.
-const SOON: u64 = 14;
+const WARNING_DAYS: u64 = 14;
 
 /// Seconds of a day.
-const DAY: u64 = 24 * 3_600;
+const SECONDS_PER_DAY: u64 = 24 * 3_600;
 
 /// Interval at which the files are read again.
-const READ_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval of the warnings in the log.
-const WARN_EVERY: Duration = Duration::from_secs(DAY);
+const WARNING_INTERVAL: Duration = Duration::from_secs(SECONDS_PER_DAY);
 
 /// Returns a phrase such as "expires in 3 days", if the certificate has expired or will within 14
 /// days. Both times are in seconds since the Unix epoch.
 fn ending(expires: u64, now: u64) -> Option<String> {
-    match expires.checked_sub(now).map(|left| left / DAY) {
+    match expires.checked_sub(now).map(|left| left / SECONDS_PER_DAY) {
         None => Some("has expired".to_owned()),
         Some(0) => Some("expires within a day".to_owned()),
-        Some(days) => (days < SOON).then(|| format!("expires in {days} days")),
+        Some(days) => (days < WARNING_DAYS).then(|| format!("expires in {days} days")),
     }
 }
 
@@ -99,7 +99,7 @@ impl End {
 }
 
 /// The parsed content of the files, in the types of rustls.
-pub(crate) struct Content {
+pub(crate) struct ParsedFiles {
     /// The certificate, with those of its issuers after it.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
@@ -111,20 +111,20 @@ pub(crate) struct Content {
 /// Clones share this state, so all of them see a reload.
 #[derive(Clone)]
 pub struct Certificate<C> {
-    files: Arc<Files>,
+    files: Arc<CertificatePaths>,
     configure: Configure<C>,
-    current: Arc<Mutex<Current<C>>>,
+    current: Arc<Mutex<LoadedCertificate<C>>>,
 }
 
-type Configure<C> = fn(Content) -> Result<C, rustls::Error>;
+type Configure<C> = fn(ParsedFiles) -> Result<C, rustls::Error>;
 
-struct Files {
+struct CertificatePaths {
     certificate: PathBuf,
     key: PathBuf,
     authority: Option<PathBuf>,
 }
 
-impl Files {
+impl CertificatePaths {
     /// Reads the files in the order of the fields.
     fn read(&self) -> Result<Vec<Vec<u8>>, TlsError> {
         [&self.certificate, &self.key]
@@ -135,7 +135,7 @@ impl Files {
     }
 }
 
-struct Current<C> {
+struct LoadedCertificate<C> {
     /// The raw content of the files, to detect a change.
     bytes: Vec<Vec<u8>>,
     configuration: C,
@@ -158,9 +158,13 @@ impl<C: Clone> Certificate<C> {
         configure: Configure<C>,
     ) -> Result<Self, TlsError> {
         let authority = authority.map(Path::to_owned);
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned(), authority };
+        let files = CertificatePaths {
+            certificate: certificate.to_owned(),
+            key: key.to_owned(),
+            authority,
+        };
         // The node must not start with a certificate that cannot be used.
-        let current = Current::new(&files, files.read()?, configure)?;
+        let current = LoadedCertificate::new(&files, files.read()?, configure)?;
         Ok(Certificate { files: Arc::new(files), configure, current: Arc::new(current.into()) })
     }
 
@@ -180,26 +184,28 @@ impl<C: Clone> Certificate<C> {
     /// `distrust` is called when a certificate was removed from the CA file, so that the caller can
     /// close connections that relied on it.
     pub async fn follow(&self, shutdown: CancellationToken, distrust: impl Fn()) {
-        let mut wrong = String::new();
+        let mut last_error = String::new();
         let mut warned = None;
         loop {
-            if warned.is_none_or(|warned: Instant| warned.elapsed() >= WARN_EVERY) && self.warn() {
+            if warned.is_none_or(|warned: Instant| warned.elapsed() >= WARNING_INTERVAL)
+                && self.warn()
+            {
                 warned = Some(Instant::now());
             }
-            let read_again = tokio::time::sleep(READ_EVERY);
-            if shutdown.run_until_cancelled(read_again).await.is_none() {
+            let reload = tokio::time::sleep(RELOAD_INTERVAL);
+            if shutdown.run_until_cancelled(reload).await.is_none() {
                 return;
             }
             // The files are read every few seconds, but an error that stays is logged once.
-            let error = self.read_again(&distrust).err();
+            let error = self.reload(&distrust).err();
             let error = error.map(|error| error.to_string()).unwrap_or_default();
-            if !error.is_empty() && error != wrong {
+            if !error.is_empty() && error != last_error {
                 tracing::error!(
                     "cannot load the changed certificate files, so the last good certificate stays \
                      in use: {error}"
                 );
             }
-            wrong = error;
+            last_error = error;
         }
     }
 
@@ -215,13 +221,13 @@ impl<C: Clone> Certificate<C> {
         has_warned
     }
 
-    fn read_again(&self, distrust: impl Fn()) -> Result<(), TlsError> {
+    fn reload(&self, distrust: impl Fn()) -> Result<(), TlsError> {
         let bytes = self.files.read()?;
         if self.current().bytes == bytes {
             return Ok(());
         }
         // An error returns before the assignment, so the last good certificate stays.
-        let new = Current::new(&self.files, bytes, self.configure)?;
+        let new = LoadedCertificate::new(&self.files, bytes, self.configure)?;
         let trusts_less = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
         *self.current() = new;
         let file = self.files.certificate.display();
@@ -235,18 +241,23 @@ impl<C: Clone> Certificate<C> {
         Ok(())
     }
 
-    fn current(&self) -> MutexGuard<'_, Current<C>> {
+    fn current(&self) -> MutexGuard<'_, LoadedCertificate<C>> {
         // The value is only ever replaced in one assignment, so it is valid even after a panic.
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<C> Current<C> {
-    fn new(files: &Files, bytes: Vec<Vec<u8>>, configure: Configure<C>) -> Result<Self, TlsError> {
-        let Files { certificate: file, key, authority } = files;
-        // `Files::read` returns the certificate first, then the key, and the authority last.
+impl<C> LoadedCertificate<C> {
+    fn new(
+        files: &CertificatePaths,
+        bytes: Vec<Vec<u8>>,
+        configure: Configure<C>,
+    ) -> Result<Self, TlsError> {
+        let CertificatePaths { certificate: file, key, authority } = files;
+        // `CertificatePaths::read` returns the certificate first, then the key, and the authority
+        // last.
         let chain = certificates(file, &bytes[0])?;
-        let content = Content {
+        let content = ParsedFiles {
             chain,
             key: private_key(key, &bytes[1])?,
             authority: match authority {
@@ -263,7 +274,7 @@ impl<C> Current<C> {
             key: key.to_owned(),
             error,
         })?;
-        Ok(Current { bytes, configuration, ends, trusted })
+        Ok(LoadedCertificate { bytes, configuration, ends, trusted })
     }
 }
 

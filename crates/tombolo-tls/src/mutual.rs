@@ -1,7 +1,7 @@
 //! Mutual TLS between nodes: each presents a certificate that their common CA has issued.
 //!
 //! Ordinary TLS also checks that a certificate names the host that was dialled. Nodes change their
-//! addresses too often for that, for example in Kubernetes. So [`ByAuthority`] checks only the
+//! addresses too often for that, for example in Kubernetes. So [`CaVerifier`] checks only the
 //! issuer and the validity, in both directions. The CA should therefore issue certificates only to
 //! nodes.
 
@@ -25,18 +25,18 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tombolo_platform::net::Stream;
 
-use crate::files::Content;
+use crate::files::ParsedFiles;
 use crate::{Certificate, TlsError, provider};
 
 /// The certificate that a node presents to other nodes, and the CA against which it checks theirs.
 /// Clones share their state.
 ///
 /// Every holder of a certificate from that CA counts as a node, whatever its name and address.
-pub type MutualTls = Certificate<Both>;
+pub type MutualTls = Certificate<NodeTlsConfig>;
 
 /// The TLS configurations for both roles of a node: accepting connections, and opening them.
 #[derive(Clone)]
-pub struct Both {
+pub struct NodeTlsConfig {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
 }
@@ -98,9 +98,9 @@ pub fn describe(error: &io::Error) -> Option<String> {
     })
 }
 
-fn configure(content: Content) -> Result<Both, rustls::Error> {
-    let verifier = Arc::new(ByAuthority::new(content.authority)?);
-    let Content { chain, key, .. } = content;
+fn configure(content: ParsedFiles) -> Result<NodeTlsConfig, rustls::Error> {
+    let verifier = Arc::new(CaVerifier::new(content.authority)?);
+    let ParsedFiles { chain, key, .. } = content;
     let mut server = ServerConfig::builder_with_provider(provider())
         // Both ends are nodes, so none needs an older version.
         .with_protocol_versions(&[&TLS13])?
@@ -110,7 +110,7 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     server.send_tls13_tickets = 0;
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        // Only the check of the host name is skipped. `ByAuthority` still verifies the certificate.
+        // Only the check of the host name is skipped. `CaVerifier` still verifies the certificate.
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
@@ -118,13 +118,13 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     client.enable_sni = false;
     let acceptor = TlsAcceptor::from(Arc::new(server));
     let connector = TlsConnector::from(Arc::new(client));
-    Ok(Both { acceptor, connector })
+    Ok(NodeTlsConfig { acceptor, connector })
 }
 
 /// A verifier that accepts every valid certificate from a CA, whichever host it names. Its errors
 /// include the names in the certificate, to tell the operator which one was refused.
 #[derive(Debug)]
-pub(crate) struct ByAuthority {
+pub(crate) struct CaVerifier {
     roots: Arc<RootCertStore>,
     /// The verifier of rustls for client certificates, which checks no names. rustls has none like
     /// it for server certificates, so `verify_server_cert` checks those itself.
@@ -139,7 +139,7 @@ struct Refused {
     cause: rustls::Error,
 }
 
-impl ByAuthority {
+impl CaVerifier {
     pub(crate) fn new(authority: Vec<CertificateDer<'static>>) -> Result<Self, rustls::Error> {
         let mut roots = RootCertStore::empty();
         for certificate in authority {
@@ -151,7 +151,7 @@ impl ByAuthority {
         let clients = clients.map_err(|error: VerifierBuilderError| {
             rustls::Error::General(format!("the CA certificate cannot be used: {error}"))
         })?;
-        Ok(ByAuthority { roots, clients })
+        Ok(CaVerifier { roots, clients })
     }
 }
 
@@ -162,7 +162,7 @@ fn refused(certificate: &CertificateDer<'_>, cause: rustls::Error) -> rustls::Er
     CertificateError::Other(OtherError(Arc::new(refused))).into()
 }
 
-impl ServerCertVerifier for ByAuthority {
+impl ServerCertVerifier for CaVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -202,7 +202,7 @@ impl ServerCertVerifier for ByAuthority {
     }
 }
 
-impl ClientCertVerifier for ByAuthority {
+impl ClientCertVerifier for CaVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.clients.root_hint_subjects()
     }

@@ -12,19 +12,19 @@ use tokio_rustls::rustls::{self, Connection};
 use tombolo_platform::net::Stream;
 
 /// The most plaintext bytes in one TLS record.
-const RECORD: usize = 16 * 1024;
+const MAX_RECORD_BYTES: usize = 16 * 1024;
 
 /// The TLS session. rustls keeps both directions in one object, because a key update that arrives
 /// in one direction is answered in the other.
-type Shared = Arc<Mutex<Connection>>;
+type SharedSession = Arc<Mutex<Connection>>;
 
 /// The encrypting direction.
 #[derive(Debug)]
-pub struct Sealer(Shared);
+pub struct Sealer(SharedSession);
 
 /// The decrypting direction.
 #[derive(Debug)]
-pub struct Opener(Shared);
+pub struct Opener(SharedSession);
 
 /// Splits a connection, after its handshake, into the socket and the two directions.
 pub fn split(stream: TlsStream<Stream>) -> (Stream, Sealer, Opener) {
@@ -80,8 +80,8 @@ impl Opener {
         loop {
             // Decrypted content is taken out first: rustls reads no more while its buffer is full.
             loop {
-                if clear.len() < *end + RECORD {
-                    clear.resize(*end + RECORD, 0);
+                if clear.len() < *end + MAX_RECORD_BYTES {
+                    clear.resize(*end + MAX_RECORD_BYTES, 0);
                 }
                 match connection.reader().read(&mut clear[*end..]) {
                     Ok(count) if count > 0 => *end += count,
@@ -107,6 +107,6 @@ impl Opener {
     }
 }
 
-fn lock(shared: &Shared) -> MutexGuard<'_, Connection> {
+fn lock(shared: &SharedSession) -> MutexGuard<'_, Connection> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

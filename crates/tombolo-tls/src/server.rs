@@ -9,7 +9,7 @@ use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tombolo_platform::net::Stream;
 
-use crate::files::Content;
+use crate::files::ParsedFiles;
 use crate::{Certificate, TlsError, provider};
 
 /// The certificate that a node presents to clients. Clones share their state.
@@ -36,7 +36,7 @@ impl Tls {
     }
 }
 
-fn configure(content: Content) -> Result<TlsAcceptor, rustls::Error> {
+fn configure(content: ParsedFiles) -> Result<TlsAcceptor, rustls::Error> {
     let config = ServerConfig::builder_with_provider(provider())
         // Unlike nodes, clients may know only TLS 1.2.
         .with_safe_default_protocol_versions()?

@@ -15,7 +15,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::files::{certificates, private_key, read};
-use crate::mutual::ByAuthority;
+use crate::mutual::CaVerifier;
 use crate::{TlsError, provider};
 
 /// A connection to a node over TLS.
@@ -47,7 +47,7 @@ impl Trust {
         let builder = match file {
             None => by_name(None)?,
             Some(file) => {
-                let verifier = ByAuthority::new(certificates(file, &read(file)?)?)
+                let verifier = CaVerifier::new(certificates(file, &read(file)?)?)
                     .map_err(|error| TlsError::Authority { file: file.to_owned(), error })?;
                 // Only the check of the host name is skipped, because certificates for Redis often
                 // name no host.

@@ -24,7 +24,7 @@ use crate::DiscoveryError;
 
 /// How the database's certificate is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Check {
+pub enum CertificateCheck {
     /// Accepts every certificate, as `sslmode=prefer` and `require` do.
     None,
     /// `sslmode=verify-full`: the certificate must name the database's host. Its CA must be in the
@@ -34,15 +34,15 @@ pub enum Check {
 
 /// Splits a URL into one that `tokio_postgres` can parse, and the certificate check that it does
 /// not support.
-pub fn divide(url: &str) -> Result<(String, Check), String> {
+pub fn split_url(url: &str) -> Result<(String, CertificateCheck), String> {
     let host = url.find('@').unwrap_or(0);
     let Some(length) = url[host..].find('?') else {
-        return Ok((url.to_owned(), Check::None));
+        return Ok((url.to_owned(), CertificateCheck::None));
     };
     let (address, parameters) = url.split_at(host + length);
     let mut others = Vec::new();
     let mut is_full = false;
-    let mut authority = None;
+    let mut ca_file = None;
     for parameter in parameters[1..].split('&') {
         match parameter.split_once('=') {
             Some(("sslmode", "verify-full")) => {
@@ -52,22 +52,21 @@ pub fn divide(url: &str) -> Result<(String, Check), String> {
             Some(("sslmode", mode)) if !["disable", "prefer", "require"].contains(&mode) => {
                 return Err("sslmode must be disable, prefer, require or verify-full".into());
             }
-            Some(("sslrootcert", file)) => authority = Some(file),
+            Some(("sslrootcert", file)) => ca_file = Some(file),
             _ => others.push(parameter),
         }
     }
-    if authority.is_some() && !is_full {
+    if ca_file.is_some() && !is_full {
         return Err("sslrootcert has an effect only with sslmode=verify-full".into());
     }
     // As in libpq, `system` means the CAs that the system trusts.
-    let authority = authority.filter(|file| *file != "system");
-    let authority =
-        authority.map(|file| percent_decode_str(file).decode_utf8_lossy().as_ref().into());
-    let check = if is_full { Check::Full(authority) } else { Check::None };
+    let ca_file = ca_file.filter(|file| *file != "system");
+    let ca_file = ca_file.map(|file| percent_decode_str(file).decode_utf8_lossy().as_ref().into());
+    let check = if is_full { CertificateCheck::Full(ca_file) } else { CertificateCheck::None };
     Ok((format!("{address}?{}", others.join("&")), check))
 }
 
-impl Check {
+impl CertificateCheck {
     /// Reads the CA certificates, if any are needed, and returns a connector that makes this check.
     pub fn connector(&self) -> Result<TlsConnector, DiscoveryError> {
         #[expect(
@@ -80,17 +79,19 @@ impl Check {
             .expect("the provider has ciphers for each version");
         let config = match self {
             // As PostgreSQL's own programs do with `sslmode=require`: encrypted, but not checked.
-            Check::None => config
+            CertificateCheck::None => config
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
-            Check::Full(file) => config.with_root_certificates(authorities(file.as_deref())?),
+            CertificateCheck::Full(file) => {
+                config.with_root_certificates(load_cas(file.as_deref())?)
+            }
         };
         Ok(TlsConnector::from(Arc::new(config.with_no_client_auth())))
     }
 }
 
 /// Reads the CA certificates in `file`, or without a file, those that the system trusts.
-fn authorities(file: Option<&Path>) -> Result<RootCertStore, DiscoveryError> {
+fn load_cas(file: Option<&Path>) -> Result<RootCertStore, DiscoveryError> {
     let certificates = match file {
         Some(path) => {
             let unreadable = |source| DiscoveryError::Unreadable { path: path.to_owned(), source };
@@ -162,36 +163,37 @@ mod tests {
     #[test]
     fn parameters_that_only_postgresqls_programs_know_are_taken_out() {
         let cases = [
-            ("postgres://me@db/shop", "postgres://me@db/shop", Check::None),
+            ("postgres://me@db/shop", "postgres://me@db/shop", CertificateCheck::None),
             (
                 "postgres://me:a?b@db?sslmode=require",
                 "postgres://me:a?b@db?sslmode=require",
-                Check::None,
+                CertificateCheck::None,
             ),
             (
                 "postgres://db?sslmode=verify-full",
                 "postgres://db?sslmode=require",
-                Check::Full(None),
+                CertificateCheck::Full(None),
             ),
             (
                 "postgres://db/shop?sslrootcert=%2Fca.pem&sslmode=verify-full&port=7",
                 "postgres://db/shop?sslmode=require&port=7",
-                Check::Full(Some("/ca.pem".into())),
+                CertificateCheck::Full(Some("/ca.pem".into())),
             ),
             (
                 "postgres://db/shop?sslmode=verify-full&sslrootcert=system",
                 "postgres://db/shop?sslmode=require",
-                Check::Full(None),
+                CertificateCheck::Full(None),
             ),
         ];
         for (url, rest, check) in cases {
-            assert_eq!(divide(url), Ok((rest.to_owned(), check)), "{url}");
+            assert_eq!(split_url(url), Ok((rest.to_owned(), check)), "{url}");
         }
     }
 
     #[test]
     fn a_check_that_would_not_be_made_is_refused() {
-        let refusal = |parameters| divide(&format!("postgres://db/shop?{parameters}")).unwrap_err();
+        let refusal =
+            |parameters| split_url(&format!("postgres://db/shop?{parameters}")).unwrap_err();
         assert!(refusal("sslmode=verify-ca").contains("verify-full"));
         assert!(refusal("sslrootcert=ca.pem").contains("sslmode=verify-full"));
     }

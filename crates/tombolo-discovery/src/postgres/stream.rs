@@ -15,47 +15,47 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 /// Factory for encrypted connections to databases.
-pub struct Tls(pub TlsConnector);
+pub struct TlsFactory(pub TlsConnector);
 
 /// Connector for one encrypted connection to a given host.
-pub struct ToHost {
+pub struct HostConnector {
     connector: TlsConnector,
     host: String,
 }
 
 /// An encrypted connection.
-pub struct Encrypted(tokio_rustls::client::TlsStream<Socket>);
+pub struct EncryptedStream(tokio_rustls::client::TlsStream<Socket>);
 
-impl MakeTlsConnect<Socket> for Tls {
-    type Stream = Encrypted;
-    type TlsConnect = ToHost;
+impl MakeTlsConnect<Socket> for TlsFactory {
+    type Stream = EncryptedStream;
+    type TlsConnect = HostConnector;
     type Error = Infallible;
 
-    fn make_tls_connect(&mut self, host: &str) -> Result<ToHost, Infallible> {
-        Ok(ToHost { connector: self.0.clone(), host: host.to_owned() })
+    fn make_tls_connect(&mut self, host: &str) -> Result<HostConnector, Infallible> {
+        Ok(HostConnector { connector: self.0.clone(), host: host.to_owned() })
     }
 }
 
-impl TlsConnect<Socket> for ToHost {
-    type Stream = Encrypted;
+impl TlsConnect<Socket> for HostConnector {
+    type Stream = EncryptedStream;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<EncryptedStream>> + Send>>;
 
     fn connect(self, socket: Socket) -> Self::Future {
         Box::pin(async move {
             let name = ServerName::try_from(self.host).map_err(io::Error::other)?;
-            self.connector.connect(name, socket).await.map(Encrypted)
+            self.connector.connect(name, socket).await.map(EncryptedStream)
         })
     }
 }
 
-impl TlsStream for Encrypted {
+impl TlsStream for EncryptedStream {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for EncryptedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -65,7 +65,7 @@ impl AsyncRead for Encrypted {
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for EncryptedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

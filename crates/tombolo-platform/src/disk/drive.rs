@@ -39,15 +39,15 @@ pub enum Operation<'a> {
 
 /// A hook that is called before each operation, with the path concerned. It may block, or return an
 /// error that the operation then fails with.
-type Guard = dyn Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync;
+type OperationHook = dyn Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync;
 
 /// A disk in memory, with absolute paths. It begins with an empty root. Clones share it.
 #[derive(Clone, Default)]
-pub struct Drive(Arc<Mutex<Names>>);
+pub struct Drive(Arc<Mutex<Namespace>>);
 
 #[derive(Default)]
-struct Names {
-    seen: BTreeMap<PathBuf, Entry>,
+struct Namespace {
+    visible: BTreeMap<PathBuf, Entry>,
     durable: BTreeMap<PathBuf, Entry>,
     /// Changes of names that are not flushed, oldest first. Each is atomic, and within one
     /// directory.
@@ -76,7 +76,7 @@ impl Drive {
         guard: impl Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync + 'static,
     ) -> Arc<dyn Disk> {
         self.0.lock().inodes().for_each(|(_, inode)| inode.lock().is_locked = false);
-        Arc::new(Mounted { drive: self.clone(), guard: Arc::new(guard) })
+        Arc::new(MountedDrive { drive: self.clone(), guard: Arc::new(guard) })
     }
 
     /// Simulates a power cut. A random subset of the unflushed changes survives. A sector with an
@@ -90,13 +90,13 @@ impl Drive {
         }
         // Drop entries whose directory was lost. The paths are sorted, so a directory comes before
         // its content.
-        names.seen.clear();
+        names.visible.clear();
         for (path, entry) in mem::take(&mut names.durable) {
             if names.check_parent(&path).is_ok() {
-                names.seen.insert(path, entry);
+                names.visible.insert(path, entry);
             }
         }
-        names.durable = names.seen.clone();
+        names.durable = names.visible.clone();
         names.inodes().for_each(|(_, inode)| inode.lock().tear(rng));
     }
 
@@ -120,16 +120,16 @@ impl Drive {
     }
 }
 
-impl Names {
+impl Namespace {
     fn inodes(&self) -> impl Iterator<Item = (&PathBuf, &Arc<Mutex<Inode>>)> {
-        self.seen.iter().filter_map(|(path, entry)| match entry {
+        self.visible.iter().filter_map(|(path, entry)| match entry {
             Entry::File(inode) => Some((path, inode)),
             Entry::Directory => None,
         })
     }
 
     fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
-        match self.seen.get(path) {
+        match self.visible.get(path) {
             Some(Entry::File(inode)) => Ok(Arc::clone(inode)),
             Some(Entry::Directory) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
@@ -138,7 +138,7 @@ impl Names {
 
     fn check_dir(&self, path: &Path) -> io::Result<()> {
         let is_root = path.parent().is_none();
-        let is_dir = is_root || matches!(self.seen.get(path), Some(Entry::Directory));
+        let is_dir = is_root || matches!(self.visible.get(path), Some(Entry::Directory));
         if is_dir { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
@@ -147,7 +147,7 @@ impl Names {
     }
 
     fn change(&mut self, change: Vec<(PathBuf, Option<Entry>)>) {
-        relink(&mut self.seen, &change);
+        relink(&mut self.visible, &change);
         self.pending.push(change);
     }
 }
@@ -187,19 +187,19 @@ impl Inode {
     }
 }
 
-struct Mounted {
+struct MountedDrive {
     drive: Drive,
-    guard: Arc<Guard>,
+    guard: Arc<OperationHook>,
 }
 
-impl Mounted {
+impl MountedDrive {
     fn handle(&self, path: &Path, inode: Arc<Mutex<Inode>>) -> Box<dyn File> {
         let guard = Arc::clone(&self.guard);
-        Box::new(Open { guard, path: path.to_owned(), inode, at: 0, has_lock: false })
+        Box::new(OpenFile { guard, path: path.to_owned(), inode, at: 0, has_lock: false })
     }
 }
 
-impl Disk for Mounted {
+impl Disk for MountedDrive {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         (self.guard)(path, Operation::Name)?;
         let mut names = self.drive.0.lock();
@@ -266,7 +266,7 @@ impl Disk for Mounted {
         (self.guard)(dir, Operation::Read)?;
         let names = self.drive.0.lock();
         names.check_dir(dir)?;
-        Ok(names.seen.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
+        Ok(names.visible.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
     }
 
     fn kind(&self, path: &Path) -> Option<Kind> {
@@ -282,15 +282,15 @@ impl Disk for Mounted {
     }
 }
 
-struct Open {
-    guard: Arc<Guard>,
+struct OpenFile {
+    guard: Arc<OperationHook>,
     path: PathBuf,
     inode: Arc<Mutex<Inode>>,
     at: usize,
     has_lock: bool,
 }
 
-impl Read for Open {
+impl Read for OpenFile {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (self.guard)(&self.path, Operation::Read)?;
         let count = self.inode.lock().bytes.get(self.at..).unwrap_or_default().read(into)?;
@@ -299,7 +299,7 @@ impl Read for Open {
     }
 }
 
-impl Write for Open {
+impl Write for OpenFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let allowed = (self.guard)(&self.path, Operation::Write(bytes));
         let count = if allowed.is_ok() { bytes.len() } else { bytes.len() / 2 };
@@ -315,7 +315,7 @@ impl Write for Open {
     }
 }
 
-impl Seek for Open {
+impl Seek for OpenFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let (base, offset) = match to {
             SeekFrom::Start(at) => (at as usize, 0),
@@ -327,7 +327,7 @@ impl Seek for Open {
     }
 }
 
-impl File for Open {
+impl File for OpenFile {
     fn sync(&mut self) -> io::Result<()> {
         (self.guard)(&self.path, Operation::Sync)?;
         let inode = &mut *self.inode.lock();
@@ -350,7 +350,7 @@ impl File for Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenFile {
     fn drop(&mut self) {
         if self.has_lock {
             self.inode.lock().is_locked = false;

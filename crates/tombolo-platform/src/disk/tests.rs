@@ -2,7 +2,7 @@ use super::*;
 use std::fs;
 
 #[test]
-fn a_writer_that_gives_up_harms_no_other_writer_of_the_path() {
+fn an_abandoned_file_harms_no_other_writer_of_the_path() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     let mut first = NewFile::create(&path).unwrap();

@@ -61,11 +61,13 @@ impl Socket for OsSocket {
             ready!(self.0.poll_read_ready(context))?;
             let mut read = None;
             let _ = self.0.try_io(Interest::READABLE, || {
-                let room = into.remaining();
+                let capacity = into.remaining();
                 // A short read means that the socket is empty now. Reporting `WouldBlock` to Tokio
                 // saves the next system call, which would find nothing.
                 match read.insert(self.0.try_read_buf(into)) {
-                    Ok(count) if (1..room).contains(count) => Err(io::ErrorKind::WouldBlock.into()),
+                    Ok(count) if (1..capacity).contains(count) => {
+                        Err(io::ErrorKind::WouldBlock.into())
+                    }
                     _ => Ok(()),
                 }
             });
@@ -86,8 +88,8 @@ impl Socket for OsSocket {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         // Ask the kernel directly. Tokio assumes that a new socket is readable, and learns that it
         // was closed only when it next polls for events.
-        let mut asked = [PollFd::new(&self.0, PollFlags::RDHUP)];
-        poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
+        let mut poll_fds = [PollFd::new(&self.0, PollFlags::RDHUP)];
+        poll(&mut poll_fds, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
     }
 
     #[cfg(not(target_os = "linux"))]
