@@ -1,45 +1,60 @@
-//! Calls: the content of every request to a leader (rule 12).
+//! The content of a request to the leader (rule "Requests to the leader").
 //!
-//! A call names a procedure, which fills a transaction on the leader. Programs register their own.
-//! Four are built in. One executes [operations](crate::AtomicOp), and one does so for
-//! [several callers](crate::SharedCall). One makes the writes of a transaction that ran on the
-//! requester's node, and one restores [saved](crate::saved) keys.
+//! A follower cannot execute a write that must be atomic, such as an insert that may succeed only
+//! once. It sends the leader a [`Call`] instead: the name of a *procedure*, and an argument in
+//! bytes. The leader runs the procedure in a transaction, commits, and returns the procedure's
+//! reply.
+//!
+//! Applications register their own procedures. Four are built in:
+//!
+//! | constructor | what the leader does |
+//! |---|---|
+//! | [`Call::of_operations`] | executes a list of [`AtomicOp`]s, all or none |
+//! | [`Call::of_shared`] | executes the operations of several callers: see [`SharedCall`] |
+//! | [`Call::of_proposal`] | commits a transaction that has already run on the requester |
+//! | [`Call::of_restore`] | restores keys from a backup |
+//!
+//! A *proposal* serves code that cannot be sent, such as a Rust closure. For example, node B runs a
+//! closure that reads `x` and writes `y`, but does not commit. B sends the fingerprint of `x` and
+//! the change of `y`. The leader writes `y` if its own `x` has the same fingerprint. Otherwise it
+//! replies [`Refused::Changed`], and B runs the closure again.
 
-use crate::changes::Kind;
-use crate::changes::encoded::{Effect, EncodedChange};
 use crate::error::TransactionError;
-use crate::operation::{AtomicOp, AtomicResult};
-use crate::reads::Reads;
-use crate::rules::Pressure;
+use crate::operation::{AtomicOp, AtomicResult, Edit, Expect};
+use crate::rules::MemoryPressure;
 use crate::saved;
-use crate::shared_call::{self, SharedCall};
-use crate::transaction::{Draft, Transaction};
+use crate::transaction::change_list::{ChangeKind, EncodedChange, EncodedKind};
+use crate::transaction::read_set::ReadSet;
+use crate::transaction::{ReadWriteSet, Transaction};
 use serde::{Deserialize, Serialize};
+use std::iter::successors;
 use std::sync::Arc;
-use tombolo_core::{Incarnation, LeaseId, Millis, Refused};
-
-/// A function that executes a call. It gets the argument, and returns the answer.
-pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
+use tombolo_core::{Incarnation, LeaseId, Millis, Refused, TOLD_BYTES};
 
 /// Name of the procedure that executes operations.
-const OPERATIONS: &str = "tombolo.operations";
+const OPERATIONS_PROCEDURE: &str = "tombolo.operations";
 
 /// Name of the procedure that executes the operations of several callers.
-const SHARED: &str = "tombolo.shared";
+const SHARED_PROCEDURE: &str = "tombolo.shared";
 
 /// Name of the procedure that makes the writes of a proposal.
-const PROPOSAL: &str = "tombolo.proposal";
+const PROPOSAL_PROCEDURE: &str = "tombolo.proposal";
 
 /// Name of the procedure that restores saved keys.
-const RESTORE: &str = "tombolo.restore";
+const RESTORE_PROCEDURE: &str = "tombolo.restore";
 
-/// Name in a call that withdraws a request. A leader without it refuses the call, to no effect.
-const WITHDRAWAL: &str = "tombolo.withdrawal";
+/// The procedure name that marks a [`Call::cancellation`]. No such procedure exists, so a leader
+/// that does not know this name refuses the call without any effect.
+const CANCELLATION_PROCEDURE: &str = "tombolo.withdrawal";
 
-/// Number of bytes that most calls take without their argument.
-const HEADER: usize = 64;
+/// The usual size of an encoded call without its argument, in bytes. Buffers are allocated for it.
+const CALL_HEADER_BYTES: usize = 64;
 
-/// A call of a procedure.
+/// A function that executes a call in a transaction. It gets the call's argument, and returns the
+/// reply for the requester.
+pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
+
+/// A request that the leader run a [`Procedure`]. [`Call::encode`] turns it into bytes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call<'a> {
     /// The name of the procedure.
@@ -47,9 +62,10 @@ pub struct Call<'a> {
     /// True if the procedure may take long, so that it must not hold the table's lock.
     pub is_long: bool,
     /// Keys that must be unchanged. Otherwise the call is refused with [`Refused::Changed`].
-    pub condition: Reads,
-    /// The shortage of memory on the asker's node.
-    pub pressure: Pressure,
+    pub condition: ReadSet,
+    /// The memory pressure of the requester. The leader applies it too, because the writes also
+    /// take memory on the requester.
+    pub pressure: MemoryPressure,
     /// The argument of the procedure.
     #[serde(skip)]
     pub argument: &'a [u8],
@@ -60,76 +76,79 @@ pub struct Call<'a> {
 struct Proposal<'a> {
     /// The time of the transaction, in milliseconds.
     began: u64,
-    /// True if the transaction [spares](Transaction::spare) records. It has left them out.
-    is_sparing: bool,
+    /// True if the transaction [protects](Transaction::protect) records. `changes` already omits
+    /// their deletes, but the leader must still give the other changes a low rank.
+    is_protecting: bool,
     #[serde(borrow)]
     changes: Vec<EncodedChange<'a>>,
 }
 
 impl<'a> Call<'a> {
-    /// The call that executes operations in their order: all of them, or none if one fails.
-    /// `argument` gets their encoding, and [`Call::results`] decodes the answer.
+    /// Returns the call that executes `operations` in order: all of them, or none if one fails.
+    /// `argument` is the buffer for their encoding. [`Call::results`] decodes the reply.
     pub fn of_operations(operations: &[AtomicOp], argument: &'a mut Vec<u8>) -> Call<'a> {
-        *argument = encode_into(&operations, 4 * HEADER);
-        Call { procedure: OPERATIONS, argument, ..Call::default() }
+        *argument = encode_into(&operations, 4 * CALL_HEADER_BYTES);
+        Call { procedure: OPERATIONS_PROCEDURE, argument, ..Call::default() }
     }
 
-    /// The call that executes the parts of `shared`. `argument` takes over their encoding, and
-    /// [`SharedCall::result_of`] decodes the answer.
+    /// Returns the call that executes the parts of `shared`. Their encoding moves from `shared` to
+    /// `argument`. [`SharedCall::result_of`] decodes the reply.
     pub fn of_shared(shared: &mut SharedCall, argument: &'a mut Vec<u8>) -> Call<'a> {
         *argument = shared.take_argument();
-        Call { procedure: SHARED, argument, ..Call::default() }
+        Call { procedure: SHARED_PROCEDURE, argument, ..Call::default() }
     }
 
-    /// The call that does what [`saved::restore`] does. [`Call::results`] decodes the answer, which
-    /// has no results.
+    /// Returns the call that runs [`saved::restore`] on the leader. [`Call::results`] decodes the
+    /// reply, which is an empty list or an error.
     pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
-        Call { procedure: RESTORE, argument: pieces, ..Call::default() }
+        Call { procedure: RESTORE_PROCEDURE, argument: pieces, ..Call::default() }
     }
 
-    /// Encodes the call that drops the same requester's request `number`, if that still waits at
-    /// the leader. With a `part`, it drops only that part of a [`SharedCall`]. The withdrawal does
-    /// not wait for its own turn at the leader, and runs no procedure.
-    pub fn withdrawal(number: u64, part: Option<usize>) -> Arc<[u8]> {
+    /// Encodes a call that cancels the requester's earlier request `number`, if that request is
+    /// still queued at the leader. With a `part`, only that part of a [`SharedCall`] is cancelled.
+    /// The leader handles a cancellation at once, without queuing it or running a procedure.
+    pub fn cancellation(number: u64, part: Option<usize>) -> Arc<[u8]> {
         let argument = &encode(&(number, part));
-        Call { procedure: WITHDRAWAL, argument, ..Call::default() }.encode()
+        Call { procedure: CANCELLATION_PROCEDURE, argument, ..Call::default() }.encode()
     }
 
-    /// Returns the number of the request to drop and its part, if this is a [`Call::withdrawal`].
-    pub fn withdrawn(&self) -> Option<(u64, Option<usize>)> {
-        let argument = (self.procedure == WITHDRAWAL).then_some(self.argument)?;
+    /// Returns the number of the request to drop and its part, if this is a [`Call::cancellation`].
+    pub fn cancelled_request(&self) -> Option<(u64, Option<usize>)> {
+        let argument = (self.procedure == CANCELLATION_PROCEDURE).then_some(self.argument)?;
         postcard::from_bytes(argument).ok()
     }
 
-    /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.
-    pub fn results(answer: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
-        postcard::from_bytes(answer).ok()
+    /// Decodes the reply to [`Call::of_operations`]. Returns `None` if the bytes are malformed.
+    pub fn results(reply: &[u8]) -> Option<Result<Vec<AtomicResult>, TransactionError>> {
+        postcard::from_bytes(reply).ok()
     }
 
-    /// The call that makes the writes of a transaction, if all that it read is unchanged on the
-    /// leader. `argument` gets their encoding. The transaction must have been
-    /// [proposing](crate::Start::proposing).
-    pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
+    /// Returns the call that commits a finished transaction on the leader, provided that the keys
+    /// it has read are unchanged there. `argument` is the buffer for the encoded changes.
+    ///
+    /// The transaction must have been [optimistic](Transaction::optimistic) and
+    /// [proposing](crate::TransactionContext::proposing).
+    pub fn of_proposal(read_write_set: ReadWriteSet, argument: &'a mut Vec<u8>) -> Call<'a> {
         let encode_change = |change| {
-            let mut encoded = EncodedChange::of(change, draft.start.rules.keeps_copies);
+            let mut encoded = EncodedChange::of(change, read_write_set.start.rules.keeps_copies);
             // A TTL update keeps the value that the leader has.
-            if matches!(encoded.effect, Effect::Renew | Effect::RenewCopy(_)) {
+            if matches!(encoded.effect, EncodedKind::UpdateTtl | EncodedKind::UpdateCopyTtl(_)) {
                 encoded.value = &[];
             }
             encoded
         };
         *argument = encode(&Proposal {
-            began: draft.start.now.0,
-            is_sparing: draft.staged.is_spared.is_some(),
-            changes: draft.staged.changes.iter().map(encode_change).collect(),
+            began: read_write_set.start.now.0,
+            is_protecting: read_write_set.staged.is_protected.is_some(),
+            changes: read_write_set.staged.changes.iter().map(encode_change).collect(),
         });
-        let condition = draft.reads.expect("a proposal notes its reads");
-        Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
+        let condition = read_write_set.reads.expect("a proposal notes its reads");
+        Call { procedure: PROPOSAL_PROCEDURE, condition, argument, ..Call::default() }
     }
 
     /// Encodes the call as the content of a request.
     pub fn encode(&self) -> Arc<[u8]> {
-        let mut bytes = encode_into(self, HEADER + self.argument.len());
+        let mut bytes = encode_into(self, CALL_HEADER_BYTES + self.argument.len());
         bytes.extend_from_slice(self.argument);
         bytes.into()
     }
@@ -140,27 +159,28 @@ impl<'a> Call<'a> {
         Some(Call { argument, ..call })
     }
 
-    /// Does [`SharedCall::cancel_part`] for an encoded call, and returns the new call. The request
-    /// for that may come from a peer. So any other call, and an impossible `index`, change nothing.
+    /// Returns a copy of an encoded shared call in which the part `index` is cancelled. The
+    /// cancellation may come from a peer, so it is not trusted: for any other call, or an
+    /// impossible `index`, the copy is unchanged.
     pub fn without_part(encoded: &[u8], index: usize) -> Arc<[u8]> {
         let mut bytes = encoded.to_vec();
         if let Some(call) = Call::decode(encoded).filter(Call::is_shared) {
-            shared_call::cancel_part(&mut bytes[encoded.len() - call.argument.len()..], index);
+            cancel_part(&mut bytes[encoded.len() - call.argument.len()..], index);
         }
         bytes.into()
     }
 
     /// Returns true for a call from [`Call::of_proposal`].
     pub fn is_proposal(&self) -> bool {
-        self.procedure == PROPOSAL
+        self.procedure == PROPOSAL_PROCEDURE
     }
 
     /// Returns true for a call from [`Call::of_shared`].
     pub(crate) fn is_shared(&self) -> bool {
-        self.procedure == SHARED
+        self.procedure == SHARED_PROCEDURE
     }
 
-    /// Returns true if the call has watched keys, which must not have come and gone.
+    /// Returns true if the call comes from a client that has used `WATCH`.
     pub fn watches(&self) -> bool {
         self.condition.is_watch()
     }
@@ -168,15 +188,16 @@ impl<'a> Call<'a> {
     /// Returns the built-in procedure that the call names, if it names one.
     pub fn built_in(&self) -> Option<&'static Procedure<'static>> {
         match self.procedure {
-            OPERATIONS => Some(&execute_operations),
-            SHARED => Some(&shared_call::execute),
-            RESTORE => Some(&restore),
-            PROPOSAL => Some(&make_writes),
+            OPERATIONS_PROCEDURE => Some(&execute_operations),
+            SHARED_PROCEDURE => Some(&execute_shared),
+            RESTORE_PROCEDURE => Some(&restore),
+            PROPOSAL_PROCEDURE => Some(&execute_proposal),
             _ => None,
         }
     }
 
-    /// Checks the condition, and lets `procedure` fill the transaction. Returns its answer.
+    /// Checks [`Call::condition`], and runs `procedure` in `transaction`. Returns the procedure's
+    /// reply. The caller commits the transaction.
     ///
     /// # Errors
     ///
@@ -191,14 +212,15 @@ impl<'a> Call<'a> {
             return Err(Refused::Changed);
         }
         let now = transaction.start.now;
-        let answer = procedure(transaction, self.argument)?;
-        // A proposal has changed the time to that of its reads.
+        let reply = procedure(transaction, self.argument)?;
+        // A proposal has set the transaction's time back to the time at which the requester read.
+        // An element that has expired between the two times counts as a change.
         let times = [transaction.start.now, now];
         let may_read = transaction.start.now == now || transaction.stage();
-        if !may_read || self.condition.has_expiring_member(transaction.records, times) {
+        if !may_read || self.condition.has_expiring_element(transaction.records, times) {
             return Err(Refused::Changed);
         }
-        Ok(answer)
+        Ok(reply)
     }
 }
 
@@ -206,8 +228,8 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_into(value, 0)
 }
 
-fn encode_into(value: &impl Serialize, room: usize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(room)).expect("a vector takes any size")
+fn encode_into(value: &impl Serialize, capacity: usize) -> Vec<u8> {
+    postcard::to_extend(value, Vec::with_capacity(capacity)).expect("a vector takes any size")
 }
 
 fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
@@ -224,19 +246,20 @@ fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<Vec<u8>, 
     Ok(encode(&done.map(|()| Vec::<AtomicResult>::new())))
 }
 
-fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
-    let Proposal { began, is_sparing, changes } =
+fn execute_proposal(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
+    let Proposal { began, is_protecting, changes } =
         postcard::from_bytes(bytes).or(Err(Refused::NoProcedure))?;
-    // The time of a direct transaction must not change.
+    // The next line changes the transaction's time, which only a staged transaction allows.
     if !transaction.stage() {
         return Err(Refused::Changed);
     }
-    // The writes were decided at the asker's time. A deadline among them may have passed since.
+    // The requester decided on these writes at its own time. If a collection's deadline has passed
+    // since then, the commit can tell from this earlier time (`LateKeys`).
     transaction.start.now = Millis(began);
-    if is_sparing {
-        transaction.spare(|_| false);
+    if is_protecting {
+        transaction.protect(|_| false);
     }
-    // The asker made the same changes without an error, so only the leader's memory can differ.
+    // The requester made the same changes without an error, so only the leader's memory can differ.
     changes.iter().try_for_each(|change| restage(transaction, change)).or(Err(Refused::Memory))?;
     Ok(Vec::new())
 }
@@ -249,42 +272,334 @@ fn restage(
     let EncodedChange { record, value, effect, .. } = *change;
     let expires = change.expires();
     let kind = match effect {
-        Effect::Renew => return transaction.renew(record, expires),
-        Effect::RenewCopy(owner) => {
-            return transaction.renew_copy(record, Incarnation(owner), expires);
+        EncodedKind::UpdateTtl => return transaction.update_ttl(record, expires),
+        EncodedKind::UpdateCopyTtl(owner) => {
+            return transaction.update_copy_ttl(record, Incarnation(owner), expires);
         }
-        Effect::Withdraw(owner) => return transaction.withdraw_copy(record, Incarnation(owner)),
-        Effect::Put => Kind::Put(None),
-        Effect::PutFor(owner) => Kind::Put(Some(Incarnation(owner))),
-        Effect::Delete => Kind::Delete,
+        EncodedKind::Withdraw(owner) => {
+            return transaction.withdraw_copy(record, Incarnation(owner));
+        }
+        EncodedKind::Put => ChangeKind::Put(None),
+        EncodedKind::PutFor(owner) => ChangeKind::Put(Some(Incarnation(owner))),
+        EncodedKind::Delete => ChangeKind::Delete,
     };
     match kind {
         _ if record.starts_with(&LeaseId::RECORDS) => {
             transaction.write_of_lease(record, kind, value)
         }
-        Kind::Put(owner) if transaction.start.rules.is_bag => {
+        ChangeKind::Put(owner) if transaction.start.rules.is_bag => {
             transaction.put_copy(record, owner, value, expires)
         }
         _ => transaction.write(record, kind, value, expires.filter(|_| kind.has_value())),
     }
 }
 
-/// The runner of the functions that tables name by the policy `lua`. The daemon has one.
+/// Maximum size of the operations of one part, in bytes. Larger ones gain little by sharing.
+const MAX_PART_BYTES: usize = 2_048;
+
+/// Maximum number of operations of one part. Their results fit into [`MAX_RESULT_BYTES`], even if
+/// each is a 64-bit integer in digits.
+const MAX_PART_OPERATIONS: usize = 4;
+
+/// Maximum size of the results of one part in the reply, in bytes.
+const MAX_RESULT_BYTES: usize = TOLD_BYTES / SharedCall::MAX_PARTS;
+
+/// The usual size of a part, in bytes. A new call allocates this much for each possible part.
+const USUAL_PART_BYTES: usize = 160;
+
+/// The status bytes of a part in the reply. A cancelled part gets `REFUSED`, which nobody reads.
+const REFUSED: u8 = 0;
+const UNCHANGED: u8 = 1;
+const WRITTEN: u8 = 2;
+
+/// The reply for a refused part, which has no results.
+const REFUSAL: [u8; 3] = [REFUSED, 0, 0];
+
+/// A call that carries the operations of several callers, so that they share one request.
+///
+/// A request to the leader costs several times as much as the operation that it carries. It is
+/// numbered, kept for retries, sent, remembered by every node, and replied to. If 32 tasks of a
+/// follower call `insert_new` at the same moment, one request can carry all 32 calls.
+///
+/// The operations of one caller are a *part*. Callers [add](SharedCall::add) their parts, and
+/// [`Call::of_shared`] makes the call. The leader executes the parts in order, in one transaction
+/// with a savepoint for each. For example, tasks A and B both insert the new key `k`. Part A writes
+/// `k`, and part B finds `k` and writes nothing. The reply has one [`PartResult`] for each part.
+///
+/// ```text
+/// argument:  (length: u16, operations)*  cancelled parts: u32, one bit for each part
+/// reply:     (status: u8, length: u16, results)*
+/// ```
+///
+/// Invariant: sharing never gives a caller a worse result than a request of its own would.
+///
+/// - Each part is decided in its turn. No part is sent again, so no later call overtakes it.
+/// - Watchers see the writes of each part, even if a later part overwrites them.
+/// - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
+///   is full, only the parts that need memory are refused.
+/// - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
+/// - The reply has at most [`TOLD_BYTES`] bytes, so it is replicated with the writes, and a later
+///   leader can repeat it. Therefore only operations with small results [may be a
+///   part](SharedCall::accepts).
+///
+/// Exception: eviction skips the keys that any part writes. So a full leader refuses a part if only
+/// the keys of other parts could be evicted for it.
+#[derive(Debug, Default)]
+pub struct SharedCall {
+    bytes: Vec<u8>,
+    parts: usize,
+    cancelled: u32,
+}
+
+/// The result of a part that the leader has executed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PartResult<'a> {
+    /// The results of the operations, for [`Call::results`](crate::Call::results).
+    pub encoded: &'a [u8],
+    /// False if the part has changed nothing, so that its caller gets no receipt.
+    pub has_written: bool,
+}
+
+impl SharedCall {
+    /// Maximum number of parts: one for each bit of the set of cancelled parts.
+    pub const MAX_PARTS: usize = u32::BITS as usize;
+
+    /// Returns true if these operations may be a part. The operations must be small, and so must
+    /// any result that they can have.
+    pub fn accepts(operations: &[AtomicOp]) -> bool {
+        let size = || postcard::experimental::serialized_size(operations);
+        operations.len() <= MAX_PART_OPERATIONS
+            && operations.iter().all(is_small)
+            && size().is_ok_and(|size| size <= MAX_PART_BYTES)
+    }
+
+    /// Returns true if the call takes no further part.
+    pub fn is_full(&self) -> bool {
+        self.parts == SharedCall::MAX_PARTS
+    }
+
+    /// Returns true if the call has no parts, or all of them were cancelled.
+    pub fn is_empty(&self) -> bool {
+        self.cancelled.count_ones() as usize == self.parts
+    }
+
+    /// Adds a part that the call [accepts](SharedCall::accepts), and returns its index.
+    ///
+    /// # Panics
+    ///
+    /// If the call [is full](SharedCall::is_full).
+    pub fn add(&mut self, operations: &[AtomicOp]) -> usize {
+        assert!(!self.is_full(), "the caller begins another call");
+        if self.parts == 0 {
+            self.bytes.reserve(SharedCall::MAX_PARTS * USUAL_PART_BYTES);
+        }
+        append_with_length(&mut self.bytes, &operations);
+        self.parts += 1;
+        self.parts - 1
+    }
+
+    /// Makes the leader skip a part.
+    pub fn cancel_part(&mut self, index: usize) {
+        self.cancelled |= 1 << index;
+    }
+
+    /// Takes the argument out. Afterwards the call only counts the parts that are cancelled.
+    fn take_argument(&mut self) -> Vec<u8> {
+        self.bytes.extend_from_slice(&self.cancelled.to_le_bytes());
+        std::mem::take(&mut self.bytes)
+    }
+
+    /// Finds the result of a part in the leader's reply. `Some(None)` if the leader had no memory
+    /// for the part, which then had no effect. `None` if the bytes are no such reply.
+    pub fn result_of(mut reply: &[u8], index: usize) -> Option<Option<PartResult<'_>>> {
+        for _ in 0..index {
+            reply = split_by_length(reply.get(1..)?)?.1;
+        }
+        let (&status, rest) = reply.split_first()?;
+        let (encoded, _) = split_by_length(rest)?;
+        let result = PartResult { encoded, has_written: status == WRITTEN };
+        Some((status != REFUSED).then_some(result))
+    }
+}
+
+/// Returns true if no result of `op` has more than 24 bytes, and its writes do not grow with the
+/// stored value. Otherwise `op` could use up the reply or the memory that all parts share.
+fn is_small(op: &AtomicOp) -> bool {
+    let is_small_edit = match op.edit {
+        // These return stored values.
+        Edit::Pop(_) | Edit::MoveTo(_) | Edit::Deliver { .. } | Edit::Claim { .. } => false,
+        // A floating-point number may have 300 digits.
+        Edit::AddFloat(_) | Edit::AddToScore(..) => false,
+        // These write a copy of the stored string.
+        Edit::Append(_) | Edit::Expire(_) => false,
+        Edit::Put { .. } | Edit::Delete | Edit::Add(_) => true,
+        Edit::PutField(..) | Edit::AddToField(..) | Edit::RemoveField(_) => true,
+        Edit::PutMember(_) | Edit::RemoveMember(_) => true,
+        Edit::PutScore(..) | Edit::RemoveScore(_) => true,
+        Edit::Push(..) | Edit::RemoveElement(_) => true,
+        Edit::AddEntry(_) | Edit::RemoveEntry(_) | Edit::TrimEntries(_) => true,
+        Edit::CreateGroup(_) | Edit::RemoveGroup(_) | Edit::Acknowledge(..) => true,
+    };
+    // Any other condition returns the stored string if it fails.
+    let is_small_condition =
+        matches!(op.expect, Expect::Anything | Expect::NewKey | Expect::Present);
+    is_small_edit && is_small_condition && !op.tell_previous
+}
+
+/// Does [`SharedCall::cancel_part`] for the encoded `argument`, if a call can have such a part.
+fn cancel_part(argument: &mut [u8], index: usize) {
+    if let Some(cancelled) = argument.last_chunk_mut().filter(|_| index < SharedCall::MAX_PARTS) {
+        *cancelled = (u32::from_le_bytes(*cancelled) | (1 << index)).to_le_bytes();
+    }
+}
+
+/// The procedure of a shared call, which runs on the leader.
+fn execute_shared(transaction: &mut Transaction<'_>, argument: &[u8]) -> Result<Vec<u8>, Refused> {
+    execute_parts(transaction, argument, |_| false)
+}
+
+/// Executes the parts of a shared call. A part is rolled back and refused if `lacks_memory` returns
+/// true for the writes since the transaction's savepoint.
+pub(crate) fn execute_parts(
+    transaction: &mut Transaction<'_>,
+    argument: &[u8],
+    lacks_memory: impl Fn(&Transaction<'_>) -> bool,
+) -> Result<Vec<u8>, Refused> {
+    let (encoded, cancelled) = argument.split_last_chunk().ok_or(Refused::NoProcedure)?;
+    let cancelled = u32::from_le_bytes(*cancelled);
+    let parts = successors(split_by_length(encoded), |(_, later)| split_by_length(later));
+    let is_complete = parts.clone().take(SharedCall::MAX_PARTS).any(|(_, later)| later.is_empty());
+    // No node sends a shared call to a strict table. There, a whole call may have to be rolled
+    // back, but the loop below makes the changes of each part final.
+    if !is_complete || transaction.is_strict() {
+        return Err(Refused::NoProcedure);
+    }
+    let mut reply = Vec::with_capacity(8 * SharedCall::MAX_PARTS);
+    let mut results: Vec<AtomicResult> = Vec::new();
+    for (index, (part, _)) in parts.enumerate() {
+        if cancelled & (1 << index) != 0 {
+            reply.extend_from_slice(&REFUSAL);
+            continue;
+        }
+        let operations: Vec<AtomicOp> = postcard::from_bytes(part).or(Err(Refused::NoProcedure))?;
+        if operations.len() > MAX_PART_OPERATIONS || !operations.iter().all(is_small) {
+            return Err(Refused::NoProcedure);
+        }
+        let earlier_changes = transaction.mark_changes_final();
+        results.clear();
+        let executed = transaction.attempt(|transaction| {
+            for op in &operations {
+                results.push(transaction.apply(op)?);
+            }
+            if lacks_memory(transaction) { Err(TransactionError::MemoryFull) } else { Ok(()) }
+        });
+        if executed == Err(TransactionError::MemoryFull) {
+            reply.extend_from_slice(&REFUSAL);
+            continue;
+        }
+        let has_written = transaction.mark_changes_final() > earlier_changes;
+        reply.push(if has_written { WRITTEN } else { UNCHANGED });
+        append_with_length(&mut reply, &executed.map(|()| &results));
+        debug_assert!(reply.len() <= (index + 1) * MAX_RESULT_BYTES, "results are small");
+    }
+    Ok(reply)
+}
+
+/// Appends the length of a value's encoding, and then the encoding.
+fn append_with_length(bytes: &mut Vec<u8>, value: &impl serde::Serialize) {
+    let start = bytes.len();
+    bytes.extend_from_slice(&[0; 2]);
+    *bytes = postcard::to_extend(value, std::mem::take(bytes)).expect("a vector takes any size");
+    let length = u16::try_from(bytes.len() - start - 2).expect("the caller has checked the size");
+    bytes[start..start + 2].copy_from_slice(&length.to_le_bytes());
+}
+
+/// Returns the encoding that [`append_with_length`] has put at the front, and the rest.
+fn split_by_length(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))
+}
+
+/// Runs the Lua conflict functions of tables with the policy `lua`. The server implements this
+/// trait.
 pub trait Interpreter: Send + Sync {
-    /// Returns true if this node has the text of a function. Must not wait.
+    /// Returns true if this node has the source code of the named function. Must not block.
     fn has(&self, function: &str) -> bool;
 
-    /// Returns the value that replaces the concurrent `values` of a key, of which the newest comes
-    /// last. `None` deletes the key. The result must be the same on every node, and its time must
-    /// be bounded: readers wait for it.
+    /// Runs `function` on the concurrent `values` of `key`, of which the newest comes last. Returns
+    /// the value that replaces them, or `None` to delete the key. The result must be the same on
+    /// every node. The run time must be bounded, because readers of the key wait for it.
     ///
     /// # Errors
     ///
-    /// The reason why all values stay, as a predicate such as "has no result".
+    /// Why the conflict stays unresolved. The text continues a sentence about the function, for
+    /// example "has no result".
     fn decide(
         &self,
         function: &str,
         key: &[u8],
         values: &[&[u8]],
     ) -> Result<Option<Vec<u8>>, String>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Call;
+
+    fn two_part_call() -> SharedCall {
+        let mut call = SharedCall::default();
+        call.add(&[AtomicOp::new("a", Edit::Delete)]);
+        call.add(&[AtomicOp::new("b", Edit::Delete)]);
+        call
+    }
+
+    #[test]
+    fn cancelling_a_part_has_the_same_effect_before_and_after_the_call_is_encoded() {
+        let mut cancelled = two_part_call();
+        cancelled.cancel_part(1);
+        let expected = Call::of_shared(&mut cancelled, &mut Vec::new()).encode();
+        let encoded = Call::of_shared(&mut two_part_call(), &mut Vec::new()).encode();
+        assert_ne!(encoded, expected);
+        assert_eq!(Call::without_part(&encoded, 1), expected);
+    }
+
+    #[test]
+    fn cancelling_a_part_that_cannot_exist_changes_nothing() {
+        let shared = Call::of_shared(&mut two_part_call(), &mut Vec::new()).encode();
+        for index in [SharedCall::MAX_PARTS, usize::MAX] {
+            assert_eq!(Call::without_part(&shared, index), shared);
+        }
+        let truncated = Call { argument: &[], ..Call::decode(&shared).unwrap() }.encode();
+        let operations = [AtomicOp::new("a", Edit::Delete)];
+        let other = Call::of_operations(&operations, &mut Vec::new()).encode();
+        for call in [truncated, other, [].into()] {
+            (0..SharedCall::MAX_PARTS)
+                .for_each(|index| assert_eq!(Call::without_part(&call, index), call));
+        }
+    }
+
+    #[test]
+    fn a_truncated_reply_has_no_result_for_its_last_part() {
+        let reply = [REFUSED, 0, 0, WRITTEN, 2, 0, 7, 8];
+        let written = PartResult { encoded: &[7, 8], has_written: true };
+        assert_eq!(SharedCall::result_of(&reply, 0), Some(None));
+        assert_eq!(SharedCall::result_of(&reply, 1), Some(Some(written)));
+        assert_eq!(SharedCall::result_of(&reply, 2), None);
+        for length in 0..reply.len() {
+            assert_eq!(SharedCall::result_of(&reply[..length], 1), None);
+        }
+    }
+
+    #[test]
+    fn the_integer_results_of_the_largest_part_fit_into_the_space_that_each_part_has() {
+        let operations = vec![AtomicOp::new("a", Edit::Add(1)); MAX_PART_OPERATIONS + 1];
+        assert!(!SharedCall::accepts(&operations));
+        assert!(SharedCall::accepts(&operations[1..]));
+        let longest = AtomicResult::Done(Some(i64::MIN.to_string().into_bytes().into()));
+        let mut reply = vec![WRITTEN];
+        let results = Ok::<_, TransactionError>(vec![longest; MAX_PART_OPERATIONS]);
+        append_with_length(&mut reply, &results);
+        assert!(reply.len() <= MAX_RESULT_BYTES);
+    }
 }

@@ -1,105 +1,86 @@
-//! The data types of Tombolo, its transactions and its upkeep, as pure rules.
+//! The data types, transactions, garbage collection and eviction of Tombolo, without any I/O.
 //!
-//! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
-//! is a string, a hash, a set, a sorted set, a list or a stream (`docs/reference/data-types.md`).
+//! The crate `tombolo-core` replicates *records*: byte keys with byte values, whose meaning it does
+//! not know. This crate gives them a meaning. For example, `HSET h a 1 b 2` writes two records, one
+//! for each field, and a reader of `h` gets one [`Value::Hash`]. Each field is replicated and
+//! merged separately, so a field that another node adds concurrently is not lost.
+//! `docs/reference/data-types.md` has the merge rules of all types.
 //!
-//! Every write is made by a [`Transaction`], which reads the table at one given time. A short one
-//! runs in [`Writer::transact`], and edits the table's keys in place. Any other one is *staged*: it
-//! edits clones of the keys and lists its changes, and [`Writer::commit`] validates the reads and
-//! replays the list. Both write through one layer above the core, and hand the ops to an
-//! [`Outbox`]. Requests to the leader, expiry and eviction are transactions too.
+//! # The way of a write
 //!
-//! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
-//! ships.
+//! Every write is made by a [`Transaction`], including requests to the leader, garbage collection
+//! and eviction. A [`Writer`] is a table whose lock is held, and commits the transactions.
+//!
+//! 1. A short transaction is *direct*. It runs in [`Writer::transact`], under the table's lock, and
+//!    edits the table's keys in place.
+//! 2. Any other transaction is *staged*. It lists its changes, and [`Writer::commit`] validates its
+//!    reads and replays the list.
+//! 3. In both cases the core assigns the dots, and the resulting ops go to an [`Outbox`], which
+//!    sends them to the peers.
+//!
+//! # Modules
+//!
+//! Each module uses only modules that stand above it, or in the same row.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`encoding`], [`time`] | how a collection is laid out as records; conversions of times |
+//! | `error`, `rules`, `meter`, `timeouts` | errors, table settings, limits on work, intervals |
+//! | `records`, `subject` | the traits through which the store is read; the meaning of one record |
+//! | `transaction` | [`Transaction`]: reading and writing records, and validating reads |
+//! | `types` | the operations of strings, counters, hashes, sets, lists, streams and leases |
+//! | `operation`, [`saved`], [`stored`] | operations as data; backups; raw records |
+//! | `call`, `watch` | the content of a request to the leader; `WATCH` |
+//! | `gc`, `eviction` | choosing the records to free |
+//! | `writer` | [`Writer`]: commits, memory limits, requests, and the log of a strict table |
+//!
+//! Like the core, this crate has no clock, lock, task or source of randomness: callers pass in the
+//! time and the seeds. So the simulator can run the same code that ships.
 
-mod absence;
-mod announcements;
-mod arrivals;
-mod bag;
-mod bytes;
 mod call;
-mod changes;
-mod commit;
-mod conflict;
-mod counter;
-mod direct;
-mod editor;
 pub mod encoding;
 mod error;
 mod eviction;
-mod folding;
-mod freeing;
-mod hash;
-mod key;
-mod keyspace;
-mod late_commit;
-mod leader;
-mod leases;
-mod leftovers;
-mod list;
-mod logged;
-mod long_double;
-mod members;
+mod gc;
 mod meter;
-mod open_keys;
 mod operation;
-mod reads;
-mod recent;
 mod records;
-mod revoked;
-mod room;
 mod rules;
 pub mod saved;
-mod scan;
-mod set;
-mod shared_call;
-mod sorted_set;
-mod sparing;
-mod staged;
 pub mod stored;
-mod stream;
-mod string;
 mod subject;
-mod survey;
-mod table_writer;
 pub mod time;
-mod transact;
+mod timeouts;
 mod transaction;
-mod upkeep;
-mod usage;
-mod value;
-mod watched;
-mod written_keys;
+mod types;
+mod watch;
+mod writer;
 
-pub use announcements::Announcement;
-pub use arrivals::Arrivals;
-pub use call::{Call, Interpreter, Procedure};
-pub use commit::{Outbox, Refusal, Writer};
-pub use encoding::Objects;
-pub use encoding::{Bytes, CollectionType, Merged, StreamId};
+pub use call::{Call, Interpreter, PartResult, Procedure, SharedCall};
+pub use encoding::{BagFormat, Bytes, CollectionType, MergedSiblings, StreamId};
 pub use error::{StringsOnly, TransactionError};
-pub use eviction::{Neighbours, Victim};
-pub use hash::HashMut;
-pub use keyspace::Keyspace;
-pub use list::{End, ListAppender, ListMut};
-pub use logged::{Entry, Misplaced, NewEntry, Position};
-pub use long_double::LongDouble;
-pub use members::{Members, MembersRef};
-pub use meter::{Allowance, Halt, Meter, Overseer};
-pub use open_keys::{KeyView, OpenKeys};
+pub use eviction::{NeighbourTables, Victim};
+pub use gc::GcProgress;
+pub use meter::{Allowance, HaltReason, Meter, Supervisor};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
-pub use reads::Reads;
-pub use records::{BagSnapshot, Collection, Due, KeyClone, Member, PLACES, Part};
-pub use records::{NewRows, Records, Sampled, SeeContent, ShownObject};
-pub use rules::{Order, Pressure, Rules};
-pub use set::SetMut;
-pub use shared_call::{PartResult, SharedCall};
-pub use sorted_set::SortedSetMut;
-pub use stream::{Claimed, Consumer, Fields, Group, GroupMut, Keep, NewId, Pending};
-pub use stream::{Message, Producers, References, Remembering, Stream, StreamEntry, StreamMut};
+pub use records::{
+    BagSnapshot, Collection, CollectionRecord, DueCollection, KeyClone, KeyView, KeyVisitor,
+    Member, NewRows, OpenKeys, Records, SAMPLE_SLOTS, SampledKey, ShownObject, UsageLevel,
+};
+pub use rules::{MemoryPressure, Order, TableRules};
 pub use subject::{Aspect, StreamPart, Subject};
-pub use transaction::{Draft, Start, Transaction};
-pub use upkeep::Upkeep;
-pub use usage::Usage;
-pub use value::{Text, Value};
-pub use watched::Watched;
+pub use transaction::read_set::ReadSet;
+pub use transaction::{Announcement, ReadWriteSet, Transaction, TransactionContext};
+pub use types::counter::LongDouble;
+pub use types::hash::HashMut;
+pub use types::list::{End, ListAppender, ListMut};
+pub use types::set::SetMut;
+pub use types::sorted_set::SortedSetMut;
+pub use types::stream::{
+    ClaimResult, Consumer, DedupLimits, Fields, Group, GroupMut, Keep, Message, NewId,
+    PendingEntry, Producers, References, Stream, StreamEntry, StreamMut,
+};
+pub use types::{Members, MembersRef, StringValue, Value};
+pub use watch::{Arrivals, WatchedKeys};
+pub use writer::strict::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition};
+pub use writer::{Keyspace, Outbox, Refusal, Writer};

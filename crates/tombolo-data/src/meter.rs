@@ -1,48 +1,56 @@
-//! The meter of a transaction's work.
+//! Counts the work of a transaction, and stops it at a limit.
 //!
-//! Every lookup, every member that is visited and every write is charged where it happens, so no
-//! caller can forget it. Once the meter has halted, keys look missing, members run out, and writes
-//! fail. The caller then drops the result and the writes.
+//! A command runs on a thread that serves other clients too, often under the table's lock. So a
+//! long command, such as `SMEMBERS` of a million members, must be moved elsewhere. Its cost is not
+//! known in advance, and this crate has no clock. A [`Meter`] therefore counts *units* of work,
+//! each of about 16 nanoseconds.
 //!
-//! A unit of work stands for about 16 nanoseconds (`docs/internals/decisions/work-is-metered.md`).
+//! A command begins with [`Allowance::SHORT`]. If it uses that up, the meter *halts*: from then on
+//! keys look missing, iterators end early, and writes fail. The caller discards the result and the
+//! writes, and runs the command again on another thread with [`Allowance::LONG`].
+//!
+//! Every lookup, visited element and write is charged where it happens, so no command can forget to
+//! charge them.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// Units for visiting one member in a walk.
+/// Units for visiting one element in a walk.
 pub(crate) const VISIT: u64 = 2;
-/// Units for finding one key or member.
+/// Units for finding one key or element.
 pub(crate) const LOOKUP: u64 = 16;
 /// Units for one write.
 pub(crate) const WRITE: u64 = 64;
 /// Number of bytes that are read or copied for one unit.
-const BYTES: usize = 32;
+const BYTES_PER_UNIT: usize = 32;
 
-/// Units that a transaction earns for each key, member or word of a request that it works on.
-const PER_ITEM: u64 = 256;
-/// Units that it earns for each byte of these.
-const PER_BYTE: u64 = 2;
+/// Units that a proportional allowance gains for each key, element or argument that the transaction
+/// works on.
+const UNITS_EARNED_PER_ITEM: u64 = 256;
+/// Units that a proportional allowance gains for each byte of those items.
+const UNITS_EARNED_PER_BYTE: u64 = 2;
 
 /// Units for about a second.
-const SECOND: u64 = 1 << 26;
+const UNITS_PER_SECOND: u64 = 1 << 26;
 
-/// Units between two questions to the [`Overseer`].
-const ROUND: u64 = 4_096;
+/// Units between two calls of [`Supervisor::allows`].
+const CHECK_PERIOD_UNITS: u64 = 4_096;
 
 /// Returns the units for reading or copying `bytes` bytes.
 #[inline]
-pub(crate) fn of_bytes(bytes: usize) -> u64 {
-    (bytes / BYTES) as u64
+fn of_bytes(bytes: usize) -> u64 {
+    (bytes / BYTES_PER_UNIT) as u64
 }
 
 /// The work that a transaction may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allowance {
-    /// So many units, whatever the transaction works on.
+    /// This many units, whatever the transaction works on.
     Fixed(u64),
-    /// So many units, and more in proportion to its request and to the keys that it uses. A key
-    /// that is used many times counts once.
+    /// This many units, plus more in proportion to the size of the request and of the keys that it
+    /// uses. So `SMEMBERS` of a huge set can finish, but an endless loop cannot. A key that is used
+    /// many times counts once.
     Proportional(u64),
 }
 
@@ -50,47 +58,50 @@ impl Allowance {
     /// About two milliseconds: the work for which other clients of the same thread may wait.
     pub const SHORT: Allowance = Allowance::Fixed(1 << 17);
     /// About a second, beside the work that is in proportion to the data.
-    pub const LONG: Allowance = Allowance::Proportional(SECOND);
+    pub const LONG: Allowance = Allowance::Proportional(UNITS_PER_SECOND);
 }
 
 /// Reason why a meter has halted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Halt {
+pub enum HaltReason {
     /// The [`Allowance`] is used up.
     Work,
-    /// The [`Overseer`] has ended the transaction.
+    /// The [`Supervisor`] has ended the transaction.
     Denied,
 }
 
-/// The party that watches over a long transaction, and grants it memory.
-pub trait Overseer: Send + Sync {
-    /// Notes that the transaction makes progress, and is about to allocate `ahead` bytes. Returns
-    /// false if it must end.
+/// Grants memory to a long transaction, and can cancel it. The node implements this trait.
+pub trait Supervisor: Send + Sync {
+    /// Reports that the transaction is making progress, and is about to allocate `ahead` bytes.
+    /// Returns false if the transaction must end.
     fn allows(&self, ahead: usize) -> bool;
 
-    /// Number of further bytes that the transaction could allocate at nobody's expense.
-    fn room(&self) -> usize;
+    /// Returns the bytes that the transaction could still allocate without taking memory from
+    /// others.
+    fn free_memory(&self) -> usize;
 
     /// Notes that further allocations serve to remove data, which a full node must allow.
     fn begin_removal(&self) {}
 
-    /// Notes the end of a removal. `kept` bytes of its memory are for the client, as a reply is.
+    /// Ends what `begin_removal` began. `kept` bytes of the memory allocated since then stay in use
+    /// for the client, for example as a reply.
     fn end_removal(&self, _kept: usize) {}
 }
 
 /// Counts the work of one transaction at a time. Clones share the count.
 #[derive(Clone)]
-pub struct Meter(Arc<State>);
+pub struct Meter(Arc<MeterState>);
 
-// The fields are atomic only so that members can be sent to other threads. One thread changes them.
-struct State {
+// Only one thread changes the fields. They are atomic so that `Members`, which holds a meter, can
+// be sent to other threads.
+struct MeterState {
     spent: AtomicU64,
     limit: AtomicU64,
-    /// The count up to which [`Meter::spend`] has nothing to check.
+    /// While `spent` is below this count, neither the limit nor the supervisor needs checking.
     unchecked: AtomicU64,
     is_proportional: AtomicBool,
     is_denied: AtomicBool,
-    overseer: Option<Box<dyn Overseer>>,
+    supervisor: Option<Box<dyn Supervisor>>,
 }
 
 impl fmt::Debug for Meter {
@@ -100,15 +111,15 @@ impl fmt::Debug for Meter {
 }
 
 impl Meter {
-    /// Creates a meter that allows any amount of work.
-    pub fn new(overseer: Option<Box<dyn Overseer>>) -> Meter {
-        Meter(Arc::new(State {
+    /// Creates a meter that allows any amount of work until [`Meter::begin`] is called.
+    pub fn new(supervisor: Option<Box<dyn Supervisor>>) -> Meter {
+        Meter(Arc::new(MeterState {
             spent: 0.into(),
             limit: u64::MAX.into(),
             unchecked: 0.into(),
             is_proportional: false.into(),
             is_denied: false.into(),
-            overseer,
+            supervisor,
         }))
     }
 
@@ -119,13 +130,15 @@ impl Meter {
         let state = &*self.0;
         state.spent.store(0, Relaxed);
         state.limit.store(limit, Relaxed);
-        state.unchecked.store(limit.min(ROUND), Relaxed);
+        state.unchecked.store(limit.min(CHECK_PERIOD_UNITS), Relaxed);
         state.is_proportional.store(allowance != Allowance::Fixed(limit), Relaxed);
     }
 
-    /// Begins a long allowance anew if it is due. Returns true then.
+    /// Restarts a proportional allowance if half a second of work was spent, and the meter has not
+    /// halted. Returns true if it did.
     pub(crate) fn renew(&self) -> bool {
-        let is_due = self.is_proportional() && self.spent() > SECOND / 2 && self.halt().is_none();
+        let is_due =
+            self.is_proportional() && self.spent() > UNITS_PER_SECOND / 2 && self.halt().is_none();
         if is_due {
             self.begin(Allowance::LONG);
         }
@@ -144,11 +157,12 @@ impl Meter {
         self.0.is_proportional.load(Relaxed)
     }
 
-    /// Raises a proportional allowance for so many items, which have so many bytes in all.
+    /// Raises a proportional allowance for `items` items with `bytes` bytes in all.
     #[inline]
     pub fn earn(&self, items: usize, bytes: usize) {
         if self.is_proportional() && self.halt().is_none() {
-            let earned = items as u64 * PER_ITEM + bytes as u64 * PER_BYTE;
+            let earned =
+                items as u64 * UNITS_EARNED_PER_ITEM + bytes as u64 * UNITS_EARNED_PER_BYTE;
             self.0.limit.store(self.0.limit.load(Relaxed).saturating_add(earned), Relaxed);
         }
     }
@@ -169,28 +183,33 @@ impl Meter {
         spent < self.0.unchecked.load(Relaxed) || self.check(bytes)
     }
 
-    /// Asks for `bytes` bytes of memory without work. Returns false if the meter has halted.
+    /// Requests `bytes` bytes of memory from the supervisor, without charging work. Returns false
+    /// if the meter has halted.
     #[cold]
     pub fn check(&self, bytes: usize) -> bool {
         let state = &*self.0;
-        if self.halt().is_none() && state.overseer.as_ref().is_some_and(|it| !it.allows(bytes)) {
+        if self.halt().is_none() && state.supervisor.as_ref().is_some_and(|it| !it.allows(bytes)) {
             state.is_denied.store(true, Relaxed);
         }
         let goes_on = self.halt().is_none();
-        let next = state.spent.load(Relaxed).saturating_add(ROUND).min(state.limit.load(Relaxed));
+        let next = state
+            .spent
+            .load(Relaxed)
+            .saturating_add(CHECK_PERIOD_UNITS)
+            .min(state.limit.load(Relaxed));
         state.unchecked.store(if goes_on { next } else { 0 }, Relaxed);
         goes_on
     }
 
-    /// Number of further bytes that the transaction could allocate at nobody's expense.
-    pub fn room(&self) -> usize {
-        self.0.overseer.as_ref().map_or(usize::MAX, |overseer| overseer.room())
+    /// Returns [`Supervisor::free_memory`], or `usize::MAX` without a supervisor.
+    pub fn free_memory(&self) -> usize {
+        self.0.supervisor.as_ref().map_or(usize::MAX, |supervisor| supervisor.free_memory())
     }
 
-    /// Returns the overseer, which only a long transaction has.
+    /// Returns the supervisor, which only a long transaction has.
     #[inline]
-    pub fn overseer(&self) -> Option<&dyn Overseer> {
-        self.0.overseer.as_deref()
+    pub fn supervisor(&self) -> Option<&dyn Supervisor> {
+        self.0.supervisor.as_deref()
     }
 
     /// Uses up the allowance, for work that is known to exceed it.
@@ -205,11 +224,11 @@ impl Meter {
 
     /// Returns the reason if the meter has halted.
     #[inline]
-    pub fn halt(&self) -> Option<Halt> {
+    pub fn halt(&self) -> Option<HaltReason> {
         if self.0.is_denied.load(Relaxed) {
-            return Some(Halt::Denied);
+            return Some(HaltReason::Denied);
         }
-        (self.0.spent.load(Relaxed) > self.0.limit.load(Relaxed)).then_some(Halt::Work)
+        (self.0.spent.load(Relaxed) > self.0.limit.load(Relaxed)).then_some(HaltReason::Work)
     }
 }
 
@@ -222,10 +241,10 @@ mod tests {
         let meter = Meter::new(None);
         meter.begin(Allowance::Proportional(10));
         meter.earn(1, 0);
-        assert!(meter.spend(10 + PER_ITEM));
+        assert!(meter.spend(10 + UNITS_EARNED_PER_ITEM));
         assert!(!meter.spend(1));
         meter.earn(1_000, 0);
-        assert_eq!(meter.halt(), Some(Halt::Work));
+        assert_eq!(meter.halt(), Some(HaltReason::Work));
         assert!(!meter.spend(0));
     }
 
@@ -238,19 +257,19 @@ mod tests {
     }
 
     #[test]
-    fn the_overseer_hears_of_a_large_allocation_before_it_is_made() {
+    fn the_supervisor_learns_of_a_large_allocation_before_it_is_made() {
         struct Below(usize);
-        impl Overseer for Below {
+        impl Supervisor for Below {
             fn allows(&self, ahead: usize) -> bool {
                 ahead < self.0
             }
-            fn room(&self) -> usize {
+            fn free_memory(&self) -> usize {
                 self.0
             }
         }
         let meter = Meter::new(Some(Box::new(Below(1 << 20))));
         assert!(meter.take(0, (1 << 20) - 1));
         assert!(!meter.take(0, 1 << 20));
-        assert_eq!(meter.halt(), Some(Halt::Denied));
+        assert_eq!(meter.halt(), Some(HaltReason::Denied));
     }
 }

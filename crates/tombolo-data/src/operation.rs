@@ -1,13 +1,17 @@
-//! Operations as data, so that a program can send them to the leader.
+//! Operations on one key as serializable data.
+//!
+//! A Rust application on a follower cannot send a closure to the leader, but it can send an
+//! [`AtomicOp`]. For example, "set `k` to `v` if `k` is missing" is [`Expect::Absent`] with
+//! [`Edit::Put`]. [`Transaction::apply`] executes an operation, on whichever node does the write.
+//!
+//! The order of the variants and fields is part of the wire format.
 
-use crate::bytes;
-use crate::encoding::Bytes;
-use crate::encoding::StreamId;
+use crate::encoding::{Bytes, StreamId, bytes};
 use crate::error::TransactionError;
-use crate::list::End;
-use crate::stream::{GroupMut, Keep, NewId, StreamEntry};
 use crate::transaction::Transaction;
-use crate::value::Value;
+use crate::types::Value;
+use crate::types::list::End;
+use crate::types::stream::{GroupMut, Keep, NewId, StreamEntry};
 use serde::{Deserialize, Serialize};
 use std::iter::once;
 use std::time::{Duration, SystemTime};
@@ -87,7 +91,8 @@ pub enum Edit {
     Push(End, #[serde(with = "bytes")] Box<[u8]>),
     /// Removes the element at one end of a list, and returns it if there was any.
     Pop(End),
-    /// Does the same as `Pop(End::Left)`, and pushes the element on the right of this list.
+    /// Pops the leftmost element, and pushes it on the right of the list with this key. Returns the
+    /// element, if there was any.
     MoveTo(#[serde(with = "bytes")] Box<[u8]>),
     /// Removes the leftmost equal element of a list. Returns 1 if there was one, else 0.
     RemoveElement(#[serde(with = "bytes")] Box<[u8]>),
@@ -95,7 +100,7 @@ pub enum Edit {
     AddEntry(Vec<Box<[u8]>>),
     /// Removes an entry of a stream. Returns true if it was there.
     RemoveEntry(StreamId),
-    /// Leaves this many of a stream's last entries. Returns the number of the others.
+    /// Trims a stream to its last so many entries. Returns the number of entries removed.
     TrimEntries(usize),
     /// Creates a consumer group at the beginning of a stream. Returns true if it is new.
     CreateGroup(String),
@@ -165,11 +170,12 @@ impl AtomicOp {
 }
 
 impl Transaction<'_> {
-    /// Executes an operation.
+    /// Executes `op`, if its condition holds.
     ///
     /// # Errors
     ///
-    /// [`TransactionError`].
+    /// The error of the edit, for example [`TransactionError::WrongType`]. A condition that does
+    /// not hold is no error, but [`AtomicResult::Unmet`].
     pub fn apply(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
         let AtomicOp { key, expect, edit, tell_previous } = op;
         let mut previous = None;
@@ -191,17 +197,19 @@ impl Transaction<'_> {
                 return Ok(AtomicResult::Unmet(previous));
             }
         }
-        Ok(AtomicResult::Done(self.edit_unless_spared(key, edit)?.map(Vec::into).or(previous)))
+        Ok(AtomicResult::Done(self.edit_unless_protected(key, edit)?.map(Vec::into).or(previous)))
     }
 
-    /// Makes a change. It has no result if it has left a record in place that it was to remove.
-    fn edit_unless_spared(
+    /// Does [`Transaction::edit`], but returns no result for a removal that was skipped because the
+    /// record is [protected](Transaction::protect). So a pop never returns an element that stays.
+    fn edit_unless_protected(
         &mut self,
         key: &[u8],
         edit: &Edit,
     ) -> Result<Option<Vec<u8>>, TransactionError> {
-        let spared = |it: &Self| it.staged.as_ref().map_or(0, |staged| staged.spared);
-        let before = spared(self);
+        let skipped_deletes =
+            |it: &Self| it.staged.as_ref().map_or(0, |staged| staged.skipped_deletes);
+        let before = skipped_deletes(self);
         let result = self.edit(key, edit)?;
         let removes = matches!(
             edit,
@@ -211,7 +219,7 @@ impl Transaction<'_> {
                 | Edit::RemoveMember(_)
                 | Edit::RemoveScore(_)
         );
-        Ok(result.filter(|_| !removes || spared(self) == before))
+        Ok(result.filter(|_| !removes || skipped_deletes(self) == before))
     }
 
     fn expires(&mut self, key: &[u8], expiry: Expiry) -> Option<SystemTime> {
@@ -273,7 +281,7 @@ impl Transaction<'_> {
                 if **other == *key && list.count()? == 1 {
                     return Ok(list.elements()?.iter().next().map(|only| only.value().to_vec()));
                 }
-                let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
+                let popped = self.edit_unless_protected(key, &Edit::Pop(End::Left))?;
                 self.list_mut(other)?.push(End::Right, popped.as_deref().into_iter())?;
                 return Ok(popped);
             }
@@ -303,12 +311,12 @@ impl Transaction<'_> {
         }
         let mut stream = self.stream_mut(key)?;
         let mut entries = Vec::new();
-        let mut see = |entry: StreamEntry<'_>| {
+        let mut visit = |entry: StreamEntry<'_>| {
             entries.push((entry.id, entry.fields().map(<[u8]>::to_vec).collect::<Vec<_>>()));
         };
         Ok(match edit {
-            Edit::AddEntry(words) => {
-                packed(&stream.add(NewId::Generated, words.iter().map(|word| &word[..]))?)
+            Edit::AddEntry(items) => {
+                packed(&stream.add(NewId::Generated, items.iter().map(|item| &item[..]))?)
             }
             Edit::RemoveEntry(id) => packed(&stream.remove(*id)?),
             Edit::TrimEntries(count) => packed(&stream.trim(Keep::Last(*count), None)?),
@@ -321,12 +329,12 @@ impl Transaction<'_> {
             }
             Edit::Deliver { group, consumer, count } => {
                 let mut group = stream.group_mut(group.as_bytes())?;
-                group.deliver(consumer.as_bytes(), *count, true, see)?;
+                group.deliver(consumer.as_bytes(), *count, true, visit)?;
                 packed(&entries)
             }
             Edit::Claim { group, consumer, count, idle } => {
                 let mut group = stream.group_mut(group.as_bytes())?;
-                claim(&mut group, consumer.as_bytes(), *count, *idle, &mut see)?;
+                claim(&mut group, consumer.as_bytes(), *count, *idle, &mut visit)?;
                 packed(&entries)
             }
             _ => unreachable!("`edit` makes the changes of the other types"),
@@ -344,14 +352,14 @@ fn claim(
     consumer: &[u8],
     mut count: usize,
     idle: Duration,
-    see: &mut impl FnMut(StreamEntry<'_>),
+    visit: &mut impl FnMut(StreamEntry<'_>),
 ) -> Result<(), TransactionError> {
     let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
     let mut from = Some(StreamId::MIN);
     while let Some(id) = from.filter(|_| count > 0) {
         let claimed = group.claim_idle(consumer, (id, idle), count, true, |entry| {
             count -= 1;
-            see(entry);
+            visit(entry);
         })?;
         from = Some(claimed.next).filter(|next| *next > StreamId::MIN);
     }

@@ -1,35 +1,53 @@
-//! The interface by which the rules read a table. The store implements it.
+//! The traits through which this crate reads a table. The crate `tombolo-store` implements them.
+//!
+//! This crate defines what records mean, but not how they are kept in memory. It needs these views:
+//!
+//! - [`Records`] is the entire table, as any reader sees it: only committed writes.
+//! - [`Collection`] is the records of one key, with an index by name and by rank.
+//! - [`BagSnapshot`] is the index of a bag table.
+//! - [`OpenKeys`] is the table as a direct transaction sees it, with its uncommitted edits.
+//! - [`KeyClone`] is a staged transaction's private copy of one collection.
+//!
+//! For example, `HGET h f` finds the collection of `h` by [`Records::key`], and the field by
+//! [`Collection::get`]. Writes do not use these traits, except those to a clone: they go through
+//! the core's `Table`.
+//!
+//! A record *shows* a value if readers see it: the value has not expired, its owner is not hidden,
+//! and the conflict policy has chosen it among its siblings.
 
 use crate::encoding::{
-    Bytes, CollectionType, Extents, Lifetime, Objects, PartKey, Role, Tally, composite,
+    BagFormat, Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
+    composite,
 };
 use crate::error::TransactionError;
 use crate::time::ClockOffset;
-use crate::usage::Usage;
+use std::any::Any;
+use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow, Range};
-use std::{any::Any, borrow::Cow, sync::Arc, time::SystemTime};
-use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, VisibleOwners};
+use std::sync::Arc;
+use std::time::SystemTime;
+use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, Mark, Millis, Store, VisibleOwners};
 
-/// Number of members up to which Redis keeps a hash, or a set of integers, in order.
-pub(crate) const ORDERED: usize = 512;
+/// Number of elements up to which Redis keeps a hash, or a set of integers, in order.
+pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
-/// Number of places over which [`Records::sample`] spreads the keys.
-pub const PLACES: u64 = 1 << 32;
+/// The number of slots over which [`Records::sample`] spreads the keys.
+pub const SAMPLE_SLOTS: u64 = 1 << 32;
 
 /// A function that gets the string and the collection of a key. To keep the collection, it takes a
 /// [snapshot](Collection::snapshot).
-pub type SeeContent<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
+pub type KeyVisitor<'a> = dyn FnMut(Option<EntryRef<'_>>, Option<&dyn Collection>) + 'a;
 
-/// The deadline of a collection, and its key.
-pub type Due = (Millis, Box<[u8]>);
+/// The deadline of a collection, and its key. These pairs sort by deadline.
+pub type DueCollection = (Millis, Box<[u8]>);
 
-/// A key, as a search for victims sees it.
+/// A key that the search for eviction victims has sampled.
 #[derive(Clone, Copy, Debug)]
-pub struct Sampled<'a> {
+pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
-    /// The level of use before this visit.
-    pub usage: Usage,
+    /// The usage level before this sample has aged it.
+    pub usage: UsageLevel,
     /// The time of the latest write.
     pub written: Millis,
     /// The expiry of the key.
@@ -38,7 +56,7 @@ pub struct Sampled<'a> {
     pub bytes: usize,
 }
 
-/// Members that one transaction will write with consecutive dots, for [`Records::build_pages`].
+/// Elements that one transaction will write with consecutive dots, for [`Records::build_pages`].
 pub struct NewRows<'r, 'm> {
     /// The key of the collection.
     pub key: &'r [u8],
@@ -46,11 +64,11 @@ pub struct NewRows<'r, 'm> {
     pub of: CollectionType,
     /// The process that will make the writes.
     pub origin: Incarnation,
-    /// The mark of each write.
+    /// The metadata of each write, such as its owner and configuration version.
     pub mark: Mark,
-    /// The name and the stored value of each member, ascending by [`CollectionType::page_order`]
+    /// The name and the stored value of each element, ascending by [`CollectionType::page_order`]
     /// and then by name. No name is repeated.
-    pub members: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
+    pub elements: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
 }
 
 /// The records of one table, as readers see them.
@@ -58,131 +76,135 @@ pub struct NewRows<'r, 'm> {
 /// A cursor is 0 at the start and at the end of a scan, and below 2^62. A key that exists
 /// throughout a scan is passed at least once.
 pub trait Records {
-    /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
-    fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` with the entry that the record `key` shows at `now`, if it shows one.
+    fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Calls `see` once, with what [`Records::read`] and [`Records::collection`] find under `key`.
-    /// Needs only one lookup for both.
-    fn key(&self, key: &[u8], now: Millis, see: &mut SeeContent<'_>);
+    /// Calls `visit` once, with what [`Records::read`] and [`Records::collection`] find under
+    /// `key`. Needs only one lookup for both.
+    fn key(&self, key: &[u8], now: Millis, visit: &mut KeyVisitor<'_>);
 
-    /// The siblings of `key`, newest last, if only a function of the program can tell what they
-    /// show. [`Records::read`] would call that function; this method and the scans never do.
+    /// Returns the siblings of `key`, newest last, if only the table's conflict function can choose
+    /// among them. [`Records::read`] would call that function; this method and the scans never do.
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>>;
 
     /// Returns false if no key has several entries, so that none can have a conflict.
     fn has_siblings(&self) -> bool;
 
-    /// Asks the function for the entry that the siblings of a conflict show. It may take any time.
+    /// Calls the table's conflict function on `siblings`, and returns the entry that readers see.
+    /// `None` means that the function deletes the key. The call may take any time.
     ///
     /// # Errors
     ///
-    /// [`TransactionError::Unresolved`].
+    /// [`TransactionError::Unresolved`] if the function is missing here, or does not decide.
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
-    /// Returns the entry that `key` would show if it had only these siblings. Never calls a
-    /// function of the program.
+    /// Returns the entry that the table's policy would choose if `key` had only these siblings.
+    /// Never calls a conflict function.
     fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry>;
 
-    /// Calls `see` with each entry of a record, hidden and expired ones too.
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` with each entry of a record, hidden and expired ones too.
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// The owners whose records are shown. `None` if the table hides none.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
-    /// The form of the records, if the table is a bag.
-    fn objects(&self) -> Option<Objects>;
+    /// Returns how the objects are stored, if the table is a bag.
+    fn objects(&self) -> Option<BagFormat>;
 
-    /// Returns a snapshot of the index of a bag, or `None` in another table.
+    /// Returns a snapshot of a bag's index, or `None` if the table is no bag.
     ///
     /// If owners were just hidden or shown, their records may have to be indexed again first. That
-    /// is done in steps, and `may_go_on` gets the number of records of each. If it returns false,
-    /// the result is `None`, and a later call continues the work.
-    fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
+    /// is done in steps, and `may_continue` gets the number of records of each step. If it returns
+    /// false, the result is `None`, and a later call continues the work.
+    fn bag(&self, may_continue: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
-    /// Passes the visible records between two bounds to `see`, in the order of their keys, until it
-    /// breaks. Does nothing in a table without that order.
+    /// Passes the visible records between two bounds to `visit`, in the order of their keys, until
+    /// it breaks. Does nothing in a table without that order.
     fn ascend(
         &self,
         bounds: [Bound<&[u8]>; 2],
         now: Millis,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     );
 
     /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
-    /// whose fields have all expired has no members.
+    /// whose fields have all expired has no elements.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
     /// Returns a clone of `found` to edit, which shares its pages until they are edited. `found`
     /// must be a result of [`Records::collection`]. `None` gives a clone without records.
     fn clone_of(&self, found: Option<&dyn Collection>) -> Box<dyn KeyClone>;
 
-    /// Packs members into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
+    /// Packs elements into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
     /// not read or change the table.
     fn build_pages(&self, rows: NewRows<'_, '_>) -> Vec<ChunkPage>;
 
-    /// Notes that a client has used a collection. [`Records::read`] does that for a string, if the
-    /// table evicts by use.
+    /// Notes for LRU and LFU eviction that a client has used a collection. For a string,
+    /// [`Records::read`] does that by itself.
     fn note_use(&self, found: &dyn Collection);
 
-    /// Passes about `count` keys to `see`, each with true if it has a visible string. The other
+    /// Passes about `count` keys to `visit`, each with true if it has a visible string. The other
     /// keys have records of a collection, which may have expired. Returns the next cursor.
     fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
         now: Millis,
-        see: &mut dyn FnMut(&[u8], bool),
+        visit: &mut dyn FnMut(&[u8], bool),
     ) -> u64;
 
     /// Hints that these keys are about to be read, so that the waits for memory can overlap.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
-    /// Passes about `count` collections to `see`, which may have expired. Returns the next cursor.
-    /// Among very many strings it passes fewer collections, or none.
+    /// Passes about `count` collections to `visit`, which may have expired. Returns the next
+    /// cursor. Among very many strings it passes fewer collections, or none.
     fn scan_collections(
         &self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&dyn Collection),
+        visit: &mut dyn FnMut(&dyn Collection),
     ) -> u64;
 
     /// The cursor at which a scan meets `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
-    /// At most `most` collections whose deadline is `now` or earlier, in ascending order. With
+    /// At most `limit` collections whose deadline is `now` or earlier, in ascending order. With
     /// `after`, only those that follow it.
-    fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due>;
+    fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
-    /// The level of use of a key, if it exists.
-    fn usage(&self, key: &[u8]) -> Option<Usage>;
+    /// Returns the usage level of `key`, if the key exists.
+    fn usage(&self, key: &[u8]) -> Option<UsageLevel>;
 
-    /// Passes the keys at these `places` to `see`, and changes their levels of use by `age`. The
-    /// keys are spread evenly over the places below [`PLACES`], whatever they hold. Returns the end
-    /// of the places that were visited: an earlier one if they have very many deleted keys.
+    /// Passes the keys in `slots` to `visit`, and replaces the usage level of each by the result of
+    /// `age`. Keys of all types are spread evenly over the slots below [`SAMPLE_SLOTS`].
+    ///
+    /// Returns the end of the visited slots. That is before `slots.end` if they have very many
+    /// deleted keys.
     fn sample(
         &self,
-        places: Range<u64>,
+        slots: Range<u64>,
         now: Millis,
-        age: &dyn Fn(Usage) -> Usage,
-        see: &mut dyn FnMut(Sampled<'_>),
+        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64;
 
-    /// A key that `dice` selects, if there is any. It may be a collection's that has expired.
+    /// Returns the key that the number `random` selects, if there is any. It may be the key of an
+    /// expired collection.
     ///
-    /// The search passes over hidden records in steps, and `may_go_on` gets the number of records
-    /// of each step. If it returns false, the result is `None`.
+    /// The search skips hidden records in steps, and `may_continue` gets the number of records of
+    /// each step. If it returns false, the result is `None`.
     fn any_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
-        may_go_on: &dyn Fn(usize) -> bool,
+        may_continue: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>>;
 
     /// A number that changes whenever a record does. `None` during a change, or if unknown.
     fn version(&self) -> Option<u64>;
 
-    /// Returns true while the table is catching up (rule 16): it may lack earlier writes of those
-    /// that it has.
+    /// Returns true while the table is catching up (rule "Catching up"). It may then have a write,
+    /// but lack earlier ones.
     fn is_catching_up(&self) -> bool;
 
     /// Number of keys that hold a value. One that has expired counts until it is removed.
@@ -202,7 +224,7 @@ pub trait Records {
 /// What the index of a bag knows about an object that has a copy whose owner is not hidden.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownObject<'a> {
-    /// The latest expiry among these copies, or [`Lifetime::NEVER`].
+    /// The latest expiry among these copies, or [`TtlRecord::NEVER`].
     pub deadline: Millis,
     /// The value of the newest copy. It is empty unless the bag has a second key.
     pub value: &'a [u8],
@@ -219,12 +241,12 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the objects of `key` that are visible at `now`, as a set. `None` if there are none.
     fn objects(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// Passes the records of these objects to `see`, until it returns false.
-    fn records(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(&[u8]) -> bool);
+    /// Passes the record keys of the visible objects of `key` to `visit`, until it returns false.
+    fn records(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Passes the records that begin with `prefix`, and in which `owner` has a stored copy, to
-    /// `see`, until it returns false. [`BagSnapshot::set`] does not change these.
-    fn records_of(&self, owner: Incarnation, prefix: &[u8], see: &mut dyn FnMut(&[u8]) -> bool);
+    /// `visit`, until it returns false. [`BagSnapshot::set`] does not change these.
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Returns the number of objects under all keys that are not hidden, expired ones included.
     fn count_all(&self) -> usize;
@@ -232,60 +254,66 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the number of keys that have a visible object at `now`.
     fn keys(&self, now: Millis) -> usize;
 
-    /// Returns the one of these keys that `dice` selects.
-    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
+    /// Returns the key that the number `random` selects among the keys with a visible object.
+    fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>>;
 
-    /// Passes about `count` of these keys to `see`, in an order that all nodes share. Returns the
+    /// Passes about `count` of these keys to `visit`, in an order that all nodes share. Returns the
     /// next cursor. A page may be empty where many keys have expired.
-    fn scan(&self, cursor: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64;
+    fn scan(&self, cursor: u64, count: usize, now: Millis, visit: &mut dyn FnMut(&[u8])) -> u64;
 }
 
-/// Passes the records of the objects under the `key` of a bag to `see`, until it breaks.
+/// Passes the records of the objects under the `key` of a bag to `visit`, until it breaks.
 pub(crate) fn each_object(
     records: &dyn Records,
     key: &[u8],
     now: Millis,
-    see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
 ) {
     let mut prefix = Vec::new();
     composite::prefix(&mut prefix, key);
     let upper = composite::upper(&prefix);
-    records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, see);
+    records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, visit);
 }
 
-/// An immutable view of the records of one collection, with an index of its members.
+/// An immutable view of the records of one collection, with an index of its elements.
 ///
-/// Members that the [`Lifetime`] hides, and sums that were reset, are *remains*. The other members
-/// may be of several types after a split. The methods on members concern the first type.
+/// Elements that the [`TtlRecord`] hides, and shards that were reset, are
+/// [garbage](Collection::garbage), and the methods on elements ignore them. After a partition, the
+/// other elements may be of several types. The methods on elements then see only the type that
+/// [`Collection::of`] returns.
+///
+/// An element's *rank* is its index in the collection's order, from 0.
 pub trait Collection: Any + Send + Sync {
     /// The key of the collection.
     fn key(&self) -> &[u8];
 
-    /// The lifetime, if the key has or had an expiry.
-    fn lifetime(&self) -> Option<Lifetime>;
+    /// The TTL record, if the key has or had an expiry.
+    fn ttl_record(&self) -> Option<TtlRecord>;
 
-    /// The time of the oldest member, or an earlier one. `None` if there was no member.
+    /// Returns the write time of the oldest element, or an earlier time. `None` if there was no
+    /// element.
     fn oldest(&self) -> Option<Millis>;
 
-    /// The first type that has members.
+    /// Returns the type that readers see: the first [`CollectionType`] that has elements.
     fn of(&self) -> Option<CollectionType>;
 
-    /// Number of types that have members.
+    /// Number of types that have elements.
     fn types(&self) -> usize;
 
-    /// Number of members, those whose own expiry has passed included.
+    /// Number of elements, those whose own expiry has passed included.
     fn count(&self) -> usize;
 
-    /// Number of members whose own expiry has passed at `now`.
+    /// Number of elements whose own expiry has passed at `now`.
     fn expired(&self, now: Millis) -> usize;
 
-    /// The highest position of a member. Takes time in proportion to the number of members.
+    /// Returns the highest [position](CollectionType::has_positions) of an element. Takes linear
+    /// time.
     fn last_position(&self) -> u64;
 
-    /// The member with this name, its increments added.
+    /// The element with this name, its increments added.
     fn get(&self, name: &[u8]) -> Option<Member<'_>>;
 
-    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    /// Returns the rank of an element. A sorted set is ordered by score, and a list by position.
     fn rank(&self, name: &[u8]) -> Option<usize>;
 
     /// Number of members of a sorted set that sort before `score` and `name`.
@@ -294,9 +322,9 @@ pub trait Collection: Any + Send + Sync {
     /// Number of the records of a stream whose names sort before `name`.
     fn count_below(&self, name: &[u8]) -> usize;
 
-    /// The records of a stream that are [filed](crate::encoding::stream_filing) under `number`,
-    /// from the name `from` to just before `to`, with their count.
-    fn filed(
+    /// Returns the stream's records whose [index key](crate::encoding::stream_index_key) is
+    /// `number`, and whose names are in `from..to`. Also returns their count.
+    fn indexed_by(
         &self,
         number: u64,
         from: &[u8],
@@ -304,71 +332,79 @@ pub trait Collection: Any + Send + Sync {
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>);
 
     /// The runs that the entries of a stream belong to.
-    fn extents(&self) -> Cow<'_, Extents>;
+    fn extents(&self) -> Cow<'_, RunExtents>;
 
-    /// The one member of [`Collection::range`] that has this rank.
+    /// The one element of [`Collection::range`] that has this rank.
     fn nth(&self, rank: usize) -> Option<Member<'_>>;
 
-    /// Passes the values of a list's elements with these ranks to `see`, until it returns false.
-    fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool);
+    /// Passes the values of a list's elements with these ranks to `visit`, until it returns false.
+    fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool);
 
-    /// The members with these ranks, from the first to the last.
+    /// The elements with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
-    /// The members with these ranks, from the last to the first.
+    /// The elements with these ranks, from the last to the first.
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
-    /// Passes about `count` members to `see`, in an order that all nodes share. Returns the next
+    /// Passes about `count` elements to `visit`, in an order that all nodes share. Returns the next
     /// cursor.
-    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64;
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64;
 
-    /// The value that a member was set to, without its increments.
+    /// The value that an element was set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
 
-    /// Returns true if a member has increments.
-    fn has_sums(&self) -> bool;
+    /// Returns true if an element has increments.
+    fn has_shards(&self) -> bool;
 
-    /// Returns false if it is known without a search that no member has increments, and that no
+    /// Returns false if it is known without a search that no element has increments, and that no
     /// field has [remnants](Collection::remnants).
-    fn may_have_sums(&self) -> bool;
+    fn may_have_shards(&self) -> bool;
 
-    /// Passes each sum of a member to `see`, the oldest first, except those that were reset.
-    /// The sums of a counter belong to the empty name. Returns the [base](Collection::base) of a
-    /// member that has increments.
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>>;
+    /// Passes each shard of an element to `visit`, the oldest first, except those that were reset.
+    /// The shards of a counter belong to the empty name. Returns the [base](Collection::base) of an
+    /// element that has increments.
+    fn shards<'c>(
+        &'c self,
+        name: &[u8],
+        visit: &mut dyn FnMut(&CollectionRecord<'c>),
+    ) -> Option<Bytes<'c>>;
 
-    /// The records with which a field that has expired at `now` would return: an increment, or the
-    /// value below one, that was written concurrently with the expiry and outlives it.
-    fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
+    /// For a hash field that has expired at `now`, returns its records that have not expired
+    /// themselves. For example, one node ran `HEXPIRE` while another ran `HINCRBY`, whose shard has
+    /// no expiry. A write that creates the field again must remove these records first.
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
-    /// The records that have expired at `now`, and still count for their field: a concurrent write
-    /// keeps it alive. They would stop counting with its next write.
-    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
+    /// For a hash field that is still visible, returns its records that have expired at `now`, but
+    /// still count towards its value, because a concurrent write keeps the field alive. The next
+    /// write of the field must give them a new expiry, or they would stop counting.
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
-    /// The records of the members of all types.
-    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
+    /// The records of the elements of all types.
+    fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// The records that readers do not see any more.
-    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
-        self.remains_from(0)
+    /// Returns the records that readers no longer see: expired elements, and resets.
+    fn garbage(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
+        self.garbage_from(0)
     }
 
-    /// The remains from the member at `rank` on. The rank is taken modulo the number of members
-    /// among the remains, and is found in logarithmic time.
-    fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
+    /// Does [`Collection::garbage`], beginning at the hidden element with this `rank`. The rank is
+    /// taken modulo the number of hidden elements, and is found in logarithmic time.
+    fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// The writers of the stored records. `None` for a small collection, which keeps no tally.
-    fn tally(&self) -> Option<&Tally>;
+    /// Returns the tally from which a range tombstone is made. `None` for a small collection, which
+    /// keeps no tally.
+    fn tally(&self) -> Option<&OriginTally>;
 
-    /// A hash of the members of all types, equal on nodes with the same writes. 0 without members.
+    /// A hash of the elements of all types, equal on nodes with the same writes. 0 without
+    /// elements.
     fn fingerprint(&self) -> u64;
 
     /// Approximate memory of the collection, in bytes.
     fn bytes(&self) -> usize;
 
-    /// The share of [`Records::bytes`] that a collection without members has for itself, its
-    /// lifetime and its resets.
-    fn leftover_bytes(&self) -> usize;
+    /// For a collection without elements, returns the part of [`Records::bytes`] that freeing its
+    /// TTL record and its resets would release.
+    fn garbage_bytes(&self) -> usize;
 
     /// Raises the collection's usage level: see [`Records::note_use`].
     fn note_use(&self);
@@ -380,28 +416,29 @@ pub trait Collection: Any + Send + Sync {
 /// A staged transaction's private clone of one key's collection. The store edits it with the same
 /// code as a key of the table.
 pub trait KeyClone: Send + Sync {
-    /// Returns the collection as it is at `now`. `None` if it has neither members nor a lifetime.
+    /// Returns the collection as it is at `now`. `None` if it has neither elements nor a TTL
+    /// record.
     fn collection(&mut self, now: Millis) -> Option<&dyn Collection>;
 
     /// Makes `version` the only version of the record `part`. `None` removes the record. A range
-    /// tombstone removes all members.
+    /// tombstone removes all elements.
     fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>);
 }
 
 /// The collection under a key, as a transaction has found it.
-pub(crate) enum Found<'a> {
+pub(crate) enum CollectionRef<'a> {
     /// A borrowed collection, such as the table's own or a clone, which may be edited next.
     Open(&'a dyn Collection),
     /// A snapshot.
     Shared(Arc<dyn Collection>),
 }
 
-impl Found<'_> {
+impl CollectionRef<'_> {
     #[inline]
     pub(crate) fn get(&self) -> &dyn Collection {
         match self {
-            Found::Open(open) => *open,
-            Found::Shared(shared) => &**shared,
+            CollectionRef::Open(open) => *open,
+            CollectionRef::Shared(shared) => &**shared,
         }
     }
 
@@ -410,44 +447,51 @@ impl Found<'_> {
     #[inline]
     pub(crate) fn into_snapshot(self) -> Arc<dyn Collection> {
         match self {
-            Found::Open(open) => open.snapshot(),
-            Found::Shared(shared) => shared,
+            CollectionRef::Open(open) => open.snapshot(),
+            CollectionRef::Shared(shared) => shared,
         }
     }
 }
 
-/// A record of a collection, with an event.
+/// One stored version of one record of a collection: its key, its metadata and its value.
 #[derive(Clone, Debug)]
-pub struct Part<'a> {
-    role: Role,
+pub struct CollectionRecord<'a> {
+    role: RecordRole,
     key: &'a [u8],
     name: Bytes<'a>,
     version: EntryRef<'static>,
     value: Option<Bytes<'a>>,
 }
 
-impl<'a> Part<'a> {
-    /// The record `name` of the collection `key`, with the event `version` and its `value`.
+impl<'a> CollectionRecord<'a> {
+    /// Builds the record `name` of the collection `key`. `version` has the metadata, such as the
+    /// dot, and its own value is ignored in favour of `value`.
     #[inline]
     pub fn new(
-        role: Role,
+        role: RecordRole,
         key: &'a [u8],
         name: Bytes<'a>,
         version: EntryRef<'static>,
         value: Option<Bytes<'a>>,
-    ) -> Part<'a> {
-        Part { role, key, name, version, value }
+    ) -> CollectionRecord<'a> {
+        CollectionRecord { role, key, name, version, value }
     }
 
     /// Returns a copy that borrows nothing from the collection, whose key is `key`.
-    pub(crate) fn detached<'k>(&self, key: &'k [u8]) -> Part<'k> {
+    pub(crate) fn detached<'k>(&self, key: &'k [u8]) -> CollectionRecord<'k> {
         let value = self.value.as_deref().map(Bytes::copied);
-        Part { role: self.role, key, name: Bytes::copied(&self.name), version: self.version, value }
+        CollectionRecord {
+            role: self.role,
+            key,
+            name: Bytes::copied(&self.name),
+            version: self.version,
+            value,
+        }
     }
 
     /// The role of the record in its collection.
     #[inline]
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> RecordRole {
         self.role
     }
 
@@ -457,20 +501,21 @@ impl<'a> Part<'a> {
         PartKey { role: self.role, key: self.key, name: &self.name }
     }
 
-    /// The event.
+    /// Returns the version with its value.
     #[inline]
     pub fn entry(&self) -> EntryRef<'_> {
         EntryRef { value: self.value.as_deref(), ..self.version }
     }
 
-    /// The event without its value.
+    /// Returns the version's metadata, without the value.
     #[inline]
     pub fn version(&self) -> EntryRef<'static> {
         self.version
     }
 }
 
-/// A member of a collection: a field with its value, a member with its score, or an element.
+/// One element of any collection: a hash field with its value, a set member, a member with its
+/// score, a list item, or a record of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member<'a> {
     name: Bytes<'a>,
@@ -482,7 +527,7 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// The member of a collection of the type `of` whose record has this name and this value.
+    /// The element of a collection of the type `of` whose record has this name and this value.
     #[inline]
     pub fn new(
         of: CollectionType,
@@ -491,16 +536,16 @@ impl<'a> Member<'a> {
         expires: Option<Millis>,
     ) -> Member<'a> {
         if !of.has_positions() {
-            return Member::placed(name, 0, stored, expires);
+            return Member::with_position(name, 0, stored, expires);
         }
         let (position, value) = of.split(&stored);
         let skipped = stored.len() - value.len();
-        Member::placed(name, position, stored.skipped(skipped), expires)
+        Member::with_position(name, position, stored.skipped(skipped), expires)
     }
 
-    /// The member with this name, position and value.
+    /// The element with this name, position and value.
     #[inline]
-    pub fn placed(
+    pub fn with_position(
         name: Bytes<'a>,
         position: u64,
         value: Bytes<'a>,
@@ -509,13 +554,13 @@ impl<'a> Member<'a> {
         Member { name, value, expires, position, offset: ClockOffset::NONE }
     }
 
-    /// The field, or the member itself. For an element of a list, bytes that identify it.
+    /// Returns the hash field or the member. For a list item, returns its encoded list position.
     #[inline]
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
-    /// The value of a field, or the element of a list.
+    /// Returns the value of a hash field, or the content of a list item.
     #[inline]
     pub fn value(&self) -> &[u8] {
         &self.value
@@ -537,13 +582,15 @@ impl<'a> Member<'a> {
         (self.name, self.value)
     }
 
-    /// The name of a stream's record that is no entry. A store keeps it as it is.
+    /// Returns the name of a stream's record other than an entry. The store never packs such a
+    /// name, so it can be borrowed for as long as the collection lives.
     #[inline]
     pub(crate) fn stored_name(&self) -> &'a [u8] {
         self.name.lent().expect("only the names of entries are packed")
     }
 
-    /// The value of a stream's record. A store keeps it as it is.
+    /// Returns the value of a stream's record. The store never packs such a value, so it can be
+    /// borrowed for as long as the collection lives.
     #[inline]
     pub(crate) fn stored_value(&self) -> &'a [u8] {
         self.value.lent().expect("no value of a stream is packed")
@@ -560,7 +607,7 @@ impl<'a> Member<'a> {
         self.expires.map(|at| self.offset.shown(at))
     }
 
-    /// Returns true unless the member's own expiry has passed at `now`, a time of the table.
+    /// Returns true unless the element's own expiry has passed at `now`, a time of the table.
     #[inline]
     pub fn is_visible(&self, now: Millis) -> bool {
         self.expires.is_none_or(|at| now < at)
@@ -570,5 +617,102 @@ impl<'a> Member<'a> {
     pub(crate) fn with_offset(mut self, offset: ClockOffset) -> Member<'a> {
         self.offset = offset;
         self
+    }
+}
+
+/// A store whose keys the writer can read between [`Store::begin`] and [`Store::commit`].
+///
+/// Other readers use [`Records`], and wait for the commit before they see an edited key. A direct
+/// transaction must see its own edits, and must not wait for itself. So it reads through this
+/// trait.
+pub trait OpenKeys: Store {
+    /// Returns what `key` holds at `now`, with the edits so far. `now` must be the same until the
+    /// commit. Asking for the same key again needs no lookup.
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
+
+    /// Returns only the collection of [`OpenKeys::open`].
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
+
+    /// Notes that a client has read the string under `key`, for eviction.
+    fn note_use_of_string(&mut self, key: &[u8]);
+}
+
+/// The content of a key that the writer has opened.
+#[derive(Clone, Copy)]
+pub struct KeyView<'a> {
+    /// The string, unless it has expired or has siblings.
+    pub string: Option<EntryRef<'a>>,
+    /// True if the string has siblings. Only the table's policy can tell what they show.
+    pub has_siblings: bool,
+    /// The collection. `None` if the key has neither elements nor a TTL record.
+    pub collection: Option<&'a dyn Collection>,
+}
+
+/// How recently or how often a key was used, in four bits. LRU and LFU evict the keys with the
+/// lowest levels. Uses raise the level, and each sweep of the eviction search may lower it.
+///
+/// The scale is logarithmic, like the LFU counter of Redis. Above [`UsageLevel::ONCE`], each level
+/// stands for twice as many uses as the level below. Below [`UsageLevel::NEW`], each level stands
+/// for one more sweep that has found the key unused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct UsageLevel(u8);
+
+impl UsageLevel {
+    /// Number of bits of a level.
+    pub const BITS: u32 = 4;
+    /// The level of a key that was just created.
+    pub const NEW: UsageLevel = UsageLevel(5);
+    /// The level of a key that was just used for the first time.
+    pub const ONCE: UsageLevel = UsageLevel(6);
+    const MAX: u8 = (1 << UsageLevel::BITS) - 1;
+
+    /// The level in the lowest bits of `bits`.
+    #[inline]
+    pub fn from_bits(bits: u8) -> UsageLevel {
+        UsageLevel(bits & UsageLevel::MAX)
+    }
+
+    /// The level as a number.
+    #[inline]
+    pub const fn bits(self) -> u8 {
+        self.0
+    }
+
+    /// Returns the level that stands for the uses of `self` and `other` together. The number
+    /// `random` decides whether the result is rounded up or down. So the level of a hot key seldom
+    /// changes, and its readers seldom have to write.
+    #[inline]
+    #[must_use]
+    pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {
+        let high = self.max(other).0;
+        let low = self.min(other);
+        let rises = low >= UsageLevel::ONCE && random.trailing_zeros() >= u32::from(high - low.0);
+        UsageLevel((high + u8::from(rises)).min(UsageLevel::MAX))
+    }
+
+    /// Returns the next lower level, which stands for half the uses.
+    pub(crate) fn halved(self) -> UsageLevel {
+        UsageLevel(self.0.saturating_sub(1))
+    }
+
+    /// Returns a lower level that tells only how long ago the key was used, not how often.
+    pub(crate) fn aged(self) -> UsageLevel {
+        self.halved().min(UsageLevel::ONCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_doubling_of_the_uses_adds_a_level() {
+        // Counting upwards has as many trailing zeros as random numbers have.
+        let after = |uses: u32| {
+            (1..=uses).fold(UsageLevel(0), |it, random| it.plus(UsageLevel::ONCE, random))
+        };
+        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(UsageLevel));
+        assert_eq!(UsageLevel(9).plus(UsageLevel(9), 1), UsageLevel(10));
+        assert_eq!(UsageLevel::NEW.plus(UsageLevel(12), 0), UsageLevel(12));
     }
 }

@@ -1,14 +1,21 @@
-//! The meaning of a stored record, for code that reports changes and must not know the encoding.
+//! Tells what a stored record means, for code that must not know the encoding.
+//!
+//! Watchers and keyspace notifications get changes of raw records. [`Subject::of`] turns a record's
+//! key into terms that a user knows. For example, the record that `HSET h f 1` writes has the key
+//! `h` and the aspect "element `f` of a hash".
 
 use crate::encoding::stream::{Run, Section};
-use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId, Sum};
+use crate::encoding::{
+    CollectionType, CounterShard, ListPosition, MergedSiblings, PartKey, RecordRole, StreamId,
+    TtlRecord,
+};
 use crate::time::moment;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::KeyChange;
 
-/// Bytes of a member's name that [`Subject::strip_payload`] keeps.
-const KEPT_NAME: usize = 64;
+/// Bytes of an element's name that [`Subject::strip_payload`] keeps.
+const KEPT_NAME_BYTES: usize = 64;
 
 /// The key that a stored record belongs to, and the part of its value that the record holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,13 +32,13 @@ pub enum Aspect<'a> {
     /// The string under the key.
     String,
     /// The expiry of a collection or a counter.
-    Lifetime,
-    /// The delete of a large collection. Each member that it has removed is then reported as
-    /// hidden, when the node frees it.
-    Cleared,
-    /// The member with this name.
-    Member(CollectionType, &'a [u8]),
-    /// One writer's increments of the member with this name, or of a counter.
+    Ttl,
+    /// The delete of a large collection. Later, when the node frees the deleted elements, it
+    /// reports each of them to watchers as hidden.
+    RangeTombstone,
+    /// The element with this name.
+    Element(CollectionType, &'a [u8]),
+    /// One writer's increments of the element with this name, or of a counter.
     Increments(CollectionType, &'a [u8]),
 }
 
@@ -58,35 +65,40 @@ impl<'a> Subject<'a> {
             return Subject { key: record, aspect: Aspect::String };
         };
         let aspect = match part.role {
-            Role::Lifetime => Aspect::Lifetime,
-            Role::Cleared => Aspect::Cleared,
-            Role::Member(CollectionType::Counter) => {
+            RecordRole::Ttl => Aspect::Ttl,
+            RecordRole::RangeTombstone => Aspect::RangeTombstone,
+            RecordRole::Element(CollectionType::Counter) => {
                 Aspect::Increments(CollectionType::Counter, &[])
             }
-            Role::Member(of) => Aspect::Member(of, part.name),
-            Role::Increments(of) => Aspect::Increments(of, part.member_name()),
+            RecordRole::Element(of) => Aspect::Element(of, part.name),
+            RecordRole::Increments(of) => Aspect::Increments(of, part.element_name()),
         };
         Subject { key: part.key, aspect }
     }
 
     /// Returns true if a table with collections refuses this key to its clients.
     pub fn is_reserved(key: &[u8]) -> bool {
-        key.starts_with(&crate::encoding::RESERVED)
+        key.starts_with(&crate::encoding::RESERVED_PREFIX)
     }
 
-    /// Returns the key that gains something when `record` gets `value`: a string, a member, an
-    /// increment or an expiry. `None` for removals, for folds, which the upkeep writes, and for
-    /// the records of a stream's groups.
+    /// Returns the user's key, if writing `value` to `record` is an *arrival*: the key gains a
+    /// string, an element, an increment or an expiry. Arrivals break a `WATCH`, and wake blocked
+    /// clients.
+    ///
+    /// Removals, the compaction of counter shards, and changes of a stream's groups are no
+    /// arrivals.
     #[inline(always)]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         use CollectionType::{Hash, List, Set, SortedSet};
         match PartKey::parse(record) {
             None => Some(record),
             // Most writes are these, and their values do not matter.
-            Some(PartKey { role: Role::Member(Hash | SortedSet | Set | List), key, .. }) => {
-                Some(key)
+            Some(PartKey {
+                role: RecordRole::Element(Hash | SortedSet | Set | List), key, ..
+            }) => Some(key),
+            Some(part) if part.role.is_shard() => {
+                CounterShard::has_increments(value).then_some(part.key)
             }
-            Some(part) if part.role.is_sum() => Sum::has_increments(value).then_some(part.key),
             Some(part) => Subject::of(record).gains(value).then_some(part.key),
         }
     }
@@ -103,7 +115,7 @@ impl<'a> Subject<'a> {
         !matches!(self.stream_part(), None | Some(StreamPart::Entry(_) | StreamPart::Run))
     }
 
-    /// Returns true if this value of the record comes from setting the last id of a stream.
+    /// Returns true if this value of the record was written by `XSETID`.
     pub fn sets_last_id(self, value: &[u8]) -> bool {
         self.stream_part() == Some(StreamPart::Run) && Run::parse(value).is_set
     }
@@ -111,7 +123,7 @@ impl<'a> Subject<'a> {
     /// Returns the part of a stream that the record holds, if it belongs to one.
     #[inline]
     pub fn stream_part(self) -> Option<StreamPart<'a>> {
-        let Aspect::Member(CollectionType::Stream, name) = self.aspect else { return None };
+        let Aspect::Element(CollectionType::Stream, name) = self.aspect else { return None };
         Some(match name {
             name if Section::Entries.has(name) => StreamPart::Entry(StreamId::ending(name)),
             name if Section::Runs.has(name) => StreamPart::Run,
@@ -121,11 +133,11 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Returns true if the record holds increments of an ended process, which the upkeep moves
-    /// between records without changing the number.
+    /// Returns true if `value` is a frozen counter shard. Compaction writes those, without changing
+    /// the number that readers see.
     #[inline]
-    pub fn is_fold(self, value: &[u8]) -> bool {
-        matches!(self.aspect, Aspect::Increments(..)) && Sum::is_sealed(value)
+    pub fn is_compaction(self, value: &[u8]) -> bool {
+        matches!(self.aspect, Aspect::Increments(..)) && CounterShard::is_frozen(value)
     }
 
     /// Returns true if this value of the record has increments that no reset has seen.
@@ -133,55 +145,55 @@ impl<'a> Subject<'a> {
         matches!(self.aspect, Aspect::Increments(..)) && !self.is_removal(value)
     }
 
-    /// Returns true if this value of the record stands for a removal: increments that were taken
-    /// away, or a clear marker.
+    /// Returns true if this value of the record stands for a removal: the reset of a counter shard,
+    /// or a range tombstone.
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
-            Aspect::String | Aspect::Member(..) | Aspect::Lifetime => false,
-            Aspect::Cleared => true,
-            Aspect::Increments(..) => Sum::is_reset(value),
+            Aspect::String | Aspect::Element(..) | Aspect::Ttl => false,
+            Aspect::RangeTombstone => true,
+            Aspect::Increments(..) => CounterShard::is_reset(value),
         }
     }
 
     /// Returns the part of the record's value that a client has written.
     pub fn value(self, stored: &[u8]) -> &[u8] {
-        let Aspect::Member(of, _) = self.aspect else { return stored };
+        let Aspect::Element(of, _) = self.aspect else { return stored };
         of.split(stored).1
     }
 
-    /// Returns the expiry that this value of a lifetime's record sets, in the table's time.
+    /// Returns the deadline in `value`, in the table's time, if the record is a TTL record.
     pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
-        let lifetime = Lifetime::parse(value).filter(|_| self.aspect == Aspect::Lifetime)?;
-        lifetime.expires().map(moment)
+        let ttl_record = TtlRecord::parse(value).filter(|_| self.aspect == Aspect::Ttl)?;
+        ttl_record.expires().map(moment)
     }
 
     /// For an element of a list: true if it was pushed on the right, false if on the left. `None`
     /// if it was inserted, and for all other records.
     pub fn was_pushed_right(self) -> Option<bool> {
-        let Aspect::Member(CollectionType::List, name) = self.aspect else { return None };
-        Place::was_pushed_right(name)
+        let Aspect::Element(CollectionType::List, name) = self.aspect else { return None };
+        ListPosition::was_pushed_right(name)
     }
 
-    /// Removes from a change what a client has stored: the value, and the end of a long field or
-    /// member. The key and the kind of the change stay, and so do the small values that describe a
-    /// change, such as announcements, increments and expiries.
+    /// Removes the client's data from a change, so that a backlog of changes takes little memory.
+    /// The value goes, and a long field or member name is cut to 64 bytes. Small values that
+    /// describe the change stay, such as announcements, increments and expiries.
     pub fn strip_payload(change: &mut KeyChange) {
         use CollectionType::{Hash, Set, SortedSet};
         let subject = Subject::of(&change.key);
         let is_payload = match subject.aspect {
             // The record with the announcements of a transaction has a reserved key.
             Aspect::String => !Subject::is_reserved(subject.key),
-            Aspect::Member(..) => subject.stream_part() != Some(StreamPart::Run),
-            Aspect::Lifetime | Aspect::Cleared | Aspect::Increments(..) => false,
+            Aspect::Element(..) => subject.stream_part() != Some(StreamPart::Run),
+            Aspect::Ttl | Aspect::RangeTombstone | Aspect::Increments(..) => false,
         };
         if is_payload {
             change.value = Arc::default();
         }
-        if let Aspect::Member(of @ (Hash | Set | SortedSet), name) = subject.aspect
-            && name.len() > KEPT_NAME
+        if let Aspect::Element(of @ (Hash | Set | SortedSet), name) = subject.aspect
+            && name.len() > KEPT_NAME_BYTES
         {
-            let record = PartKey::member(of, subject.key, &name[..KEPT_NAME]).to_bytes();
+            let record = PartKey::element(of, subject.key, &name[..KEPT_NAME_BYTES]).to_bytes();
             change.key = record.into();
         }
     }
@@ -191,7 +203,7 @@ impl<'a> Subject<'a> {
     pub fn merge<'v>(
         record: &[u8],
         values: impl ExactSizeIterator<Item = &'v [u8]>,
-    ) -> Option<Merged> {
+    ) -> Option<MergedSiblings> {
         Some(PartKey::parse(record)?.role.merge(values))
     }
 }

@@ -1,4 +1,14 @@
-//! Certificates in files, which are read again while a node runs.
+//! Certificates that are loaded from files, and reloaded while the node runs.
+//!
+//! Certificates expire, and replacing one must not need a restart. So [`Certificate::follow`] reads
+//! the files every 5 s. For example, an operator overwrites the certificate, and a moment later the
+//! key. In between the two do not match, so the node logs an error and keeps the old pair. At the
+//! next read it loads the new pair, and uses it for new connections.
+//!
+//! Invariant: a [`Certificate`] always has a usable configuration, from the last set of files that
+//! could be loaded.
+//!
+//! The module also finds out when the certificates expire, and warns 14 days before.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,29 +26,30 @@ use tombolo_status::CertificateStatus;
 
 use crate::TlsError;
 
-/// Days before the end of a certificate from which on warnings ask for a new one.
-const SOON: u64 = 14;
+/// Warnings begin this many days before a certificate expires.
+const WARNING_DAYS: u64 = 14;
 
 /// Seconds of a day.
-const DAY: u64 = 24 * 3_600;
+const SECONDS_PER_DAY: u64 = 24 * 3_600;
 
 /// Interval at which the files are read again.
-const READ_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval of the warnings in the log.
-const WARN_EVERY: Duration = Duration::from_secs(DAY);
+const WARNING_INTERVAL: Duration = Duration::from_secs(SECONDS_PER_DAY);
 
-/// Says when a certificate ends, if that is within the next 14 days or over. Both times are in
-/// seconds since the Unix epoch.
+/// Returns a phrase such as "expires in 3 days", if the certificate has expired or will within 14
+/// days. Both times are in seconds since the Unix epoch.
 fn ending(expires: u64, now: u64) -> Option<String> {
-    match expires.checked_sub(now).map(|left| left / DAY) {
+    match expires.checked_sub(now).map(|left| left / SECONDS_PER_DAY) {
         None => Some("has expired".to_owned()),
         Some(0) => Some("expires within a day".to_owned()),
-        Some(days) => (days < SOON).then(|| format!("expires in {days} days")),
+        Some(days) => (days < WARNING_DAYS).then(|| format!("expires in {days} days")),
     }
 }
 
-/// Describes the files of a certificate that is shown to `nodes` or `clients`.
+/// Converts the expiries of certificate files into entries of the node's status. `shown_to` says
+/// who gets the certificate: `nodes` or `clients`.
 pub fn statuses(shown_to: &str, ends: Vec<End>) -> Vec<CertificateStatus> {
     let status = |end: End| CertificateStatus {
         shown_to: shown_to.to_owned(),
@@ -58,19 +69,20 @@ pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<Strin
     Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
 }
 
-/// The end of the certificates in a file: the earliest, if there are several.
+/// The expiry of a certificate file: the earliest one, if the file has several certificates.
 #[derive(Clone, Debug)]
 pub struct End {
     /// The file.
     pub file: PathBuf,
-    /// True if it is the file of the authority.
+    /// True if the file has CA certificates, and false if it has the node's own.
     pub is_authority: bool,
-    /// Seconds since the Unix epoch.
+    /// The expiry, in seconds since the Unix epoch.
     pub expires: u64,
 }
 
 impl End {
-    /// Reads the end of an authority. `None` if no certificate tells it.
+    /// Reads the expiry of a CA file. Returns `None` if the expiry of none of its certificates can
+    /// be parsed.
     ///
     /// # Errors
     ///
@@ -80,39 +92,39 @@ impl End {
     }
 
     fn of(file: &Path, certificates: &[CertificateDer<'_>], is_authority: bool) -> Option<End> {
-        // Peers refuse a certificate as soon as one of its issuers has ended.
+        // Peers refuse a certificate as soon as one of its issuers has expired.
         let expires = certificates.iter().filter_map(expiry).min()?;
         Some(End { file: file.to_owned(), is_authority, expires })
     }
 }
 
-/// Content of the files, as rustls takes it.
-pub(crate) struct Content {
+/// The parsed content of the files, in the types of rustls.
+pub(crate) struct ParsedFiles {
     /// The certificate, with those of its issuers after it.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
-    /// Certificates of the authority, if one was named.
+    /// The CA certificates. Empty if no CA file was given.
     pub(crate) authority: Vec<CertificateDer<'static>>,
 }
 
-/// A certificate from files, and the configuration `C` that is made of it. All clones are the
-/// same.
+/// A certificate that is loaded from files, and the TLS configuration `C` that is built from it.
+/// Clones share this state, so all of them see a reload.
 #[derive(Clone)]
 pub struct Certificate<C> {
-    files: Arc<Files>,
+    files: Arc<CertificatePaths>,
     configure: Configure<C>,
-    current: Arc<Mutex<Current<C>>>,
+    current: Arc<Mutex<LoadedCertificate<C>>>,
 }
 
-type Configure<C> = fn(Content) -> Result<C, rustls::Error>;
+type Configure<C> = fn(ParsedFiles) -> Result<C, rustls::Error>;
 
-struct Files {
+struct CertificatePaths {
     certificate: PathBuf,
     key: PathBuf,
     authority: Option<PathBuf>,
 }
 
-impl Files {
+impl CertificatePaths {
     /// Reads the files in the order of the fields.
     fn read(&self) -> Result<Vec<Vec<u8>>, TlsError> {
         [&self.certificate, &self.key]
@@ -123,12 +135,12 @@ impl Files {
     }
 }
 
-struct Current<C> {
-    /// The content of all files.
+struct LoadedCertificate<C> {
+    /// The raw content of the files, to detect a change.
     bytes: Vec<Vec<u8>>,
     configuration: C,
     ends: Vec<End>,
-    /// Certificates of the authority.
+    /// The CA certificates, to detect that one was removed.
     trusted: Vec<CertificateDer<'static>>,
 }
 
@@ -146,13 +158,17 @@ impl<C: Clone> Certificate<C> {
         configure: Configure<C>,
     ) -> Result<Self, TlsError> {
         let authority = authority.map(Path::to_owned);
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned(), authority };
+        let files = CertificatePaths {
+            certificate: certificate.to_owned(),
+            key: key.to_owned(),
+            authority,
+        };
         // The node must not start with a certificate that cannot be used.
-        let current = Current::new(&files, files.read()?, configure)?;
+        let current = LoadedCertificate::new(&files, files.read()?, configure)?;
         Ok(Certificate { files: Arc::new(files), configure, current: Arc::new(current.into()) })
     }
 
-    /// Returns the end of the certificate, and that of the authority if one was named.
+    /// Returns the expiry of the certificate file, and that of the CA file if there is one.
     pub fn ends(&self) -> Vec<End> {
         self.current().ends.clone()
     }
@@ -161,34 +177,39 @@ impl<C: Clone> Certificate<C> {
         self.current().configuration.clone()
     }
 
-    /// Reads the files again and again until `shutdown`. New connections get the new certificate.
-    /// While the files are unusable, the last good certificate stays. `distrust` is called when a
-    /// certificate has left the file of the authority, so that older connections can be closed.
+    /// Reloads the files every 5 s, until `shutdown`. New connections get the new certificate.
+    /// While the files are unusable, the last good certificate stays in use. Also logs a warning
+    /// once a day if a certificate expires soon.
+    ///
+    /// `distrust` is called when a certificate was removed from the CA file, so that the caller can
+    /// close connections that relied on it.
     pub async fn follow(&self, shutdown: CancellationToken, distrust: impl Fn()) {
-        let mut wrong = String::new();
+        let mut last_error = String::new();
         let mut warned = None;
         loop {
-            if warned.is_none_or(|warned: Instant| warned.elapsed() >= WARN_EVERY) && self.warn() {
+            if warned.is_none_or(|warned: Instant| warned.elapsed() >= WARNING_INTERVAL)
+                && self.warn()
+            {
                 warned = Some(Instant::now());
             }
-            let read_again = tokio::time::sleep(READ_EVERY);
-            if shutdown.run_until_cancelled(read_again).await.is_none() {
+            let reload = tokio::time::sleep(RELOAD_INTERVAL);
+            if shutdown.run_until_cancelled(reload).await.is_none() {
                 return;
             }
             // The files are read every few seconds, but an error that stays is logged once.
-            let error = self.read_again(&distrust).err();
+            let error = self.reload(&distrust).err();
             let error = error.map(|error| error.to_string()).unwrap_or_default();
-            if !error.is_empty() && error != wrong {
+            if !error.is_empty() && error != last_error {
                 tracing::error!(
                     "cannot load the changed certificate files, so the last good certificate stays \
                      in use: {error}"
                 );
             }
-            wrong = error;
+            last_error = error;
         }
     }
 
-    /// Logs the certificates that end soon. Returns true if there are any.
+    /// Logs a warning for each certificate that expires soon. Returns true if there are any.
     fn warn(&self) -> bool {
         let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut has_warned = false;
@@ -200,13 +221,13 @@ impl<C: Clone> Certificate<C> {
         has_warned
     }
 
-    fn read_again(&self, distrust: impl Fn()) -> Result<(), TlsError> {
+    fn reload(&self, distrust: impl Fn()) -> Result<(), TlsError> {
         let bytes = self.files.read()?;
         if self.current().bytes == bytes {
             return Ok(());
         }
         // An error returns before the assignment, so the last good certificate stays.
-        let new = Current::new(&self.files, bytes, self.configure)?;
+        let new = LoadedCertificate::new(&self.files, bytes, self.configure)?;
         let trusts_less = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
         *self.current() = new;
         let file = self.files.certificate.display();
@@ -220,18 +241,23 @@ impl<C: Clone> Certificate<C> {
         Ok(())
     }
 
-    fn current(&self) -> MutexGuard<'_, Current<C>> {
-        // The content is only ever replaced as a whole, so it is sound even after a panic.
+    fn current(&self) -> MutexGuard<'_, LoadedCertificate<C>> {
+        // The value is only ever replaced in one assignment, so it is valid even after a panic.
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<C> Current<C> {
-    fn new(files: &Files, bytes: Vec<Vec<u8>>, configure: Configure<C>) -> Result<Self, TlsError> {
-        let Files { certificate: file, key, authority } = files;
-        // `Files::read` returns the certificate first, then the key, and the authority last.
+impl<C> LoadedCertificate<C> {
+    fn new(
+        files: &CertificatePaths,
+        bytes: Vec<Vec<u8>>,
+        configure: Configure<C>,
+    ) -> Result<Self, TlsError> {
+        let CertificatePaths { certificate: file, key, authority } = files;
+        // `CertificatePaths::read` returns the certificate first, then the key, and the authority
+        // last.
         let chain = certificates(file, &bytes[0])?;
-        let content = Content {
+        let content = ParsedFiles {
             chain,
             key: private_key(key, &bytes[1])?,
             authority: match authority {
@@ -248,7 +274,7 @@ impl<C> Current<C> {
             key: key.to_owned(),
             error,
         })?;
-        Ok(Current { bytes, configuration, ends, trusted })
+        Ok(LoadedCertificate { bytes, configuration, ends, trusted })
     }
 }
 
@@ -274,10 +300,10 @@ pub(crate) fn certificates(
     if chain.is_empty() { Err(wrong(pem::Error::NoItemsFound)) } else { Ok(chain) }
 }
 
-/// Returns the end of a certificate in seconds since the Unix epoch, if rustls can read it.
+/// Returns the expiry of a certificate in seconds since the Unix epoch, if rustls can parse it.
 fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // rustls tells the end of a certificate only in its refusal of one that has expired. It looks
-    // at the time first, so that neither an authority nor an algorithm is needed.
+    // rustls reveals the expiry only in the error for an expired certificate. So verify it at the
+    // end of time. The time is checked first, so no CA and no algorithm is needed.
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let verified = ParsedCertificate::try_from(certificate).and_then(|parsed| {
         let roots = RootCertStore::empty();

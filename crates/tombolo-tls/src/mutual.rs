@@ -1,4 +1,9 @@
-//! TLS between nodes: each shows a certificate of their common authority.
+//! Mutual TLS between nodes: each presents a certificate that their common CA has issued.
+//!
+//! Ordinary TLS also checks that a certificate names the host that was dialled. Nodes change their
+//! addresses too often for that, for example in Kubernetes. So [`CaVerifier`] checks only the
+//! issuer and the validity, in both directions. The CA should therefore issue certificates only to
+//! nodes.
 
 use std::io;
 use std::path::Path;
@@ -20,26 +25,25 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tombolo_platform::net::Stream;
 
-use crate::files::Content;
+use crate::files::ParsedFiles;
 use crate::{Certificate, TlsError, provider};
 
-/// The certificate that a node shows to other nodes, and the authority that it checks theirs by.
-/// All clones are the same.
+/// The certificate that a node presents to other nodes, and the CA against which it checks theirs.
+/// Clones share their state.
 ///
-/// Every holder of a certificate of that authority counts as a node, under whatever name and
-/// address. Nodes come and go with their addresses, so certificates could not keep up with these.
-pub type MutualTls = Certificate<Both>;
+/// Every holder of a certificate from that CA counts as a node, whatever its name and address.
+pub type MutualTls = Certificate<NodeTlsConfig>;
 
-/// Both roles of a node.
+/// The TLS configurations for both roles of a node: accepting connections, and opening them.
 #[derive(Clone)]
-pub struct Both {
+pub struct NodeTlsConfig {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
 }
 
 impl MutualTls {
-    /// Reads a certificate, with those of its issuers after it, its private key, and the
-    /// certificate of the authority.
+    /// Loads the node's certificate chain (its own certificate first), its private key, and the CA
+    /// certificate. All files are in the PEM format.
     ///
     /// # Errors
     ///
@@ -57,8 +61,9 @@ impl MutualTls {
         self.configuration().acceptor.accept(stream).await.map(TlsStream::from)
     }
 
-    /// Does the TLS handshake of a connection that this node opened. The other side checks this
-    /// node's certificate after that, so its refusal is the first thing to be read.
+    /// Does the TLS handshake of a connection that this node opened. In TLS 1.3 the other node
+    /// checks this node's certificate only after this call has returned. So a refusal appears as an
+    /// error of the first read.
     ///
     /// # Errors
     ///
@@ -85,7 +90,7 @@ pub fn describe(error: &io::Error) -> Option<String> {
         rustls::Error::AlertReceived(alert) => {
             format!("the other node rejected this node's certificate ({alert:?}): {same}")
         }
-        // The first message of the other side was no TLS, or not the version that nodes use.
+        // The other node's first message was not TLS, or not TLS 1.3.
         rustls::Error::InvalidMessage(_) | rustls::Error::PeerIncompatible(_) => {
             "the other node does not use TLS between nodes: start it with --link-cert".to_owned()
         }
@@ -93,9 +98,9 @@ pub fn describe(error: &io::Error) -> Option<String> {
     })
 }
 
-fn configure(content: Content) -> Result<Both, rustls::Error> {
-    let verifier = Arc::new(ByAuthority::new(content.authority)?);
-    let Content { chain, key, .. } = content;
+fn configure(content: ParsedFiles) -> Result<NodeTlsConfig, rustls::Error> {
+    let verifier = Arc::new(CaVerifier::new(content.authority)?);
+    let ParsedFiles { chain, key, .. } = content;
     let mut server = ServerConfig::builder_with_provider(provider())
         // Both ends are nodes, so none needs an older version.
         .with_protocol_versions(&[&TLS13])?
@@ -105,7 +110,7 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     server.send_tls13_tickets = 0;
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        // Only the check of names is given up. `ByAuthority` still checks the certificate.
+        // Only the check of the host name is skipped. `CaVerifier` still verifies the certificate.
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
@@ -113,19 +118,20 @@ fn configure(content: Content) -> Result<Both, rustls::Error> {
     client.enable_sni = false;
     let acceptor = TlsAcceptor::from(Arc::new(server));
     let connector = TlsConnector::from(Arc::new(client));
-    Ok(Both { acceptor, connector })
+    Ok(NodeTlsConfig { acceptor, connector })
 }
 
-/// Accepts every valid certificate of an authority, whichever name it is for. Its errors have the
-/// name.
+/// A verifier that accepts every valid certificate from a CA, whichever host it names. Its errors
+/// include the names in the certificate, to tell the operator which one was refused.
 #[derive(Debug)]
-pub(crate) struct ByAuthority {
+pub(crate) struct CaVerifier {
     roots: Arc<RootCertStore>,
-    /// The part of rustls for one of the roles. It has none for the other that ignores names.
+    /// The verifier of rustls for client certificates, which checks no names. rustls has none like
+    /// it for server certificates, so `verify_server_cert` checks those itself.
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-/// Error for a certificate that the authority has not issued, or that is not valid any more.
+/// The error for a certificate that the CA has not issued, or that is no longer valid.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate of {names:?} is refused: {cause}")]
 struct Refused {
@@ -133,7 +139,7 @@ struct Refused {
     cause: rustls::Error,
 }
 
-impl ByAuthority {
+impl CaVerifier {
     pub(crate) fn new(authority: Vec<CertificateDer<'static>>) -> Result<Self, rustls::Error> {
         let mut roots = RootCertStore::empty();
         for certificate in authority {
@@ -145,7 +151,7 @@ impl ByAuthority {
         let clients = clients.map_err(|error: VerifierBuilderError| {
             rustls::Error::General(format!("the CA certificate cannot be used: {error}"))
         })?;
-        Ok(ByAuthority { roots, clients })
+        Ok(CaVerifier { roots, clients })
     }
 }
 
@@ -156,7 +162,7 @@ fn refused(certificate: &CertificateDer<'_>, cause: rustls::Error) -> rustls::Er
     CertificateError::Other(OtherError(Arc::new(refused))).into()
 }
 
-impl ServerCertVerifier for ByAuthority {
+impl ServerCertVerifier for CaVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -196,7 +202,7 @@ impl ServerCertVerifier for ByAuthority {
     }
 }
 
-impl ClientCertVerifier for ByAuthority {
+impl ClientCertVerifier for CaVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.clients.root_hint_subjects()
     }

@@ -1,4 +1,4 @@
-//! TLS of a node towards its clients.
+//! TLS for the connections that clients open to a node. Clients need no certificate.
 
 use std::io;
 use std::path::Path;
@@ -9,14 +9,15 @@ use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::server::TlsStream;
 use tombolo_platform::net::Stream;
 
-use crate::files::Content;
+use crate::files::ParsedFiles;
 use crate::{Certificate, TlsError, provider};
 
-/// The certificate that a node shows to clients. All clones are the same.
+/// The certificate that a node presents to clients. Clones share their state.
 pub type Tls = Certificate<TlsAcceptor>;
 
 impl Tls {
-    /// Reads a certificate, with those of its issuers after it, and its private key.
+    /// Loads the node's certificate chain (its own certificate first) and its private key, both in
+    /// the PEM format.
     ///
     /// # Errors
     ///
@@ -35,7 +36,7 @@ impl Tls {
     }
 }
 
-fn configure(content: Content) -> Result<TlsAcceptor, rustls::Error> {
+fn configure(content: ParsedFiles) -> Result<TlsAcceptor, rustls::Error> {
     let config = ServerConfig::builder_with_provider(provider())
         // Unlike nodes, clients may know only TLS 1.2.
         .with_safe_default_protocol_versions()?

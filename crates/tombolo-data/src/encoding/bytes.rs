@@ -1,13 +1,22 @@
-//! Byte strings that a store lends if it holds them as they are, and unpacks otherwise.
+//! Byte strings and numbers, from which all other encodings are built.
+//!
+//! The store keeps some values as they are, and packs others, such as counter shards. A read can
+//! borrow the former, but must unpack the latter into new memory. [`Bytes`] covers both cases, and
+//! needs no allocation for short values.
+//!
+//! The module also has variable-length integers (LEB128), zigzag encoding, and helpers that let
+//! serde copy a byte string at once.
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-/// Number of bytes that need no allocation: enough for a place, a number or a plain sum.
-const INLINE: usize = 38;
+/// The most bytes that are stored inline: enough for a list position, the digits of an integer, or
+/// a plain counter shard.
+const INLINE_BYTES: usize = 38;
 
 /// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.
 #[derive(Clone)]
@@ -15,16 +24,16 @@ pub struct Bytes<'a>(Form<'a>);
 
 #[derive(Clone)]
 enum Form<'a> {
-    Lent(&'a [u8]),
-    Inline(u8, [u8; INLINE]),
+    Borrowed(&'a [u8]),
+    Inline(u8, [u8; INLINE_BYTES]),
     Allocated(Vec<u8>),
 }
 
 impl<'a> Bytes<'a> {
-    /// Returns no bytes.
+    /// Returns an empty byte string.
     #[inline]
     pub const fn new() -> Bytes<'a> {
-        Bytes(Form::Inline(0, [0; INLINE]))
+        Bytes(Form::Inline(0, [0; INLINE_BYTES]))
     }
 
     /// Returns a copy of `bytes`.
@@ -38,7 +47,7 @@ impl<'a> Bytes<'a> {
     /// Returns a copy of `head`, followed by `tail`.
     #[inline]
     pub fn joined(head: &[u8], tail: &[u8]) -> Bytes<'a> {
-        if head.len() + tail.len() > INLINE {
+        if head.len() + tail.len() > INLINE_BYTES {
             let mut all = Vec::with_capacity(head.len() + tail.len());
             all.extend_from_slice(head);
             all.extend_from_slice(tail);
@@ -49,16 +58,16 @@ impl<'a> Bytes<'a> {
         joined
     }
 
-    /// Returns a copy of `head`, followed by the bytes of `numbers`, the highest first.
+    /// Returns a copy of `head`, followed by each of `numbers` in eight big-endian bytes.
     #[inline(always)]
     pub fn with_numbers<const N: usize>(head: &[u8], numbers: [u64; N]) -> Bytes<'a> {
-        if head.len() + 8 * N > INLINE {
+        if head.len() + 8 * N > INLINE_BYTES {
             return Bytes::joined(head, numbers.map(u64::to_be_bytes).as_flattened());
         }
-        let mut bytes = [0; INLINE];
+        let mut bytes = [0; INLINE_BYTES];
         bytes[..head.len()].copy_from_slice(head);
-        for (place, number) in bytes[head.len()..].as_chunks_mut().0.iter_mut().zip(&numbers) {
-            *place = number.to_be_bytes();
+        for (chunk, number) in bytes[head.len()..].as_chunks_mut().0.iter_mut().zip(&numbers) {
+            *chunk = number.to_be_bytes();
         }
         Bytes(Form::Inline((head.len() + 8 * N) as u8, bytes))
     }
@@ -66,8 +75,8 @@ impl<'a> Bytes<'a> {
     /// Returns up to three numbers, each as [`Bytes::push_number`] writes it.
     #[inline(always)]
     pub fn of_numbers<const N: usize>(numbers: [u64; N]) -> Bytes<'a> {
-        const { assert!(10 * N <= INLINE, "a number takes up to ten bytes") };
-        let mut bytes = [0; INLINE];
+        const { assert!(10 * N <= INLINE_BYTES, "a number takes up to ten bytes") };
+        let mut bytes = [0; INLINE_BYTES];
         let mut end = 0;
         for mut number in numbers {
             while number >= 0x80 {
@@ -90,17 +99,17 @@ impl<'a> Bytes<'a> {
     /// Returns the bytes, if they are borrowed.
     #[inline]
     pub fn lent(&self) -> Option<&'a [u8]> {
-        if let Form::Lent(bytes) = self.0 { Some(bytes) } else { None }
+        if let Form::Borrowed(bytes) = self.0 { Some(bytes) } else { None }
     }
 
     /// Appends bytes.
     #[inline]
     pub fn extend(&mut self, more: &[u8]) {
         if let Form::Inline(length, bytes) = &mut self.0
-            && let Some(room) =
+            && let Some(free) =
                 bytes.get_mut(usize::from(*length)..usize::from(*length) + more.len())
         {
-            room.copy_from_slice(more);
+            free.copy_from_slice(more);
             *length += more.len() as u8;
             return;
         }
@@ -136,7 +145,7 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// Parses a 64-bit integer in its canonical form.
+/// Parses a 64-bit integer as strictly as Redis does: without `+`, spaces or leading zeros.
 #[inline]
 pub fn as_integer(text: &[u8]) -> Option<i64> {
     let (sign, digits) = match text {
@@ -149,7 +158,8 @@ pub fn as_integer(text: &[u8]) -> Option<i64> {
     })
 }
 
-/// Takes a number that [`Bytes::push_number`] has written.
+/// Removes a LEB128 number from the front of trusted `bytes`, and returns it. The inverse of
+/// [`Bytes::push_number`].
 ///
 /// # Panics
 ///
@@ -188,14 +198,16 @@ fn split_long_number(mut bytes: &[u8]) -> (u64, &[u8]) {
     }
 }
 
-/// Returns a number that is small if `number` is close to `near`, on either side (zigzag encoding).
+/// Returns the difference between `number` and `near` in zigzag encoding, so that a small
+/// difference of either sign gives a small result. For example, the differences 0, -1, 1 and -2
+/// give 0, 1, 2 and 3.
 #[inline]
 pub fn distance(number: u64, near: u64) -> u64 {
     let difference = number.wrapping_sub(near);
     difference << 1 ^ (difference.cast_signed() >> 63).cast_unsigned()
 }
 
-/// Returns the number that has this [`distance`] from `near`.
+/// The inverse of [`distance`]: returns the original number.
 #[inline]
 pub fn at_distance(distance: u64, near: u64) -> u64 {
     near.wrapping_add(distance >> 1 ^ (distance & 1).wrapping_neg())
@@ -207,7 +219,7 @@ impl Deref for Bytes<'_> {
     #[inline(always)]
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            Form::Lent(bytes) => bytes,
+            Form::Borrowed(bytes) => bytes,
             Form::Inline(length, bytes) => &bytes[..usize::from(*length)],
             Form::Allocated(bytes) => bytes,
         }
@@ -217,14 +229,14 @@ impl Deref for Bytes<'_> {
 impl Default for Bytes<'_> {
     #[inline]
     fn default() -> Self {
-        Bytes(Form::Lent(&[]))
+        Bytes(Form::Borrowed(&[]))
     }
 }
 
 impl<'a> From<&'a [u8]> for Bytes<'a> {
     #[inline]
     fn from(bytes: &'a [u8]) -> Bytes<'a> {
-        Bytes(Form::Lent(bytes))
+        Bytes(Form::Borrowed(bytes))
     }
 }
 
@@ -275,6 +287,70 @@ impl Hash for Bytes<'_> {
 impl fmt::Debug for Bytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
+    }
+}
+
+/// Appends `number` to `bytes` in LEB128, as postcard would.
+///
+/// Every `XADD` decodes and encodes the record of its run, which has 17 numbers. Serde takes twice
+/// as long for that, so runs and entry headers use this function and [`take_varint`].
+#[inline(always)]
+pub(super) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+/// Takes a number from the front of `bytes`. Returns `None` if the number is cut off or too long.
+#[inline(always)]
+pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    let mut shift = 0;
+    loop {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7f).checked_shl(shift)?;
+        if byte < 0x80 {
+            return Some(number);
+        }
+        shift += 7;
+    }
+}
+
+// For `#[serde(with = "crate::encoding::bytes")]`. These functions copy a byte string at once,
+// whereas serde by default visits each byte.
+
+pub(crate) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+pub(crate) fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    T: From<&'de [u8]>,
+    D: Deserializer<'de>,
+{
+    <&[u8]>::deserialize(deserializer).map(T::from)
+}
+
+/// The same serde helpers for an `Option` of bytes.
+pub(crate) mod optional {
+    use super::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    struct Bytes<'a>(#[serde(with = "super")] &'a [u8]);
+
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &Option<Box<[u8]>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        bytes.as_deref().map(Bytes).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Box<[u8]>>, D::Error> {
+        Ok(Option::<Bytes<'_>>::deserialize(deserializer)?.map(|bytes| bytes.0.into()))
     }
 }
 

@@ -1,27 +1,102 @@
-//! The records of a stream. All are members of one collection, in the order of their names.
+//! The records of a stream. `types/stream/mod.rs` explains runs and marks, and has the operations.
+//!
+//! Entries, groups, consumers and pending entries are all elements of one collection, sorted by
+//! name. The first byte of a name is its [`Section`]:
 //!
 //! | name | value |
 //! |---|---|
 //! | `0`, run | [`Run`] |
-//! | `1`, group | [`Definition`] |
-//! | `2`, group, generation, run | [`Mark`] |
-//! | [`PRODUCERS`], … | the messages that producers have named, in `stream/producers.rs` |
-//! | `3`, group, consumer | [`Times`] |
+//! | `1`, group | [`GroupDefinition`] |
+//! | `2`, group, generation, run | [`GroupMark`] |
+//! | [`PRODUCERS`], … | state for idempotent `XADD`: see `types/stream/producers.rs` |
+//! | `3`, group, consumer | [`ConsumerTimes`] |
 //! | `4`, group, id | [`Delivery`] |
-//! | `5`, id | [`Link`], then the fields, each behind its length |
+//! | `5`, id | [`EntryHeader`], then the fields, each after its length |
 //!
-//! The values are in the format of postcard. Runs and entries have their own code for that format,
-//! because every `XADD` writes one of each.
+//! For example, the first `XADD s 5-1 f v` writes two records: the entry `5-1`, and its writer's
+//! run.
+//!
+//! The values are in the format of postcard. Runs and entries have hand-written code for that
+//! format, because every `XADD` writes one of each.
 
-use super::batch::Batch;
-use super::bytes::Bytes;
-use super::id::StreamId;
-use super::varint::{push_varint, take_varint};
+use super::bytes::{Bytes, push_varint, take_varint};
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::fmt;
+use std::ops::RangeInclusive;
 use tombolo_core::Millis;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// The id of an entry of a stream. It is written as `1700000000000-0`.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct StreamId {
+    /// For a generated id, the time in milliseconds since the Unix epoch.
+    pub ms: u64,
+    /// The order among the ids with the same `ms`.
+    pub seq: u64,
+}
+
+impl StreamId {
+    /// The lowest id, which no entry has.
+    pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
+    /// The highest id.
+    pub const MAX: StreamId = StreamId { ms: u64::MAX, seq: u64::MAX };
+
+    /// Returns the next higher id, unless this is the highest.
+    pub fn next(self) -> Option<StreamId> {
+        self.number().checked_add(1).map(StreamId::from_number)
+    }
+
+    /// Returns the next lower id, unless this is the lowest.
+    pub fn previous(self) -> Option<StreamId> {
+        self.number().checked_sub(1).map(StreamId::from_number)
+    }
+
+    fn number(self) -> u128 {
+        u128::from(self.ms) << 64 | u128::from(self.seq)
+    }
+
+    fn from_number(number: u128) -> StreamId {
+        StreamId { ms: (number >> 64) as u64, seq: number as u64 }
+    }
+
+    /// Returns the id with which the name of a record ends.
+    pub(crate) fn ending(name: &[u8]) -> StreamId {
+        StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
+    }
+
+    /// Returns `other` with its `ms` replaced by the distance back from this id's `ms`. A recent id
+    /// then takes few bytes. Calling this again with the result gives `other` back.
+    pub(crate) fn back_to(self, other: StreamId) -> StreamId {
+        StreamId { ms: self.ms.saturating_sub(other.ms), ..other }
+    }
+
+    /// Appends the id to the value of a record.
+    #[inline]
+    pub(super) fn append_to(self, bytes: &mut Vec<u8>) {
+        push_varint(bytes, self.ms);
+        push_varint(bytes, self.seq);
+    }
+
+    /// Takes what [`StreamId::append_to`] has written from the front of `bytes`.
+    #[inline(always)]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<StreamId> {
+        Some(StreamId { ms: take_varint(bytes)?, seq: take_varint(bytes)? })
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        self.number().to_be_bytes()
+    }
+}
+
+impl fmt::Display for StreamId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms, self.seq)
+    }
+}
 
 /// The kinds of a stream's records, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,7 +112,7 @@ pub(crate) enum Section {
 /// The first byte of the name of an entry. Its id follows.
 pub const STREAM_ENTRY: u8 = Section::Entries as u8;
 
-/// The beginning of the names of the records on producers. They lie behind the marks of all groups.
+/// The name prefix of the records for idempotent `XADD`. It sorts after the marks of all groups.
 pub(crate) const PRODUCERS: [u8; 5] = [Section::Marks as u8, 0xff, 0xff, 0xff, 0xff];
 
 impl Section {
@@ -83,21 +158,23 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
     name
 }
 
-/// Returns the number under which a store files a record of a stream in a second index. That of a
-/// pending entry stands for its consumer; other records have none.
-pub fn stream_filing(name: &[u8], value: &[u8]) -> Option<u64> {
+/// Returns the key of a stream's record in the store's secondary index, which lets `XPENDING` find
+/// the entries of one consumer. For a pending entry the key is a hash of the consumer's name.
+/// Released entries and all other records are not indexed.
+pub fn stream_index_key(name: &[u8], value: &[u8]) -> Option<u64> {
     let delivery = Section::Deliveries.has(name).then(|| decode::<Delivery<'_>>(value))?;
-    (!delivery.is_released()).then(|| filing_of(delivery.consumer))
+    (!delivery.is_released()).then(|| consumer_index_key(delivery.consumer))
 }
 
-pub(crate) fn filing_of(consumer: &[u8]) -> u64 {
+pub(crate) fn consumer_index_key(consumer: &[u8]) -> u64 {
     xxh3_64(consumer)
 }
 
 /// The identity of a [`Run`].
 pub(crate) type RunId = [u8; 8];
 
-/// The identity of a [`Definition`].
+/// Ties marks to one [`GroupDefinition`]. Marks from before `XGROUP SETID`, or from an earlier
+/// group of the same name, normally have another generation and are ignored.
 pub(crate) type Generation = [u8; 8];
 
 /// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
@@ -107,8 +184,10 @@ pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Byt
     name
 }
 
-/// Returns the name and the value of a record in a copy of its stream. The copy's runs get other
-/// ids and writers by `salt`: the writer of a run may be extending it on another island.
+/// Returns the name and the value that a record gets in a copy of its stream.
+///
+/// All ids of runs and writers are XORed with `salt`. The copy must not share a run with the
+/// original, because that run's writer may be extending it on another side of a partition.
 pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8>) {
     let change = |id: Option<&mut RunId>| {
         id.into_iter().flatten().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
@@ -133,7 +212,7 @@ pub(crate) fn with_times<'v>(
     convert: impl Fn(Millis) -> Millis,
 ) -> Cow<'v, [u8]> {
     if Section::Consumers.has(name) {
-        return encode(&decode::<Times>(value).converted(convert), Vec::new()).into();
+        return encode(&decode::<ConsumerTimes>(value).converted(convert), Vec::new()).into();
     }
     if Section::Deliveries.has(name) {
         return encode(&decode::<Delivery<'_>>(value).converted(convert), Vec::new()).into();
@@ -141,20 +220,22 @@ pub(crate) fn with_times<'v>(
     value.into()
 }
 
-/// The entries that one writer has added, whose ids ascend. Only that writer changes the record, so
-/// two islands never write different values to it.
+/// Describes a *run*: the entries that one writer has added, with ascending ids.
+///
+/// Invariant: only `writer` changes the record, so it never has concurrent values.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct Run {
     pub(crate) writer: [u8; 8],
-    /// The ids of the first and the last entry. Both are the lowest id before the first entry.
+    /// The ids of the run's first and last entry. Both are [`StreamId::MIN`] until it has one.
     pub(crate) first: StreamId,
     pub(crate) last: StreamId,
-    /// The share in the number of entries that were ever added. The shares add up with wrapping.
+    /// This run's share of the stream's `entries-added`. The shares are added with wrapping, so
+    /// that `XSETID` can lower the total.
     pub(crate) added: u64,
-    pub(crate) head: Head,
-    pub(crate) batch: Batch,
-    /// True if the last change has set the ids, for those who are told of changes.
+    pub(crate) head: StreamHead,
+    pub(crate) batch: TrimBatch,
+    /// True if the last write of this record came from `XSETID`. Keyspace notifications need that.
     pub(crate) is_set: bool,
 }
 
@@ -165,7 +246,7 @@ impl Run {
         self.first.append_to(bytes);
         self.last.append_to(bytes);
         push_varint(bytes, self.added);
-        push_varint(bytes, self.head.epoch);
+        push_varint(bytes, self.head.lowerings);
         self.head.last.append_to(bytes);
         self.head.deleted.append_to(bytes);
         self.head.trimmed.append_to(bytes);
@@ -181,13 +262,13 @@ impl Run {
                 first: StreamId::take(bytes)?,
                 last: StreamId::take(bytes)?,
                 added: take_varint(bytes)?,
-                head: Head {
-                    epoch: take_varint(bytes)?,
+                head: StreamHead {
+                    lowerings: take_varint(bytes)?,
                     last: StreamId::take(bytes)?,
                     deleted: StreamId::take(bytes)?,
                     trimmed: StreamId::take(bytes)?,
                 },
-                batch: Batch::take(bytes)?,
+                batch: TrimBatch::take(bytes)?,
                 is_set: *bytes.first()? == 1,
             })
         };
@@ -195,25 +276,29 @@ impl Run {
     }
 }
 
-/// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
+/// The ids that a stream remembers beyond its entries, such as the last generated id.
+///
+/// Each run stores a copy. The stream's head is the maximum of those copies that have the most
+/// `lowerings`.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct Head {
-    /// Number of times that one of the ids was lowered.
-    pub(crate) epoch: u64,
+pub(crate) struct StreamHead {
+    /// How often `XSETID` has lowered one of the ids. Without this count, the higher ids in other
+    /// runs would always win.
+    pub(crate) lowerings: u64,
     pub(crate) last: StreamId,
-    /// The highest id that was removed by itself, and the highest that a trim has removed.
+    /// The highest id that `XDEL` has removed. `trimmed` is the same for `XTRIM`.
     pub(crate) deleted: StreamId,
     pub(crate) trimmed: StreamId,
 }
 
-impl Head {
-    pub(crate) fn join(self, other: Head) -> Head {
-        if self.epoch != other.epoch {
-            return if self.epoch > other.epoch { self } else { other };
+impl StreamHead {
+    pub(crate) fn merge(self, other: StreamHead) -> StreamHead {
+        if self.lowerings != other.lowerings {
+            return if self.lowerings > other.lowerings { self } else { other };
         }
-        Head {
-            epoch: self.epoch,
+        StreamHead {
+            lowerings: self.lowerings,
             last: self.last.max(other.last),
             deleted: self.deleted.max(other.deleted),
             trimmed: self.trimmed.max(other.trimmed),
@@ -224,16 +309,17 @@ impl Head {
 /// The beginning of an entry's value. Its ids are [relative](StreamId::back_to) to the entry's.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
-pub(crate) struct Link {
+pub(crate) struct EntryHeader {
     pub(crate) run: RunId,
-    /// The last id of the stream before this entry.
+    /// The stream's last id before this entry was added. Readers can tell from it that an earlier
+    /// entry has not arrived yet.
     pub(crate) previous: StreamId,
-    /// The first id of the entry's [`Batch`].
+    /// The first id of the entry's [`TrimBatch`].
     pub(crate) batch: StreamId,
 }
 
-impl Link {
-    /// Appends the value of an entry to `bytes`: this link, and then `fields`.
+impl EntryHeader {
+    /// Appends the value of an entry to `bytes`: this header, and then `fields`.
     #[inline]
     pub(crate) fn append_to<'f>(
         &self,
@@ -243,16 +329,16 @@ impl Link {
         bytes.extend_from_slice(&self.run);
         self.previous.append_to(bytes);
         self.batch.append_to(bytes);
-        for word in fields {
-            push_varint(bytes, word.len() as u64);
-            bytes.extend_from_slice(word);
+        for item in fields {
+            push_varint(bytes, item.len() as u64);
+            bytes.extend_from_slice(item);
         }
     }
 
-    /// Takes the link from the front of an entry's value, which leaves the fields.
+    /// Removes the header from the front of an entry's value, which leaves the fields.
     #[inline]
-    pub(crate) fn take(value: &mut &[u8]) -> Option<Link> {
-        Some(Link {
+    pub(crate) fn take(value: &mut &[u8]) -> Option<EntryHeader> {
+        Some(EntryHeader {
             run: value.split_off(..8)?.try_into().ok()?,
             previous: StreamId::take(value)?,
             batch: StreamId::take(value)?,
@@ -260,69 +346,77 @@ impl Link {
     }
 }
 
-/// The state of a group that Redis reports. The greatest among a group's records counts.
+/// A group's `last-delivered-id` and `entries-read`, as `XINFO GROUPS` reports them. The group's
+/// definition and each of its marks store a copy, and the greatest copy counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub(crate) struct GroupProgress {
     pub(crate) delivered: StreamId,
     pub(crate) read: Option<u64>,
 }
 
-/// A group, as it was created or last moved.
+/// A consumer group, as `XGROUP CREATE` or `XGROUP SETID` last wrote it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Definition {
-    /// No entry up to this id is delivered. Set only for a group that is ahead of its stream.
+pub(crate) struct GroupDefinition {
+    /// No entry up to this id is delivered, in any run. It is [`StreamId::MIN`] unless the group
+    /// was set to an id beyond the stream's last one.
     pub(crate) floor: StreamId,
-    /// The generation of the marks that count. Another island may go on with earlier ones.
+    /// Only marks of this generation count. Another side of a partition may still be writing marks
+    /// of an earlier one.
     pub(crate) generation: Generation,
-    pub(crate) progress: Progress,
+    pub(crate) progress: GroupProgress,
 }
 
-/// The place of a group in one run.
+/// A group's read position in one run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Mark {
-    /// The group is done with the run's entries up to this id.
+pub(crate) struct GroupMark {
+    /// The group has delivered or skipped the run's entries up to this id.
     pub(crate) passed: StreamId,
-    pub(crate) progress: Progress,
-    /// Ids that the mark has passed although entries were missing, in ascending order.
+    pub(crate) progress: GroupProgress,
+    /// Ranges below `passed` in which entries were missing when the group passed, in ascending
+    /// order.
     pub(crate) gaps: Vec<Gap>,
 }
 
-impl Mark {
+impl GroupMark {
     /// A mark without gaps.
-    pub(crate) fn at(passed: StreamId, progress: Progress) -> Mark {
-        Mark { passed, progress, gaps: Vec::new() }
+    pub(crate) fn at(passed: StreamId, progress: GroupProgress) -> GroupMark {
+        GroupMark { passed, progress, gaps: Vec::new() }
     }
 }
 
-/// Ids at which a run had no entry when a group passed them. Their entries were removed, or only a
-/// node that had ended had them. Only their return tells which.
+/// A range of ids in which a run had no entry when a group passed it.
+///
+/// Usually the entries were deleted. But they may also have been lost in an interrupted sync, and
+/// arrive later. The group then goes back and delivers them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Gap {
-    /// The id to which the mark goes back if the gap fills.
+    /// The value that [`GroupMark::passed`] gets if an entry arrives in the gap.
     pub(crate) back_to: StreamId,
     pub(crate) first: StreamId,
     pub(crate) last: StreamId,
 }
 
-/// The last attempt and the last success of a consumer, in milliseconds of the table's time.
+/// When a consumer last tried to read (`seen`), and last got an entry (`active`), in milliseconds
+/// of the table's time.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Times {
+pub(crate) struct ConsumerTimes {
     pub(crate) seen: u64,
     pub(crate) active: Option<u64>,
 }
 
-impl Times {
+impl ConsumerTimes {
     /// Returns the times, each passed through `convert`.
-    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> Times {
+    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> ConsumerTimes {
         let active = self.active.map(|at| convert(Millis(at)).0);
-        Times { seen: convert(Millis(self.seen)).0, active }
+        ConsumerTimes { seen: convert(Millis(self.seen)).0, active }
     }
 }
 
-/// The last delivery of an entry that was not acknowledged.
+/// The value of a pending entry: its consumer, the time of its last delivery, and the number of
+/// deliveries.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Delivery<'a> {
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "crate::encoding::bytes")]
     pub(crate) consumer: &'a [u8],
     pub(crate) time: u64,
     pub(crate) count: u64,
@@ -338,7 +432,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// Returns true if the consumer has given the entry back.
+    /// Returns true if the consumer has given the entry back with `XNACK`.
     fn is_released(self) -> bool {
         self.consumer.is_empty() && self.time == 0
     }
@@ -382,6 +476,179 @@ pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
     postcard::from_bytes(value).unwrap_or_default()
 }
 
+/// Redis's `stream-node-max-entries`.
+const MAX_BATCH_ENTRIES: u8 = 100;
+/// Redis's `stream-node-max-bytes`.
+const MAX_BATCH_BYTES: usize = 4_096;
+/// The bytes that a listpack node of Redis takes besides its entries and their field names.
+const BATCH_HEADER_BYTES: usize = 13;
+
+/// The entries that an approximate trim (`MAXLEN ~`) removes together.
+///
+/// Redis stores a stream in nodes, and an approximate trim removes only entire nodes. Their size
+/// therefore decides how long a capped stream gets. To behave alike, each writer tracks the size
+/// that Redis's current node would have with default settings, and begins a new batch where Redis
+/// would begin a new node.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) struct TrimBatch {
+    /// The id of the first entry, which may have been removed.
+    pub(crate) first: StreamId,
+    entries: u8,
+    /// The size that Redis's node would have.
+    bytes: usize,
+    /// A hash of the first entry's field names. Redis does not store the names again for an entry
+    /// that has the same ones.
+    names: u16,
+}
+
+impl TrimBatch {
+    /// Appends the batch to the value of its run.
+    #[inline]
+    pub(super) fn append_to(&self, bytes: &mut Vec<u8>) {
+        self.first.append_to(bytes);
+        bytes.push(self.entries);
+        push_varint(bytes, self.bytes as u64);
+        push_varint(bytes, self.names.into());
+    }
+
+    /// Takes what [`TrimBatch::append_to`] has written from the front of `bytes`.
+    #[inline]
+    pub(super) fn take(bytes: &mut &[u8]) -> Option<TrimBatch> {
+        Some(TrimBatch {
+            first: StreamId::take(bytes)?,
+            entries: *bytes.split_off_first()?,
+            bytes: take_varint(bytes)?.try_into().ok()?,
+            names: take_varint(bytes)?.try_into().ok()?,
+        })
+    }
+
+    /// Returns the batch of the next entry: this one with the entry, or a new one. `fields` are
+    /// names and values, alternating.
+    pub(crate) fn with<'f>(
+        self,
+        id: StreamId,
+        fields: impl Iterator<Item = &'f [u8]>,
+    ) -> TrimBatch {
+        let [mut items, mut length, mut of_names, mut of_values] = [0; 4];
+        let mut names = 0;
+        for item in fields {
+            if items % 2 == 0 {
+                names = xxh3_64_with_seed(item, names);
+                of_names += size_of_item(item);
+            } else {
+                of_values += size_of_item(item);
+            }
+            items += 1;
+            length += item.len();
+        }
+        let names = names as u16;
+        let count = items as i64 / 2;
+        of_names += size_of_number(count);
+        let fits =
+            (1..MAX_BATCH_ENTRIES).contains(&self.entries) && self.bytes + length < MAX_BATCH_BYTES;
+        let new = TrimBatch { first: id, entries: 0, bytes: BATCH_HEADER_BYTES + of_names, names };
+        // `id` can be below `first` if that entry was deleted, and `XSETID` then lowered the last
+        // id.
+        let batch = if fits && self.first < id { self } else { new };
+        let (own, elements) = if names == batch.names { (0, 3) } else { (of_names, count + 4) };
+        let StreamId { ms, seq } = batch.first;
+        let [ms, seq] = [id.ms.wrapping_sub(ms), id.seq.wrapping_sub(seq)].map(u64::cast_signed);
+        let frame: usize = [0, ms, seq, count + elements].map(size_of_number).iter().sum();
+        TrimBatch {
+            entries: batch.entries + 1,
+            bytes: batch.bytes + frame + own + of_values,
+            ..batch
+        }
+    }
+}
+
+/// Returns the bytes that a field name or value takes in a Redis listpack. The result is exact for
+/// items that fit into a node.
+fn size_of_item(item: &[u8]) -> usize {
+    let may_be_number = matches!(item, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let number = || str::from_utf8(item.get(..21).unwrap_or(item)).ok()?.parse().ok();
+    match (may_be_number.then(number).flatten(), item.len()) {
+        (Some(number), _) => size_of_number(number),
+        (None, length @ ..64) => length + 2,
+        (None, length @ ..126) => length + 3,
+        (None, length) => length + 4,
+    }
+}
+
+fn size_of_number(number: i64) -> usize {
+    let magnitude = if number < 0 { !number } else { number };
+    match i64::BITS - magnitude.leading_zeros() {
+        ..=7 if number >= 0 => 2,
+        ..=12 => 3,
+        13..=15 => 4,
+        16..=23 => 5,
+        24..=31 => 6,
+        _ => 10,
+    }
+}
+
+/// For each run that has entries, the range of ids in which those entries lie. The store updates
+/// this while the records of a stream change. Removals do not narrow a range.
+///
+/// The records of the runs cannot be relied on for this. An interrupted sync may bring entries
+/// without their run's record, and a delete during a sync may remove only that record.
+#[derive(Clone, Debug, Default)]
+pub struct RunExtents(Vec<Extent>);
+
+#[derive(Clone, Copy, Debug)]
+struct Extent {
+    run: RunId,
+    entries: usize,
+    first: StreamId,
+    last: StreamId,
+}
+
+/// Returns the run to which an entry belongs, or `None` if the record is not an entry.
+fn run_of(name: &[u8], value: &[u8]) -> Option<RunId> {
+    value.first_chunk().copied().filter(|_| Section::Entries.has(name))
+}
+
+impl RunExtents {
+    /// Counts a record that the stream has gained.
+    pub fn add(&mut self, name: &[u8], value: &[u8]) {
+        let Some(run) = run_of(name, value) else { return };
+        let id = StreamId::ending(name);
+        let at = self.find(run).unwrap_or_else(|at| {
+            self.0.insert(at, Extent { run, entries: 0, first: id, last: id });
+            at
+        });
+        let extent = &mut self.0[at];
+        extent.entries += 1;
+        extent.first = extent.first.min(id);
+        extent.last = extent.last.max(id);
+    }
+
+    /// Stops counting a record that the stream has lost.
+    pub fn remove(&mut self, name: &[u8], value: &[u8]) {
+        let Some(run) = run_of(name, value) else { return };
+        let at = self.find(run).expect("a lost entry was counted");
+        self.0[at].entries -= 1;
+        if self.0[at].entries == 0 {
+            self.0.remove(at);
+        }
+    }
+
+    /// Returns ids that include those of all entries of `run`. `None` if it has no entries.
+    pub(crate) fn of(&self, run: RunId) -> Option<RangeInclusive<StreamId>> {
+        self.find(run).ok().map(|at| self.0[at].first..=self.0[at].last)
+    }
+
+    /// Returns the runs that have entries, each with the result of [`RunExtents::of`].
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (RunId, RangeInclusive<StreamId>)> {
+        self.0.iter().map(|extent| (extent.run, extent.first..=extent.last))
+    }
+
+    fn find(&self, run: RunId) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&run, |extent| extent.run)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -402,8 +669,13 @@ mod tests {
                 first: id(1),
                 last: id(2),
                 added: number + 3,
-                head: Head { epoch: number + 4, last: id(5), deleted: id(6), trimmed: id(7) },
-                batch: Batch::default().with(id(8), fields.into_iter()),
+                head: StreamHead {
+                    lowerings: number + 4,
+                    last: id(5),
+                    deleted: id(6),
+                    trimmed: id(7),
+                },
+                batch: TrimBatch::default().with(id(8), fields.into_iter()),
                 is_set: number > 120,
             };
             let mut bytes = Vec::new();
@@ -412,12 +684,15 @@ mod tests {
             assert_eq!(bytes, encode(&Run::parse(&bytes), Vec::new()));
             assert!((0..bytes.len()).all(|end| Run::parse(&bytes[..end]).added == 0));
 
-            let link = Link { run: *b"some run", previous: id(9), batch: id(10) };
+            let link = EntryHeader { run: *b"some run", previous: id(9), batch: id(10) };
             bytes.clear();
             link.append_to(&mut bytes, fields.into_iter());
             assert_eq!(bytes, encode(&(link, fields), Vec::new()));
             let mut rest = &bytes[..];
-            assert_eq!(encode(&Link::take(&mut rest).unwrap(), vec![]), encode(&link, vec![]));
+            assert_eq!(
+                encode(&EntryHeader::take(&mut rest).unwrap(), vec![]),
+                encode(&link, vec![])
+            );
             assert_eq!(rest, encode(&fields, Vec::new()));
         }
     }

@@ -1,5 +1,13 @@
-//! A disk in memory, for tests and simulators. It fails on request, and a power cut loses and
-//! tears everything that is not flushed.
+//! A disk in memory, for tests and simulators.
+//!
+//! Code that saves files must survive failed operations and power cuts, which a real disk does not
+//! produce on demand. A [`Drive`] keeps two states of every file and directory: what a process
+//! sees, and what has been flushed. [`Drive::cut_power`] loses or corrupts a random part of the
+//! difference. For example, a file that was renamed before it was flushed may have garbage under
+//! its new name afterwards.
+//!
+//! Each operation first calls the function that was passed to [`Drive::mount`], which can delay it
+//! or make it fail.
 
 use crate::files::{Disk, File, Kind};
 use parking_lot::Mutex;
@@ -29,18 +37,20 @@ pub enum Operation<'a> {
     Sync,
 }
 
-/// Sees each operation first, with the path that it was opened by. It may wait, or fail it.
-type Guard = dyn Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync;
+/// A hook that is called before each operation, with the path concerned. It may block, or return an
+/// error that the operation then fails with.
+type OperationHook = dyn Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync;
 
 /// A disk in memory, with absolute paths. It begins with an empty root. Clones share it.
 #[derive(Clone, Default)]
-pub struct Drive(Arc<Mutex<Names>>);
+pub struct Drive(Arc<Mutex<Namespace>>);
 
 #[derive(Default)]
-struct Names {
-    seen: BTreeMap<PathBuf, Entry>,
+struct Namespace {
+    visible: BTreeMap<PathBuf, Entry>,
     durable: BTreeMap<PathBuf, Entry>,
-    /// Changes that are not flushed, oldest first. Each is atomic, and within one directory.
+    /// Changes of names that are not flushed, oldest first. Each is atomic, and within one
+    /// directory.
     pending: Vec<Vec<(PathBuf, Option<Entry>)>>,
 }
 
@@ -59,16 +69,18 @@ struct Inode {
 }
 
 impl Drive {
-    /// Returns the file system for a new process. The locks of earlier ones are released.
+    /// Returns the file system for a new process, and releases the file locks of earlier processes.
+    /// `guard` is called before each operation, and may block or make the operation fail.
     pub fn mount(
         &self,
         guard: impl Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync + 'static,
     ) -> Arc<dyn Disk> {
         self.0.lock().inodes().for_each(|(_, inode)| inode.lock().is_locked = false);
-        Arc::new(Mounted { drive: self.clone(), guard: Arc::new(guard) })
+        Arc::new(MountedDrive { drive: self.clone(), guard: Arc::new(guard) })
     }
 
-    /// Keeps any subset of the changes that are not flushed. Sectors may also get other bytes.
+    /// Simulates a power cut. A random subset of the unflushed changes survives. A sector with an
+    /// unflushed write may also end up with zeros or random bytes.
     pub fn cut_power(&self, rng: &mut impl Rng) {
         let names = &mut *self.0.lock();
         for change in mem::take(&mut names.pending) {
@@ -76,14 +88,15 @@ impl Drive {
                 relink(&mut names.durable, &change);
             }
         }
-        // A directory comes before its content.
-        names.seen.clear();
+        // Drop entries whose directory was lost. The paths are sorted, so a directory comes before
+        // its content.
+        names.visible.clear();
         for (path, entry) in mem::take(&mut names.durable) {
             if names.check_parent(&path).is_ok() {
-                names.seen.insert(path, entry);
+                names.visible.insert(path, entry);
             }
         }
-        names.durable = names.seen.clone();
+        names.durable = names.visible.clone();
         names.inodes().for_each(|(_, inode)| inode.lock().tear(rng));
     }
 
@@ -92,7 +105,11 @@ impl Drive {
         self.0.lock().inodes().map(|(path, _)| path.clone()).collect()
     }
 
-    /// Changes a file behind the back of its user, durably. Panics if there is no such file.
+    /// Changes the content of a file durably, to simulate corruption.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such file.
     pub fn damage<R>(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let inode = self.0.lock().inode(path).expect("the file exists");
         let inode = &mut *inode.lock();
@@ -103,16 +120,16 @@ impl Drive {
     }
 }
 
-impl Names {
+impl Namespace {
     fn inodes(&self) -> impl Iterator<Item = (&PathBuf, &Arc<Mutex<Inode>>)> {
-        self.seen.iter().filter_map(|(path, entry)| match entry {
+        self.visible.iter().filter_map(|(path, entry)| match entry {
             Entry::File(inode) => Some((path, inode)),
             Entry::Directory => None,
         })
     }
 
     fn inode(&self, path: &Path) -> io::Result<Arc<Mutex<Inode>>> {
-        match self.seen.get(path) {
+        match self.visible.get(path) {
             Some(Entry::File(inode)) => Ok(Arc::clone(inode)),
             Some(Entry::Directory) => Err(io::ErrorKind::IsADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
@@ -121,7 +138,7 @@ impl Names {
 
     fn check_dir(&self, path: &Path) -> io::Result<()> {
         let is_root = path.parent().is_none();
-        let is_dir = is_root || matches!(self.seen.get(path), Some(Entry::Directory));
+        let is_dir = is_root || matches!(self.visible.get(path), Some(Entry::Directory));
         if is_dir { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
@@ -130,7 +147,7 @@ impl Names {
     }
 
     fn change(&mut self, change: Vec<(PathBuf, Option<Entry>)>) {
-        relink(&mut self.seen, &change);
+        relink(&mut self.visible, &change);
         self.pending.push(change);
     }
 }
@@ -170,19 +187,19 @@ impl Inode {
     }
 }
 
-struct Mounted {
+struct MountedDrive {
     drive: Drive,
-    guard: Arc<Guard>,
+    guard: Arc<OperationHook>,
 }
 
-impl Mounted {
+impl MountedDrive {
     fn handle(&self, path: &Path, inode: Arc<Mutex<Inode>>) -> Box<dyn File> {
         let guard = Arc::clone(&self.guard);
-        Box::new(Open { guard, path: path.to_owned(), inode, at: 0, has_lock: false })
+        Box::new(OpenFile { guard, path: path.to_owned(), inode, at: 0, has_lock: false })
     }
 }
 
-impl Disk for Mounted {
+impl Disk for MountedDrive {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         (self.guard)(path, Operation::Name)?;
         let mut names = self.drive.0.lock();
@@ -249,7 +266,7 @@ impl Disk for Mounted {
         (self.guard)(dir, Operation::Read)?;
         let names = self.drive.0.lock();
         names.check_dir(dir)?;
-        Ok(names.seen.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
+        Ok(names.visible.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
     }
 
     fn kind(&self, path: &Path) -> Option<Kind> {
@@ -265,15 +282,15 @@ impl Disk for Mounted {
     }
 }
 
-struct Open {
-    guard: Arc<Guard>,
+struct OpenFile {
+    guard: Arc<OperationHook>,
     path: PathBuf,
     inode: Arc<Mutex<Inode>>,
     at: usize,
     has_lock: bool,
 }
 
-impl Read for Open {
+impl Read for OpenFile {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         (self.guard)(&self.path, Operation::Read)?;
         let count = self.inode.lock().bytes.get(self.at..).unwrap_or_default().read(into)?;
@@ -282,7 +299,7 @@ impl Read for Open {
     }
 }
 
-impl Write for Open {
+impl Write for OpenFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let allowed = (self.guard)(&self.path, Operation::Write(bytes));
         let count = if allowed.is_ok() { bytes.len() } else { bytes.len() / 2 };
@@ -298,7 +315,7 @@ impl Write for Open {
     }
 }
 
-impl Seek for Open {
+impl Seek for OpenFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let (base, offset) = match to {
             SeekFrom::Start(at) => (at as usize, 0),
@@ -310,7 +327,7 @@ impl Seek for Open {
     }
 }
 
-impl File for Open {
+impl File for OpenFile {
     fn sync(&mut self) -> io::Result<()> {
         (self.guard)(&self.path, Operation::Sync)?;
         let inode = &mut *self.inode.lock();
@@ -333,7 +350,7 @@ impl File for Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenFile {
     fn drop(&mut self) {
         if self.has_lock {
             self.inode.lock().is_locked = false;

@@ -61,11 +61,13 @@ impl Socket for OsSocket {
             ready!(self.0.poll_read_ready(context))?;
             let mut read = None;
             let _ = self.0.try_io(Interest::READABLE, || {
-                let room = into.remaining();
-                // A short read has emptied the socket. Telling Tokio so spares the system call
-                // that would only find nothing.
+                let capacity = into.remaining();
+                // A short read means that the socket is empty now. Reporting `WouldBlock` to Tokio
+                // saves the next system call, which would find nothing.
                 match read.insert(self.0.try_read_buf(into)) {
-                    Ok(count) if (1..room).contains(count) => Err(io::ErrorKind::WouldBlock.into()),
+                    Ok(count) if (1..capacity).contains(count) => {
+                        Err(io::ErrorKind::WouldBlock.into())
+                    }
                     _ => Ok(()),
                 }
             });
@@ -84,9 +86,10 @@ impl Socket for OsSocket {
     #[cfg(target_os = "linux")]
     fn has_input_ended(&self) -> bool {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        // Tokio takes a new socket for readable, and learns of its end only with its next events.
-        let mut asked = [PollFd::new(&self.0, PollFlags::RDHUP)];
-        poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
+        // Ask the kernel directly. Tokio assumes that a new socket is readable, and learns that it
+        // was closed only when it next polls for events.
+        let mut poll_fds = [PollFd::new(&self.0, PollFlags::RDHUP)];
+        poll(&mut poll_fds, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
     }
 
     #[cfg(not(target_os = "linux"))]

@@ -1,0 +1,260 @@
+//! Tracks which nodes keep up with this node's writes, for the garbage collector.
+//!
+//! Garbage can be freed safely once it is stable: every node has it. But while one node is down,
+//! nothing becomes stable, and memory would fill up. So the collector needs finer information. For
+//! example, node C has been down since 12:00. A session that was created at 12:05 and has expired
+//! is unknown to C, so its garbage need not wait for C.
+//!
+//! Once in each round of garbage collection, [`Contacts::observe`] compares the version vectors
+//! that the other nodes have reported with this node's own. It sorts the nodes into groups:
+//!
+//! - A *present* node has confirmed this node's writes within the last [`ABSENT_AFTER_ROUNDS`]
+//!   rounds. Any other node is *absent*: it is down, cut off, or lagging.
+//! - The *recipients* are the present nodes, and those absent nodes that still have their link and
+//!   lag by less than [`MAX_LAG_ROUNDS`] rounds. They are still applying this node's ops.
+//!
+//! The result is a [`ClusterProgress`]. [`LeaseContacts`] derives similar facts for client leases.
+
+use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{ForgottenMember, Incarnation, Millis, Store, Table, VersionVector};
+
+/// What this node knows about the progress of each other node, kept from round to round.
+#[derive(Default)]
+pub(crate) struct Contacts {
+    nodes: BTreeMap<Incarnation, Contact>,
+    /// The stable writes of an earlier round, and all writes that this node had in that round. Once
+    /// the latter are stable too, the former become `settled`.
+    settling: (VersionVector, VersionVector),
+    /// See [`ClusterProgress::settled`].
+    settled: VersionVector,
+    /// The writes that this node had at three rounds, the oldest first. The recipients have
+    /// confirmed the first two, and are to confirm the third.
+    checkpoints: [Checkpoint; 3],
+}
+
+impl Contacts {
+    /// Reads the other nodes' latest reports, and returns their progress. Call this once in each
+    /// round, which lasts `round_ms` milliseconds.
+    pub(crate) fn observe<S: Store>(
+        &mut self,
+        table: &Table<S>,
+        now: Millis,
+        round_ms: u64,
+    ) -> ClusterProgress {
+        self.nodes.retain(|node, _| table.members().contains(node));
+        let mut present = BTreeSet::from([table.me()]);
+        let mut confirmed = table.seen();
+        let mut last_contact = None;
+        for node in table.members().iter().copied() {
+            let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
+            let contact = self.nodes.entry(node).or_insert_with(first);
+            contact.update(table, node, now);
+            if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
+                present.insert(node);
+                let shared =
+                    |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.reach(origin)));
+                confirmed = confirmed.iter().map(shared).collect();
+            } else {
+                last_contact = last_contact.max(Some(contact.time));
+            }
+        }
+        let absence = last_contact.map(|time| Absence { since: time.plus(round_ms), present });
+        // When a write becomes stable, this node has everything that the other nodes wrote before
+        // they got it (rule "Stability"). Once those writes are stable too, the first write is
+        // settled.
+        let stable = table.all_stable();
+        if stable.includes(&self.settling.1) {
+            self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
+        }
+        let delivery = self.delivery(table, now, round_ms);
+        ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery }
+    }
+
+    /// Finds the recipients, and takes the next checkpoint if they have all confirmed the last one.
+    fn delivery<S: Store>(
+        &mut self,
+        table: &Table<S>,
+        now: Millis,
+        round_ms: u64,
+    ) -> DeliveryProgress {
+        let is_recipient = |contact: &Contact| {
+            let rounds =
+                if contact.has_stayed_linked { MAX_LAG_ROUNDS } else { ABSENT_AFTER_ROUNDS };
+            contact.has_confirmed && now.since(contact.time) < rounds * round_ms
+        };
+        let recipients = self.nodes.iter().filter(|(_, contact)| is_recipient(contact));
+        let recipients: Vec<_> = recipients.map(|(node, _)| *node).collect();
+        let awaited = &self.checkpoints[2].writes;
+        if recipients.iter().all(|node| table.is_confirmed_by(*node, awaited)) {
+            self.checkpoints.rotate_left(1);
+            self.checkpoints[2] = Checkpoint { writes: table.seen(), time: now };
+        }
+        DeliveryProgress { recipients, settled: self.checkpoints[0].clone() }
+    }
+}
+
+#[derive(Default)]
+struct Contact {
+    /// This node's version vector at `time`, which the other node must confirm next.
+    awaited: VersionVector,
+    /// The last `awaited` vector that the other node has confirmed.
+    confirmed: VersionVector,
+    /// The version vector that the other node had reported at its last confirmation.
+    reported: Option<VersionVector>,
+    /// The round in which the node was last found to keep up, or was first met.
+    time: Millis,
+    has_confirmed: bool,
+    /// True if the node's link has been up in every round since `time`.
+    has_stayed_linked: bool,
+}
+
+impl Contact {
+    fn update<S: Store>(&mut self, table: &Table<S>, node: Incarnation, now: Millis) {
+        // The clock may have been set back.
+        self.time = self.time.min(now);
+        self.has_stayed_linked &= table.is_attached(node);
+        if !table.is_confirmed_by(node, &self.awaited) {
+            return;
+        }
+        let reported = table.reported(node).map(|(seen, _)| seen);
+        // In a table without new writes, even the old report of a dead node confirms everything. So
+        // a confirmation is a sign of life only if the report is current, or has changed.
+        if table.is_current(node) || reported != self.reported {
+            self.time = now;
+            self.has_stayed_linked = table.is_attached(node);
+        }
+        self.confirmed = std::mem::replace(&mut self.awaited, table.seen());
+        self.reported = reported;
+        self.has_confirmed = true;
+    }
+}
+
+/// The progress of the other nodes, as one round has observed it.
+#[derive(Clone, Default)]
+pub(crate) struct ClusterProgress {
+    pub(crate) absence: Option<Absence>,
+    /// The writes that every present node is known to have.
+    pub(crate) confirmed: VersionVector,
+    /// The *settled* writes. Every node has them, and also has everything that any node wrote
+    /// before it got them. So no concurrent write can still arrive anywhere.
+    pub(crate) settled: VersionVector,
+    pub(crate) delivery: DeliveryProgress,
+}
+
+/// Exists while at least one node is absent: down, cut off, or lagging.
+#[derive(Clone)]
+pub(crate) struct Absence {
+    /// No absent node knows a key that was created after this time.
+    pub(crate) since: Millis,
+    /// This process, and the nodes that are not absent.
+    pub(crate) present: BTreeSet<Incarnation>,
+}
+
+/// This node's version vector at some time.
+#[derive(Clone, Default)]
+pub(crate) struct Checkpoint {
+    pub(crate) writes: VersionVector,
+    pub(crate) time: Millis,
+}
+
+/// How far the writes have reached the nodes that are applying this node's ops.
+///
+/// Suppose that node C increments a counter, and node B deletes it. Node A gets B's reset at once,
+/// while C's increments are delayed. If B now frees the reset, A applies that too, and then shows
+/// the late increments. A has reported the reset, so stability does not prevent that. Nor does it
+/// help to wait for the present nodes only: A counts as absent because of that very delay.
+#[derive(Clone, Default)]
+pub(crate) struct DeliveryProgress {
+    /// The nodes that are present, or lag behind on a link that has not broken.
+    recipients: Vec<Incarnation>,
+    /// Every recipient has these writes, and everything that any recipient wrote before it got
+    /// them.
+    pub(crate) settled: Checkpoint,
+}
+
+impl DeliveryProgress {
+    /// Returns true if every recipient has all writes of other processes that `table` has. No late
+    /// write can then reach a recipient after this node's next ops, because this node's own earlier
+    /// ops arrive in order.
+    pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
+        let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
+        self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
+    }
+}
+
+/// Tracks the nodes that may be renewing client leases on another side of a network partition. The
+/// core keeps the records of a timed-out lease for such nodes (rule "Client leases").
+#[derive(Default)]
+pub(crate) struct LeaseContacts {
+    contacts: Contacts,
+    /// The last round in which each node could be reached. A node that lags behind confirms no
+    /// writes, but may still receive a new grant, and renew that lease after the link has broken.
+    last_reached: BTreeMap<Incarnation, Millis>,
+    last_round: Millis,
+}
+
+impl LeaseContacts {
+    /// Tells `table` which nodes are absent or forgotten. Does so at most once in `round_ms`
+    /// milliseconds, unless a node was removed.
+    pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round_ms: u64) {
+        // Stability stops waiting for a removed node at once, so the leases must learn of the
+        // removal at once too.
+        let has_same_nodes = self.contacts.nodes.keys().all(|it| table.members().contains(it));
+        if has_same_nodes && now.0.abs_diff(self.last_round.0) < round_ms {
+            return;
+        }
+        self.last_round = now;
+        let forgotten = self.forgotten_members(table, now, round_ms);
+        self.last_reached.retain(|node, _| table.members().contains(node));
+        let reached = table.members().iter().filter(|node| table.may_reach(**node));
+        self.last_reached.extend(reached.map(|node| (*node, now)));
+        let absence = self.contacts.observe(table, now, round_ms).absence;
+        let absent_since = absence.map(|Absence { since, present }| {
+            let absent = self.last_reached.iter().filter(|(node, _)| !present.contains(node));
+            // The clock may have been set back.
+            absent.map(|(_, reached)| now.min(*reached).plus(round_ms)).fold(since, Millis::max)
+        });
+        table.set_absent_members(absent_since, forgotten);
+    }
+
+    /// Returns the forgotten nodes. The table remembers the earlier ones, also across a restart, so
+    /// that a restart neither ends the wait for a node nor begins it again.
+    fn forgotten_members<S: Store>(
+        &self,
+        table: &Table<S>,
+        now: Millis,
+        round_ms: u64,
+    ) -> Vec<ForgottenMember> {
+        let known: BTreeMap<_, _> =
+            table.forgotten_members().iter().map(|node| (node.process, node)).collect();
+        let describe = |process: Incarnation| {
+            if let Some(contact) = self.contacts.nodes.get(&process) {
+                let reached = self.last_reached.get(&process).copied().unwrap_or_default();
+                let since = contact.time.max(reached).plus(round_ms);
+                let confirmed = contact.confirmed.clone();
+                return Some(ForgottenMember { process, since, confirmed, is_awaited: true });
+            }
+            if let Some(node) = known.get(&process) {
+                return Some((*node).clone());
+            }
+            // This node has never had contact with the process. If a sync is running, wait: it may
+            // bring a peer's record of the last contact. Otherwise assume the worst: the process
+            // may know every lease so far, and has confirmed no write. It is waited for only if the
+            // table had leases before the last two rounds.
+            table.progress().next().is_none().then(|| ForgottenMember {
+                process,
+                since: now.plus(round_ms),
+                confirmed: VersionVector::default(),
+                is_awaited: table.may_have_lease_from(Millis(now.0.saturating_sub(2 * round_ms))),
+            })
+        };
+        let may_run = table.roster().may_run.iter().copied();
+        let processes = may_run.filter(|process| !table.members().contains(process));
+        let mut nodes: Vec<_> = processes.filter_map(describe).collect();
+        for node in &mut nodes {
+            node.is_awaited &= now.0.abs_diff(node.since.0) < table.limits().forgotten_wait;
+        }
+        nodes
+    }
+}

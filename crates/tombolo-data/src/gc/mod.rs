@@ -1,0 +1,890 @@
+//! Garbage collection: frees the records of collections that readers no longer see.
+//!
+//! # What garbage is
+//!
+//! Some invisible records cannot be freed at once, because a later merge may need them. Suppose
+//! that node A is cut off from node B:
+//!
+//! - A hash expires on A. B may have added a field before the deadline, and only A's **TTL record**
+//!   will hide that field.
+//! - A deletes a counter. B may go on incrementing its shard, and only A's **reset** will cancel
+//!   the old increments.
+//! - A added an **element** to a hash that then expired on A. If B has extended the TTL, the
+//!   element must come back, and only A has it.
+//!
+//! So such records wait until they are *stable*: every node has them. Expired elements are then
+//! *reclaimed*: freed without declaring them deleted, so that a node with a later TTL can give them
+//! back (rule "Expired collections").
+//!
+//! The collector also deletes the *losers* of a type conflict. For example, A made `k` a string and
+//! B made it a hash. Readers see the string, so the fields go to the conflict log.
+//!
+//! # Rounds
+//!
+//! The [`GarbageCollector`] works in *rounds*, about one each second. A round gathers keys from
+//! four sources: expired collections, keys that this node's writes have [noted](NotedKeys), keys
+//! that an earlier round left waiting, and a slow scan of all collections. Short steps then visit
+//! these keys, each step in one transaction. A [`KeyVisit`] decides for one key what can be freed.
+//!
+//! # Bounded memory
+//!
+//! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that
+//! this node may know then waits without a limit. The garbage of newer keys waits only while it
+//! fits into [`Limits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits for
+//! absent nodes, and the table raises an alarm if that frees garbage which they need.
+//!
+//! Exception: even then a record stays while a write that it must hide is still on its way between
+//! connected nodes. Such a key is *racing* ([`RacingKeys`]).
+
+pub(crate) mod cluster_progress;
+pub(crate) mod compaction;
+
+use crate::encoding::{CounterShard, PartKey, TtlRecord};
+use crate::error::TransactionError;
+use crate::records::{Collection, DueCollection, Records};
+use crate::timeouts::round_interval;
+use crate::transaction::Transaction;
+use crate::types::shown_type;
+use cluster_progress::{Absence, Checkpoint, ClusterProgress, Contacts, LeaseContacts};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use tombolo_core::{Dot, Entry, Incarnation, Limits, Millis, Store, Table, VersionVector};
+
+/// The most expired keys that one round takes, and the number of collections that it scans besides.
+const KEYS_PER_ROUND: usize = 4_096;
+
+/// If a round has changed this many keys, the next round begins without waiting for its interval.
+const BUSY_ROUND_CHANGES: usize = KEYS_PER_ROUND / 2;
+
+/// The most protected keys that are skipped when a write under memory pressure looks for expired
+/// keys.
+const MAX_SKIPPED_PROTECTED_KEYS: usize = 256;
+
+/// The most keys in a [`NotedKeys`]. The scan finds further ones later.
+const MAX_NOTED_KEYS: usize = 100_000;
+
+/// The approximate memory of a garbage record besides its key and value, in bytes. Most of it is
+/// the record's share of the collection's index.
+const GARBAGE_OVERHEAD: usize = 400;
+
+/// The number of waiting keys that a round revisits while an absent node keeps writes from becoming
+/// stable.
+const MAX_REVISITED_KEYS: usize = 256;
+
+/// The result of one step of [`Writer::collect_garbage`](crate::Writer::collect_garbage).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct GcProgress {
+    /// True if another step should follow at once.
+    pub has_more: bool,
+    /// True if there is work that only the leader may do, and this node is not acting as the
+    /// leader.
+    pub needs_leader: bool,
+    /// The keys under which two sides of a partition wrote different types. The conflict log has
+    /// the elements that this step dropped.
+    pub conflicts: Vec<Box<[u8]>>,
+}
+
+/// Elements that a step dropped because their key shows another type, with their records' keys.
+pub(crate) type LosingElements = Vec<(Vec<u8>, Entry)>;
+
+/// The state of one table's garbage collection on this node.
+#[derive(Default)]
+pub(crate) struct GarbageCollector {
+    /// The keys that the present round has yet to visit.
+    keys: BTreeSet<Box<[u8]>>,
+    /// Number of visits of the present round that have changed their key.
+    changed: usize,
+    last_round: Millis,
+    /// The cursor at which the next round continues the scan of all collections.
+    cursor: u64,
+    /// The keys in which this node's own writes have left garbage.
+    noted: NotedKeys,
+    racing: RacingKeys,
+    pub(crate) evictions: RecentEvictions,
+    /// The last expired key that a round has taken, so that the next round continues after it. The
+    /// flag is true if this node was the leader then.
+    last_due: Option<(DueCollection, bool)>,
+    waiting: WaitingKeys,
+    contacts: Contacts,
+    pub(crate) lease_contacts: LeaseContacts,
+    pub(crate) progress: ClusterProgress,
+}
+
+impl GarbageCollector {
+    /// Notes `key` for the next round if it has garbage. Commits call this for each key from which
+    /// they have removed a record.
+    pub(crate) fn note(&mut self, key: &[u8], found: Option<&dyn Collection>, now: Millis) {
+        self.noted.remove(key);
+        self.racing.remove(key);
+        if let Some(found) = found.filter(|found| may_have_garbage(*found, now)) {
+            self.noted.add(found);
+        }
+    }
+
+    fn is_noted(&self, key: &[u8]) -> bool {
+        self.noted.has(key) || self.racing.has(key)
+    }
+
+    /// Returns the approximate bytes of noted and racing garbage, which the next rounds will free.
+    /// Eviction counts these bytes as free already.
+    pub(crate) fn noted_bytes(&self) -> usize {
+        self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
+    }
+
+    /// Returns the number of racing keys, which were postponed to the next round.
+    pub(crate) fn postponed_keys(&self) -> usize {
+        self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
+    }
+
+    /// Begins a round, if the last one is finished and the next one is due. A node that does not
+    /// lead visits only the keys in which its own writes have left garbage. Returns true if such a
+    /// node has found work for the leader.
+    pub(crate) fn begin_round<S: Store>(
+        &mut self,
+        table: &mut Table<S>,
+        records: &dyn Records,
+        now: Millis,
+        leads: bool,
+    ) -> bool {
+        let max_drift = table.limits().max_drift;
+        let round = round_interval(table.limits());
+        let is_time = now.0.abs_diff(self.last_round.0) >= round;
+        if self.has_work() || !is_time && self.changed < BUSY_ROUND_CHANGES {
+            return false;
+        }
+        if is_time {
+            self.progress = self.contacts.observe(table, now, round);
+            self.evictions.forget(self.progress.delivery.settled.writes.reach(table.me()));
+        }
+        // Restart at the first expired key only if no node is absent. Otherwise the keys that wait
+        // for that node would fill every round.
+        let begins_anew = is_time && self.progress.absence.is_none();
+        let late = Millis(now.0.saturating_sub(max_drift));
+        self.last_due.take_if(|((at, _), led)| begins_anew || *led != leads || *at > late);
+        let due = records.due(self.last_due.as_ref().map(|(last, _)| last), late, KEYS_PER_ROUND);
+        self.changed = if due.len() == KEYS_PER_ROUND { BUSY_ROUND_CHANGES } else { 0 };
+        self.last_due = due.last().map(|last| (last.clone(), leads)).or(self.last_due.take());
+        let mut keys: Vec<_> = due.into_iter().map(|(_, key)| key).collect();
+        keys.iter().for_each(|key| table.note_expiry(&PartKey::ttl(key).to_bytes(), late));
+        self.cursor = records.scan_collections(self.cursor, KEYS_PER_ROUND, &mut |found| {
+            let mut has_string = false;
+            records.read(found.key(), now, &mut |_| has_string = true);
+            let is_new = || !self.waiting.has(found.key()) && !self.is_noted(found.key());
+            if has_losers(found, has_string) || may_have_garbage(found, late) && is_new() {
+                keys.push(found.key().into());
+            }
+        });
+        if is_time {
+            self.last_round = now;
+            self.keys.extend(self.noted.take(&|_| false).chain(self.racing.take()));
+            let stable = self.progress.absence.as_ref().map(|_| table.all_stable());
+            self.keys.extend(self.waiting.next_round(stable).map(Box::from));
+        }
+        let needs_leader = !leads && !keys.is_empty();
+        self.keys.extend(keys.into_iter().filter(|_| leads));
+        needs_leader
+    }
+
+    /// Finds keys for one step under memory pressure, unless the round still has keys. Returns
+    /// false if there are none but protected ones.
+    ///
+    /// The sources are tried in order: keys that have expired by `due`, waiting keys, the noted
+    /// keys if they exceed their budget, and a scan if a node is absent.
+    pub(crate) fn find_garbage(
+        &mut self,
+        records: &dyn Records,
+        due: Millis,
+        limits: &Limits,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> bool {
+        let limit = limits.step;
+        for searched in [limit, limit + MAX_SKIPPED_PROTECTED_KEYS] {
+            if !self.has_work() {
+                let expired = self.racing.expired_behind(records, due, searched);
+                let keys = expired.into_iter().map(|(_, key)| key);
+                let may_visit = |key: &[u8]| !is_protected(key) && !self.racing.has(key);
+                self.keys.extend(keys.filter(|key| may_visit(key)).take(limit));
+            }
+        }
+        let is_protected = &|key: &[u8]| is_protected(key) || self.racing.has(key);
+        if !self.has_work() {
+            let waiting = self.waiting.keys().filter(|key| !is_protected(key));
+            self.keys.extend(waiting.take(limit).map(Box::from));
+        }
+        // Evicting a counter writes resets, which are larger than the shards that they replace. If
+        // all of them waited for the next round, evictions would fill the memory, and cause more
+        // evictions.
+        let are_many = self.noted.bytes > limits.waiting_bytes || self.noted.is_full();
+        if !self.has_work() && are_many {
+            self.keys.extend(self.noted.take(is_protected));
+        }
+        if !self.has_work() && self.progress.absence.is_some() {
+            self.cursor = records.scan_collections(self.cursor, limit, &mut |found| {
+                let has_garbage = may_have_garbage(found, due) && !is_protected(found.key());
+                self.keys.extend(has_garbage.then(|| found.key().into()));
+            });
+        }
+        self.has_work()
+    }
+
+    /// Returns the number of records since the last call that were freed although an absent node
+    /// may need them.
+    pub(crate) fn take_freed_early(&mut self) -> u64 {
+        mem::take(&mut self.waiting.freed_early)
+    }
+
+    /// Returns true if the present round has keys left.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    /// Forgets all keys to visit, because this node may not write to the table.
+    pub(crate) fn discard_work(&mut self) {
+        self.keys.clear();
+        self.racing = RacingKeys::default();
+        self.noted = NotedKeys::default();
+        self.waiting = WaitingKeys::default();
+    }
+
+    /// Visits the round's next keys, and frees their garbage in `transaction`. Protected keys are
+    /// skipped. Returns the losers of type conflicts that were deleted.
+    pub(crate) fn step(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        cluster: &ClusterView<'_>,
+        is_protected: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<LosingElements, TransactionError> {
+        let mut losers = LosingElements::new();
+        let mut unfinished = Vec::new();
+        for _ in 0..cluster.limits.step {
+            let Some(key) = self.keys.pop_first() else { break };
+            let waited = self.waiting.remove(&key);
+            let found = transaction.collection(&key).filter(|_| !is_protected(&key));
+            let Some(found) = found else { continue };
+            let before = transaction.written();
+            let racing_bytes = self.racing.resets.bytes + found.garbage_bytes();
+            let is_crowded = racing_bytes > cluster.limits.waiting_bytes;
+            let evictions = &self.evictions;
+            let waiting = &mut self.waiting;
+            let mut visit =
+                KeyVisit { transaction, found: &*found, cluster, waiting, evictions, is_crowded };
+            match visit.free(waited)? {
+                NextVisit::AtOnce => unfinished.push(key),
+                NextVisit::Round => {
+                    self.noted.remove(&key);
+                    self.racing.add(&*found);
+                }
+                NextVisit::WhenFound => {}
+            }
+            drop_losers(transaction, &*found, cluster, &mut losers)?;
+            let after = transaction.written();
+            self.changed += usize::from(after > before);
+            if after >= cluster.limits.step {
+                break;
+            }
+        }
+        self.keys.extend(unfinished);
+        Ok(losers)
+    }
+}
+
+/// Deletes the elements that readers cannot see, because the key shows a string or another type.
+fn drop_losers(
+    transaction: &mut Transaction<'_>,
+    found: &dyn Collection,
+    cluster: &ClusterView<'_>,
+    losers: &mut LosingElements,
+) -> Result<(), TransactionError> {
+    let has_string = transaction.record(found.key(), |entry| entry.is_some());
+    // Delete nothing until every node has all records of the key. A write that is still in transit
+    // could change which type wins.
+    let is_settled = || {
+        let mut parts = found.entries().map(|part| part.key().to_bytes());
+        cluster.is_stable(found.key()) && parts.all(|record| cluster.is_stable(&record))
+    };
+    if !has_losers(found, has_string) || !is_settled() {
+        return Ok(());
+    }
+    let shown = shown_type(found, has_string);
+    for loser in found.entries().filter(|part| part.role().of() != shown) {
+        let part = loser.key();
+        let entry = loser.entry();
+        transaction.remove_part(part, entry)?;
+        // Counter shards would mean nothing to a reader of the conflict log.
+        if !part.role.is_shard() {
+            losers.push((part.to_bytes(), entry.to_entry()));
+        }
+    }
+    Ok(())
+}
+
+fn has_losers(found: &dyn Collection, has_string: bool) -> bool {
+    found.types() > 1 || found.types() == 1 && found.of() != shown_type(found, has_string)
+}
+
+/// What one step of garbage collection or compaction knows about the progress of replication.
+pub(crate) struct ClusterView<'k> {
+    pub(crate) limits: Limits,
+    /// The writes that this node has.
+    pub(crate) seen: Arc<VersionVector>,
+    /// The writes that every node has.
+    pub(crate) stable: VersionVector,
+    /// See [`ClusterProgress::settled`].
+    settled: VersionVector,
+    absence: Option<Absence>,
+    /// The writes that every present node has. This lags by a few rounds.
+    confirmed: VersionVector,
+    /// The writes that have safely reached all [recipients](cluster_progress::DeliveryProgress).
+    /// `None` if no write of another process can still reach a recipient after the ops of this
+    /// step.
+    pub(crate) delivered: Option<Checkpoint>,
+    pub(crate) has_far_peers: bool,
+    /// True if an open sync brings entries that this node lacks. They may be older than every
+    /// stable write, because no report names the entries that a peer has beyond a gap.
+    is_receiving: bool,
+    /// Covers the TTL records whose elements can no longer arrive, or be restored by a sync.
+    final_ttl_records: VersionVector,
+    /// True if the step frees memory for a write. Nothing waits for absent nodes then.
+    pub(crate) is_under_pressure: bool,
+    store: &'k dyn Store,
+}
+
+impl<'k> ClusterView<'k> {
+    pub(crate) fn of<S: Store>(table: &'k Table<S>, progress: &ClusterProgress) -> ClusterView<'k> {
+        let seen = Arc::new(table.seen());
+        let stable = table.all_stable();
+        // If all writes are stable, they are settled too, without waiting for a round. That always
+        // holds in a strict table, whose core tracks no other nodes.
+        let settled = if stable.includes(&seen) { &stable } else { &progress.settled }.clone();
+        let limits = table.limits();
+        let absence = progress.absence.clone();
+        // A peer that has kept reclaimed elements offers a sync before it confirms the reclaim. So
+        // if no such sync is offered or open, confirmed TTL records are final.
+        let mut final_ttl_records =
+            if table.may_restore() { VersionVector::default() } else { progress.confirmed.clone() };
+        final_ttl_records.raise(table.me(), table.last_written());
+        let delivery = &progress.delivery;
+        ClusterView {
+            limits,
+            seen,
+            stable,
+            settled,
+            absence,
+            confirmed: progress.confirmed.clone(),
+            delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
+            has_far_peers: table.has_far_peers(),
+            is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
+            final_ttl_records,
+            is_under_pressure: false,
+            store: table.store(),
+        }
+    }
+
+    /// Returns true if elements may still arrive for the TTL record `record`. It may have overtaken
+    /// its elements, or it may have extended the TTL of reclaimed elements that a sync is about to
+    /// restore (rule "Expired collections").
+    fn may_await_elements(&self, record: &[u8]) -> bool {
+        !self.covers(&self.final_ttl_records, record)
+    }
+
+    /// Returns the earliest creation time in the TTL records of the collection `key`.
+    fn creation_time(&self, key: &[u8]) -> Option<Millis> {
+        let mut creation_times = Vec::new();
+        let record = PartKey::ttl(key).to_bytes();
+        self.store
+            .entries(&record, &mut |entry| creation_times.push(entry.original().stamp.millis()));
+        creation_times.into_iter().min()
+    }
+
+    /// Returns true if every node has all versions that `record` has here.
+    pub(crate) fn is_stable(&self, record: &[u8]) -> bool {
+        self.covers(&self.stable, record)
+    }
+
+    /// Returns true if `vector` covers all versions that `record` has here.
+    pub(crate) fn covers(&self, vector: &VersionVector, record: &[u8]) -> bool {
+        let mut all = true;
+        self.store.entries(record, &mut |entry| all &= vector.covers(entry.dot));
+        all
+    }
+
+    /// Returns true if a record holds concurrent values.
+    pub(crate) fn has_siblings(&self, record: &[u8]) -> bool {
+        let mut values = 0;
+        self.store.entries(record, &mut |entry| values += usize::from(entry.value.is_some()));
+        values > 1
+    }
+
+    /// Returns the dot of the latest reset among the concurrent values of `record`.
+    pub(crate) fn reset(&self, record: &[u8]) -> Option<Dot> {
+        CounterShard::latest_reset(self.store, record)
+    }
+
+    /// Returns the bytes of a record's key and values.
+    pub(crate) fn size(&self, record: &[u8]) -> usize {
+        let mut size = record.len();
+        self.store.entries(record, &mut |entry| size += entry.value.map_or(0, <[u8]>::len));
+        size
+    }
+}
+
+/// Keys that the next round must visit.
+///
+/// Invariant: `bytes` is the sum of the values in `keys`.
+#[derive(Default)]
+struct NotedKeys {
+    /// Each key with the bytes of its garbage. A key that still has elements counts as 0.
+    keys: BTreeMap<Box<[u8]>, usize>,
+    bytes: usize,
+}
+
+impl NotedKeys {
+    fn is_full(&self) -> bool {
+        self.keys.len() == MAX_NOTED_KEYS
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    fn add(&mut self, found: &dyn Collection) {
+        if !self.is_full() {
+            let bytes = if found.of().is_none() { found.garbage_bytes() } else { 0 };
+            self.bytes += bytes;
+            self.bytes -= self.keys.insert(found.key().into(), bytes).unwrap_or(0);
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.bytes -= self.keys.remove(key).unwrap_or(0);
+        debug_assert!(!self.keys.is_empty() || self.bytes == 0, "`bytes` is the sum over `keys`");
+    }
+
+    /// Removes and returns all keys, except the protected ones.
+    fn take(&mut self, is_protected: &dyn Fn(&[u8]) -> bool) -> impl Iterator<Item = Box<[u8]>> {
+        let all = mem::take(&mut self.keys).into_iter();
+        let (protected, taken) = all.partition(|(key, _)| is_protected(key));
+        self.keys = protected;
+        self.bytes = self.keys.values().sum();
+        taken.into_keys()
+    }
+}
+
+/// The keys whose garbage does not fit the waiting budget, but must stay for now, because a write
+/// that it hides is still on its way ([`KeyVisit::is_racing`]). The next round visits them again.
+#[derive(Default)]
+struct RacingKeys {
+    /// The keys with a reset. If their bytes exceed [`Limits::waiting_bytes`], the resets of
+    /// evictions stop waiting.
+    resets: NotedKeys,
+    /// The keys of which only the TTL record waits.
+    ttl_records: NotedKeys,
+    /// Every expired key up to this one is racing. Thousands may be, so a write that needs memory
+    /// begins its search after them.
+    last_due: Option<DueCollection>,
+}
+
+impl RacingKeys {
+    fn has(&self, key: &[u8]) -> bool {
+        self.resets.has(key) || self.ttl_records.has(key)
+    }
+
+    fn add(&mut self, found: &dyn Collection) {
+        let has_garbage = found.garbage().next().is_some();
+        if has_garbage { self.resets.add(found) } else { self.ttl_records.add(found) }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.resets.remove(key);
+        self.ttl_records.remove(key);
+    }
+
+    /// Returns up to `count` keys that have expired by `time`, from the first that is not racing.
+    fn expired_behind(
+        &mut self,
+        records: &dyn Records,
+        time: Millis,
+        count: usize,
+    ) -> Vec<DueCollection> {
+        loop {
+            let mut expired = records.due(self.last_due.as_ref(), time, count);
+            let racing = expired.iter().take_while(|(_, key)| self.has(key)).count();
+            if racing == 0 {
+                return expired;
+            }
+            self.last_due = Some(expired.swap_remove(racing - 1));
+        }
+    }
+
+    fn take(&mut self) -> impl Iterator<Item = Box<[u8]>> {
+        self.last_due = None;
+        self.resets.take(&|_| false).chain(self.ttl_records.take(&|_| false))
+    }
+}
+
+/// The keys whose garbage waits to become stable, within the budget [`Limits::waiting_bytes`]. The
+/// budget goes to the keys that come first. Garbage that must wait although it does not fit is not
+/// listed, and the scan finds it again.
+///
+/// Invariant: `bytes` is the sum of [`KeyWait::bytes`] over `keys`.
+#[derive(Default)]
+struct WaitingKeys {
+    keys: BTreeMap<Box<[u8]>, KeyWait>,
+    bytes: usize,
+    /// The stable writes at the last round, if a node was absent then.
+    stable: Option<VersionVector>,
+    rounds: usize,
+    /// A key whose garbage did not fit the budget, and is being freed in several steps. Its rest
+    /// must not begin to wait once it has shrunk enough to fit.
+    too_large: Option<Box<[u8]>>,
+    /// The number of records that were freed under memory pressure, although an absent node may
+    /// need them.
+    freed_early: u64,
+}
+
+/// The wait of one key.
+struct KeyWait {
+    bytes: usize,
+    /// The key's TTL record, if that was the only garbage left.
+    bare: Option<TtlRecord>,
+    /// This node's version vector when `bare` was first found alone. It covers the deletes of the
+    /// elements, which must be stable before the TTL record may go.
+    since: Arc<VersionVector>,
+}
+
+impl WaitingKeys {
+    fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.keys().map(|key| &key[..])
+    }
+
+    /// Returns the keys that the next round revisits. `stable` has the stable writes if a node is
+    /// absent. While these do not advance, a visit seldom frees anything, so the keys take turns.
+    fn next_round(&mut self, stable: Option<VersionVector>) -> impl Iterator<Item = &[u8]> {
+        let is_stuck = stable.is_some() && stable == self.stable;
+        let turns = if is_stuck { self.keys.len().div_ceil(MAX_REVISITED_KEYS) } else { 1 };
+        self.stable = stable;
+        self.rounds += 1;
+        let all = self.keys.iter().zip(self.rounds..);
+        // A key that began to wait before the absence was counted as 0 bytes. Visit it at once, so
+        // that it is counted against the budget.
+        let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
+        due.map(|((key, _), _)| &key[..])
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<KeyWait> {
+        let wait = self.keys.remove(key)?;
+        self.bytes -= wait.bytes;
+        debug_assert!(!self.keys.is_empty() || self.bytes == 0, "every wait gives its bytes back");
+        Some(wait)
+    }
+
+    /// Returns the bytes that `records` would take of the waiting budget, or `None` if they may not
+    /// wait.
+    fn waiting_bytes_of(
+        &self,
+        mut records: impl Iterator<Item = Vec<u8>>,
+        cluster: &ClusterView<'_>,
+    ) -> Option<usize> {
+        if cluster.is_under_pressure {
+            return None;
+        }
+        // If no node is absent, the wait is short, so the rate of writes bounds the memory and no
+        // budget is needed. Only writes that follow a lost write never become stable, and their
+        // process has ended.
+        if cluster.absence.is_none() {
+            return Some(0);
+        }
+        let free_bytes = cluster.limits.waiting_bytes.saturating_sub(self.bytes);
+        records.try_fold(0, |bytes, record| {
+            Some(bytes + GARBAGE_OVERHEAD + cluster.size(&record))
+                .filter(|bytes| *bytes <= free_bytes)
+        })
+    }
+}
+
+/// Returns true if a collection may have records that readers do not need at `now`.
+fn may_have_garbage(found: &dyn Collection, now: Millis) -> bool {
+    // A TTL record without a deadline stays while there are elements. It is the proof that they
+    // were kept alive, if another node has reclaimed them.
+    let is_obsolete = |ttl_record: TtlRecord| found.of().is_none() || ttl_record.deadline <= now;
+    found.ttl_record().is_some_and(is_obsolete) || found.garbage().next().is_some()
+}
+
+/// The ranges of sequence numbers of this node's recent evictions that left garbage. Maps the last
+/// number of each range to its first.
+#[derive(Default)]
+pub(crate) struct RecentEvictions(BTreeMap<u64, u64>);
+
+impl RecentEvictions {
+    pub(crate) fn add(&mut self, first: u64, last: u64) {
+        self.0.insert(last, first);
+    }
+
+    fn has(&self, seq: u64) -> bool {
+        self.0.range(seq..).next().is_some_and(|(_, first)| *first <= seq)
+    }
+
+    /// Forgets the evictions that end before `seq`.
+    pub(crate) fn forget(&mut self, seq: u64) {
+        self.0 = self.0.split_off(&seq);
+    }
+}
+
+/// When a key must be visited again: in the next step, in the next round, or when it is found.
+enum NextVisit {
+    AtOnce,
+    Round,
+    /// The key has no garbage, or is among the [`WaitingKeys`], or is left to the scan.
+    WhenFound,
+}
+
+/// One step of freeing the garbage of one key.
+struct KeyVisit<'v, 't, 'k> {
+    transaction: &'v mut Transaction<'t>,
+    found: &'v dyn Collection,
+    cluster: &'v ClusterView<'k>,
+    waiting: &'v mut WaitingKeys,
+    evictions: &'v RecentEvictions,
+    /// True if the racing resets exceed their budget. The resets of evictions then stop waiting.
+    is_crowded: bool,
+}
+
+impl KeyVisit<'_, '_, '_> {
+    /// Frees some of the key's garbage, or lets it wait. `waited` is the key's earlier wait, if
+    /// any.
+    ///
+    /// Hidden elements and resets go first. The TTL record goes last, in a later transaction,
+    /// because it is what hides the elements.
+    fn free(&mut self, waited: Option<KeyWait>) -> Result<NextVisit, TransactionError> {
+        let KeyVisit { found, cluster, .. } = *self;
+        let now = self.transaction.start.now;
+        let ttl_record = found.ttl_record();
+        let deadline = ttl_record.map(|it| it.deadline).filter(|at| *at <= now);
+        // Wait `max_drift` more, so that one fast clock does not expire the key for all nodes.
+        if deadline.is_some_and(|at| now < at.plus(cluster.limits.max_drift)) {
+            return Ok(NextVisit::WhenFound);
+        }
+        let record = PartKey::ttl(found.key());
+        let is_leaving = ttl_record.is_some() && found.of().is_none() || deadline.is_some();
+        let may_fit = self.waiting.too_large.take_if(|key| **key == *found.key()).is_none();
+        let leaving = is_leaving.then_some(record).into_iter().map(PartKey::to_bytes);
+        let parts = found.garbage().map(|part| part.key().to_bytes()).chain(leaving);
+        let bytes = if may_fit { self.waiting.waiting_bytes_of(parts, cluster) } else { None };
+        let before = self.transaction.written();
+        let has_no_garbage = self.free_elements(0, bytes.is_some())?;
+        let are_many = || found.garbage().nth(cluster.limits.step).is_some();
+        // The first records may wait for hours, and must not block the others. So also try
+        // elsewhere.
+        if self.transaction.written() == before && are_many() {
+            let rank = self.transaction.random() as usize;
+            self.free_elements(rank, bytes.is_some())?;
+        }
+        // The TTL record hides the elements that were just freed, so it goes in a later
+        // transaction.
+        if self.transaction.written() > before {
+            // Under memory pressure no key may wait, so `None` says nothing about the key's size.
+            if bytes.is_none() && !cluster.is_under_pressure && are_many() {
+                self.waiting.too_large = Some(found.key().into());
+            }
+            return Ok(NextVisit::AtOnce);
+        }
+        // While the table is catching up, its version vector may lack the deletes that emptied the
+        // key.
+        let is_consistent = !self.transaction.records.is_catching_up();
+        let bare = ttl_record.filter(|_| is_consistent && is_leaving && has_no_garbage);
+        let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
+        // Deletes leave no dot to check, so all writes up to when the key was found empty must be
+        // stable.
+        let since = waited.map_or_else(|| Arc::clone(&cluster.seen), |wait| wait.since);
+        let name = record.to_bytes();
+        let is_stable = cluster.is_stable(&name);
+        let is_obsolete = is_consistent
+            && !cluster.is_receiving
+            && self.has_waited_enough(&name, bytes.is_some())
+            && cluster.stable.includes(&since);
+        // If every node has the TTL record and the deadline has passed, each node hides the
+        // elements by itself. Otherwise an absent node that knows the key needs this record.
+        let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
+        let is_racing =
+            has_no_garbage && is_leaving && bytes.is_none() && self.hides_late_elements();
+        let may_go = has_no_garbage
+            && is_leaving
+            && !is_racing
+            && (deadline.is_some() || is_consistent && !cluster.may_await_elements(&name));
+        if may_go && (is_obsolete || !self.waits(is_needed, bytes.is_some())) {
+            let floor = ttl_record.filter(|_| is_stable).and_then(|it| sole_floor(it, now));
+            self.transaction.free_part(record, deadline.or(floor))?;
+        } else if let Some(bytes) = bytes.filter(|_| !has_no_garbage || is_leaving) {
+            self.waiting.bytes += bytes;
+            self.waiting.keys.insert(found.key().into(), KeyWait { bytes, bare, since });
+        } else if is_racing
+            || found.garbage().take(cluster.limits.step).any(|it| self.is_racing(it.key()))
+        {
+            return Ok(NextVisit::Round);
+        }
+        Ok(NextVisit::WhenFound)
+    }
+
+    /// Frees hidden elements and resets from `rank` on, except those that must wait. `fits` is true
+    /// if the key's garbage fits the waiting budget. Returns true if there were no such records.
+    fn free_elements(&mut self, rank: usize, fits: bool) -> Result<bool, TransactionError> {
+        let KeyVisit { found, cluster, .. } = *self;
+        let now = self.transaction.start.now;
+        let ttl_record = found.ttl_record().unwrap_or_default();
+        // If the deadline has not passed, the hidden elements are from an earlier collection under
+        // the same key. They can never come back, so they need not wait.
+        let has_expired = ttl_record.deadline <= now;
+        let is_known = has_expired && self.is_known();
+        let mut has_no_garbage = true;
+        for record in found.garbage_from(rank).take(cluster.limits.step) {
+            let part = record.key();
+            has_no_garbage = false;
+            let name = part.to_bytes();
+            let shown = self.transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
+            let is_reset = shown == Some(true);
+            let stays = match shown {
+                _ if !fits && self.is_racing(part) => true,
+                Some(true) => {
+                    !self.has_waited_enough(&name, fits)
+                        && self.waits(is_written_elsewhere(part, cluster), fits)
+                }
+                // A hidden shard becomes visible again if its writer has incremented it elsewhere.
+                // The reset among its siblings is needed then.
+                _ if cluster.reset(&name).is_some() && !self.has_waited_enough(&name, fits) => {
+                    self.waits(is_known || is_written_elsewhere(part, cluster), fits)
+                }
+                Some(false) => {
+                    has_expired && !cluster.is_stable(&name) && self.waits(is_known, fits)
+                }
+                None => false,
+            };
+            if !stays {
+                self.transaction.free_part(part, (!is_reset).then(|| ttl_record.cutoff(now)))?;
+            }
+        }
+        Ok(has_no_garbage)
+    }
+
+    /// Returns true if the reset or TTL record in `record` has waited long enough.
+    ///
+    /// Stability alone is not quite enough. A node may have the record, but not yet a third node's
+    /// writes that the record hides. Those writes would be visible when they arrive. So a record
+    /// that `fits` the budget also waits until it is [settled](ClusterProgress::settled).
+    fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
+        let cluster = self.cluster;
+        cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
+    }
+
+    /// Returns true if `part` has a reset that must stay even beyond the waiting budget, because an
+    /// increment may be on its way. Without the reset, that increment would bring the shard's
+    /// entire total back. There are two cases:
+    ///
+    /// - An increment that the reset cancels may not have reached every
+    ///   [recipient](cluster_progress::DeliveryProgress).
+    /// - A present node may have made a further increment before it got the reset.
+    ///
+    /// Both waits end within a bounded number of rounds. The resets of evictions take memory, and
+    /// so cause further evictions. They therefore have only the second wait, and only within a
+    /// budget.
+    fn is_racing(&self, part: PartKey<'_>) -> bool {
+        let cluster = self.cluster;
+        let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_far_peers;
+        if !part.role.is_shard() || is_only_writer && cluster.delivered.is_none() {
+            return false;
+        }
+        let record = part.to_bytes();
+        let Some(reset) = cluster.reset(&record) else { return false };
+        let is_evicted =
+            reset.origin == self.transaction.start.writer && self.evictions.has(reset.seq);
+        let is_undelivered =
+            cluster.delivered.as_ref().is_some_and(|it| !cluster.covers(&it.writes, &record));
+        let may_be_extended = || {
+            !is_only_writer
+                && !cluster.is_stable(&record)
+                && !cluster.covers(&cluster.confirmed, &record)
+                && !is_written_elsewhere(part, cluster)
+        };
+        match is_evicted {
+            true => !self.is_crowded && may_be_extended(),
+            false => is_undelivered || may_be_extended(),
+        }
+    }
+
+    /// Does [`KeyVisit::is_racing`] for the TTL record: returns true if an element from before the
+    /// expiry may not have reached every recipient. That element would show without the record,
+    /// until its own removal arrives.
+    fn hides_late_elements(&self) -> bool {
+        let cutoff = self.found.ttl_record().unwrap_or_default().cutoff(self.transaction.start.now);
+        self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
+    }
+
+    /// Returns true if a garbage record that cannot be freed safely yet stays. It stays if it
+    /// `fits` the budget, or if it `is_needed` by an absent node. Under memory pressure a needed
+    /// record is freed anyway, and counted in `freed_early`.
+    fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
+        let is_freed_early = is_needed && self.cluster.is_under_pressure;
+        self.waiting.freed_early += u64::from(is_freed_early);
+        (is_needed || fits) && !is_freed_early
+    }
+
+    /// Returns true if an absent node may know the collection, because it was created before the
+    /// last contact with that node.
+    fn is_known(&self) -> bool {
+        let Some(absence) = &self.cluster.absence else { return false };
+        let creation_time = self.cluster.creation_time(self.found.key());
+        creation_time.is_some_and(|creation_time| creation_time <= absence.since)
+    }
+}
+
+/// Returns the floor of a TTL record that has no deadline: the time at which an earlier collection
+/// under its key expired.
+///
+/// Such a record is reclaimed like an expired one, because stability does not prove that it hides
+/// nothing on other nodes. Suppose that node A crashes while it sends an old element to node B.
+/// B stores the element beyond a gap, so its reports do not name the element. A delete of the
+/// record would make the element visible on B. After a reclaim, B keeps the record and offers it.
+///
+/// A record with a future deadline must not come back, because it would give that deadline to a
+/// collection that a client has created in the meantime.
+fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
+    Some(ttl_record.cutoff(now))
+        .filter(|floor| *floor > Millis(0) && ttl_record.expires().is_none())
+}
+
+/// Returns true if the writer of `shard` may be extending it on another side of a partition.
+fn is_written_elsewhere(shard: PartKey<'_>, cluster: &ClusterView<'_>) -> bool {
+    // The shards that a process writes in proposals have its id with all bits inverted.
+    let writer = CounterShard::writer(shard.name);
+    let ids = [writer, Incarnation(!writer.0)];
+    cluster.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn waiting_keys_take_turns_only_while_nothing_becomes_stable() {
+        let mut waiting = WaitingKeys::default();
+        for key in 0..4 * MAX_REVISITED_KEYS {
+            let wait = KeyWait { bytes: GARBAGE_OVERHEAD, bare: None, since: Arc::default() };
+            waiting.keys.insert(key.to_be_bytes().into(), wait);
+        }
+        let mut round = |stable: Option<u64>| -> Vec<_> {
+            let stable = stable.map(|seq| VersionVector::from_iter([(Incarnation(1), seq)]));
+            waiting.next_round(stable).map(<[u8]>::to_vec).collect()
+        };
+        for stable in [None, None, Some(1), Some(2)] {
+            assert_eq!(round(stable).len(), 4 * MAX_REVISITED_KEYS);
+        }
+        let turns = [Some(2); 4].map(round);
+        assert!(turns.iter().all(|keys| keys.len() == MAX_REVISITED_KEYS));
+        assert_eq!(BTreeSet::from_iter(turns.concat()).len(), 4 * MAX_REVISITED_KEYS);
+    }
+}
