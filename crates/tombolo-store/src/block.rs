@@ -10,7 +10,7 @@
 
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
 
-use crate::fetch::{LINE, fetch};
+use crate::fetch::{CACHE_LINE, prefetch_line};
 use crate::heap;
 use std::alloc::Layout;
 use std::cell::RefCell;
@@ -18,13 +18,13 @@ use std::ptr::NonNull;
 
 /// Spacing of the size classes, in bytes. Blocks are 8 bytes longer than a multiple of this, which
 /// matches the heap's block sizes.
-pub(crate) const STEP: usize = 16;
+pub(crate) const CLASS_SPACING: usize = 16;
 
 /// Number of size classes that a thread caches. Longer blocks go back to the heap.
-const SIZES: usize = 32;
+const CACHED_CLASSES: usize = 32;
 
 /// Bytes that a thread caches per size class.
-const KEPT: usize = 64 * 1024;
+const MAX_BYTES_PER_CLASS: usize = 64 * 1024;
 
 /// Bytes that a thread caches in all size classes together. No other thread can empty the cache, so
 /// a thread that frees many records and then sleeps keeps this much allocated.
@@ -32,52 +32,54 @@ const MAX_CACHED_BYTES: usize = 256 * 1024;
 
 /// Length from which a block belongs to a large record. On huge pages, such blocks would leave much
 /// of the last page unused: a value of 1 MiB would take 2 MiB.
-const LARGE: usize = 128 * 1024;
+const LARGE_BLOCK_BYTES: usize = 128 * 1024;
 
 thread_local! {
-    static BLOCKS: RefCell<Blocks> = const { RefCell::new(Blocks::new()) };
+    static CACHE: RefCell<BlockCache> = const { RefCell::new(BlockCache::new()) };
 }
 
 /// Prefetch distance: a cached block is prefetched this many allocations before its use.
-const AHEAD: usize = 4;
+const PREFETCH_DISTANCE: usize = 4;
 
 /// The free blocks that a thread caches, by size class.
-struct Blocks {
-    by_size: [Vec<NonNull<u8>>; SIZES],
+struct BlockCache {
+    by_class: [Vec<NonNull<u8>>; CACHED_CLASSES],
     /// The sum of the lengths of the blocks. At most [`MAX_CACHED_BYTES`].
     bytes: usize,
 }
 
-impl Blocks {
-    const fn new() -> Blocks {
-        Blocks { by_size: [const { Vec::new() }; SIZES], bytes: 0 }
+impl BlockCache {
+    const fn new() -> BlockCache {
+        BlockCache { by_class: [const { Vec::new() }; CACHED_CLASSES], bytes: 0 }
     }
 
-    /// Caches a free block of the class `size`. Returns `None` if that class has no room.
-    fn push(&mut self, block: NonNull<u8>, size: usize) -> Option<()> {
-        self.by_size.get(size).filter(|kept| kept.len() < KEPT / bytes(size))?;
+    /// Caches a free block of the class `class`. Returns `None` if that class has no room.
+    fn push(&mut self, block: NonNull<u8>, class: usize) -> Option<()> {
+        self.by_class
+            .get(class)
+            .filter(|cached| cached.len() < MAX_BYTES_PER_CLASS / class_bytes(class))?;
         // Refusing the block instead would leave the cache to sizes that are no longer written.
-        if self.bytes + bytes(size) > MAX_CACHED_BYTES {
+        if self.bytes + class_bytes(class) > MAX_CACHED_BYTES {
             self.clear();
         }
-        self.by_size[size].push(block);
-        self.bytes += bytes(size);
+        self.by_class[class].push(block);
+        self.bytes += class_bytes(class);
         Some(())
     }
 
     fn clear(&mut self) {
         self.bytes = 0;
-        for (size, blocks) in self.by_size.iter_mut().enumerate() {
+        for (class, blocks) in self.by_class.iter_mut().enumerate() {
             for block in std::mem::take(blocks) {
                 // SAFETY: The block was allocated with a length of this size class, so it has this
                 // layout.
-                unsafe { heap::give(block, layout(bytes(size))) };
+                unsafe { heap::free(block, layout(class_bytes(class))) };
             }
         }
     }
 }
 
-impl Drop for Blocks {
+impl Drop for BlockCache {
     fn drop(&mut self) {
         self.clear();
     }
@@ -86,18 +88,18 @@ impl Drop for Blocks {
 /// Frees the blocks of records that this thread caches: up to 256 KiB, which count as allocated.
 /// Call it now and then, because the cache keeps the most that it has ever needed of each size.
 pub fn clear_cache() {
-    BLOCKS.with_borrow_mut(Blocks::clear);
+    CACHE.with_borrow_mut(BlockCache::clear);
 }
 
 /// The smallest size class for `length` bytes.
 #[inline]
-pub(crate) fn size(length: usize) -> usize {
-    length.saturating_sub(8).div_ceil(STEP)
+pub(crate) fn size_class(length: usize) -> usize {
+    length.saturating_sub(8).div_ceil(CLASS_SPACING)
 }
 
 /// The length of the blocks in a size class.
-fn bytes(size: usize) -> usize {
-    size * STEP + 8
+fn class_bytes(class: usize) -> usize {
+    class * CLASS_SPACING + 8
 }
 
 fn layout(length: usize) -> Layout {
@@ -105,24 +107,30 @@ fn layout(length: usize) -> Layout {
 }
 
 /// Allocates a block of at least `length` bytes, aligned for a `u64`.
-pub(crate) fn take(length: usize) -> NonNull<u8> {
-    let size = size(length);
+pub(crate) fn allocate(length: usize) -> NonNull<u8> {
+    let class = size_class(length);
     // During thread exit the block cache may be destroyed already, and `try_with` then fails.
-    let kept = BLOCKS.try_with(|blocks| {
+    let cached = CACHE.try_with(|blocks| {
         let cache = &mut *blocks.borrow_mut();
-        let blocks = cache.by_size.get_mut(size)?;
+        let blocks = cache.by_class.get_mut(class)?;
         let block = blocks.pop()?;
-        cache.bytes -= bytes(size);
-        if let Some(later) = blocks.iter().rev().nth(AHEAD - 1) {
-            (0..bytes(size)).step_by(LINE).for_each(|at| fetch(later.as_ptr().wrapping_add(at)));
+        cache.bytes -= class_bytes(class);
+        if let Some(later) = blocks.iter().rev().nth(PREFETCH_DISTANCE - 1) {
+            (0..class_bytes(class))
+                .step_by(CACHE_LINE)
+                .for_each(|at| prefetch_line(later.as_ptr().wrapping_add(at)));
         }
         Some(block)
     });
-    if let Ok(Some(block)) = kept {
+    if let Ok(Some(block)) = cached {
         return block;
     }
-    let layout = layout(bytes(size));
-    if layout.size() < LARGE { heap::take(layout) } else { heap::take_large(layout) }
+    let layout = layout(class_bytes(class));
+    if layout.size() < LARGE_BLOCK_BYTES {
+        heap::allocate(layout)
+    } else {
+        heap::allocate_large(layout)
+    }
 }
 
 /// Frees a block.
@@ -130,50 +138,50 @@ pub(crate) fn take(length: usize) -> NonNull<u8> {
 /// # Safety
 ///
 /// The block must have been allocated with this length, and must not be used any more.
-pub(crate) unsafe fn give(block: NonNull<u8>, length: usize) {
-    let size = size(length);
-    let keep = |blocks: &RefCell<Blocks>| {
+pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
+    let class = size_class(length);
+    let keep = |blocks: &RefCell<BlockCache>| {
         let mut blocks = blocks.borrow_mut();
         // A cached block may lie in a closed arena, and would bring a new record there.
         if heap::is_compacting() {
             blocks.clear();
             return None;
         }
-        blocks.push(block, size)
+        blocks.push(block, class)
     };
-    if let Ok(Some(())) = BLOCKS.try_with(keep) {
+    if let Ok(Some(())) = CACHE.try_with(keep) {
         return;
     }
-    let layout = layout(bytes(size));
-    let give = if layout.size() < LARGE { heap::give } else { heap::give_large };
-    // SAFETY: The caller guarantees that `take` allocated the block with this length, and so from
-    // the same part of the heap.
-    unsafe { give(block, layout) };
+    let layout = layout(class_bytes(class));
+    let free = if layout.size() < LARGE_BLOCK_BYTES { heap::free } else { heap::free_large };
+    // SAFETY: The caller guarantees that `allocate` allocated the block with this length, and so
+    // from the same part of the heap.
+    unsafe { free(block, layout) };
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kept(length: usize) -> usize {
-        BLOCKS.with(|blocks| blocks.borrow().by_size[size(length)].len())
+    fn cached(length: usize) -> usize {
+        CACHE.with(|blocks| blocks.borrow().by_class[size_class(length)].len())
     }
 
     #[test]
     fn a_freed_block_is_reused_for_its_size() {
         for length in [1, 8, 9, 24, 25, 152, 153, 500, 504, 505, 100_000] {
-            assert!(bytes(size(length)) >= length, "{length}");
-            let block = take(length);
+            assert!(class_bytes(size_class(length)) >= length, "{length}");
+            let block = allocate(length);
             // SAFETY: The block has this length, and is freed once.
             unsafe {
                 block.write_bytes(7, length);
-                give(block, length);
+                free(block, length);
             }
-            if size(length) < SIZES {
-                let again = take(length);
+            if size_class(length) < CACHED_CLASSES {
+                let again = allocate(length);
                 assert_eq!(again, block, "{length}");
                 // SAFETY: As above.
-                unsafe { give(again, length) };
+                unsafe { free(again, length) };
             }
         }
     }
@@ -181,34 +189,38 @@ mod tests {
     #[test]
     fn a_thread_keeps_a_limited_number_of_blocks() {
         let length = 400;
-        let blocks: Vec<_> = (0..KEPT / 100).map(|_| take(length)).collect();
+        let blocks: Vec<_> = (0..MAX_BYTES_PER_CLASS / 100).map(|_| allocate(length)).collect();
         for block in blocks {
             // SAFETY: Each block is freed once.
-            unsafe { give(block, length) };
+            unsafe { free(block, length) };
         }
-        let kept = kept(length) * bytes(size(length));
-        assert!(kept <= KEPT && kept > KEPT / 2, "{kept} bytes");
+        let cached = cached(length) * class_bytes(size_class(length));
+        assert!(
+            cached <= MAX_BYTES_PER_CLASS && cached > MAX_BYTES_PER_CLASS / 2,
+            "{cached} bytes"
+        );
     }
 
     #[test]
     fn all_size_classes_share_one_limit() {
-        let lengths = (SIZES - 8..SIZES).map(bytes);
-        let all = lengths.clone().flat_map(|length| vec![length; KEPT / length]);
-        for (block, length) in all.map(|length| (take(length), length)).collect::<Vec<_>>() {
+        let lengths = (CACHED_CLASSES - 8..CACHED_CLASSES).map(class_bytes);
+        let all = lengths.clone().flat_map(|length| vec![length; MAX_BYTES_PER_CLASS / length]);
+        for (block, length) in all.map(|length| (allocate(length), length)).collect::<Vec<_>>() {
             // SAFETY: Each block is freed once.
-            unsafe { give(block, length) };
+            unsafe { free(block, length) };
         }
-        let cached: usize = lengths.map(|length| kept(length) * length).sum();
-        assert!((1..=MAX_CACHED_BYTES).contains(&cached), "{cached} bytes");
+        let total: usize = lengths.map(|length| cached(length) * length).sum();
+        assert!((1..=MAX_CACHED_BYTES).contains(&total), "{total} bytes");
     }
 
     #[test]
     fn a_block_may_be_freed_by_another_thread() {
         let length = 100;
-        let block = std::thread::spawn(move || take(length).as_ptr().expose_provenance()).join();
+        let block =
+            std::thread::spawn(move || allocate(length).as_ptr().expose_provenance()).join();
         let block = std::ptr::with_exposed_provenance_mut::<u8>(block.expect("it does not panic"));
         // SAFETY: As above.
-        unsafe { give(NonNull::new(block).expect("a block"), length) };
-        assert_eq!(kept(length), 1);
+        unsafe { free(NonNull::new(block).expect("a block"), length) };
+        assert_eq!(cached(length), 1);
     }
 }

@@ -14,10 +14,10 @@
 
 pub(crate) mod export;
 
-use crate::collections::{Collection, OutgoingPage, Parts, Stored};
+use crate::collections::{Collection, OutgoingPage, RecordFilter, StoredCollection};
 use crate::record::Record;
-use crate::records::Records;
-use crate::view::Lens;
+use crate::records::TableMemory;
+use crate::view::ReadSettings;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -30,8 +30,8 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The position behind all keys.
 const END: u128 = 1 << 64;
 
-/// Number of a collection's records after which [`Captured::step`] ends.
-const STEP: usize = 256;
+/// Number of a collection's records after which [`SnapshotKey::step`] ends.
+const STEP_RECORDS: usize = 256;
 
 /// Bytes of records after which a step of the walk ends.
 const STEP_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ const OVERHEAD: usize = 32;
 
 /// The unit in which a capture yields a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Grain {
+pub enum SnapshotUnit {
     /// Every record by itself, also those that readers do not see.
     Records,
     /// Every key as users know it, with all members of its collection.
@@ -50,19 +50,19 @@ pub enum Grain {
 
 /// Error of a capture whose reader fell so far behind the writers that it exceeded its memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Overrun;
+pub struct SnapshotOverrun;
 
 /// The content of one key at the moment of a capture.
-pub struct Captured {
+pub struct SnapshotKey {
     record: Option<Record>,
-    collection: Option<Stored>,
+    collection: Option<StoredCollection>,
 }
 
-impl Captured {
+impl SnapshotKey {
     /// Takes the content of a key entry.
-    fn new(records: &Records, entry: &Record) -> Captured {
-        let collection = records.map.collection_in(entry).map(|it| Stored::of(Some(&it)));
-        Captured { record: entry.string().cloned(), collection }
+    fn new(records: &TableMemory, entry: &Record) -> SnapshotKey {
+        let collection = records.map.collection_in(entry).map(|it| StoredCollection::of(Some(&it)));
+        SnapshotKey { record: entry.string().cloned(), collection }
     }
 
     /// The key. `None` if it held nothing.
@@ -75,147 +75,147 @@ impl Captured {
 
     /// Bytes that the content keeps from being freed, without the pages of a large collection.
     fn size(&self) -> usize {
-        let collection = self.collection.as_ref().and_then(Stored::record);
+        let collection = self.collection.as_ref().and_then(StoredCollection::record);
         OVERHEAD + self.record.iter().chain(collection).map(Record::size).sum::<usize>()
     }
 
-    /// Passes some records to `see`, each with all its entries: first the string, then those of the
-    /// collection that follow the record `after`. Passes entire pages to `see_page` instead where
-    /// that is possible. Returns the last record, if more may follow.
+    /// Passes some records to `visit`, each with all its entries: first the string, then those of
+    /// the collection that follow the record `after`. Passes entire pages to `visit_page` instead
+    /// where that is possible. Returns the last record, if more may follow.
     pub(crate) fn step(
         &self,
         after: Option<&[u8]>,
-        mut see_page: impl FnMut(ChunkPage),
-        mut see: impl FnMut(&[u8], &[EntryRef<'_>]),
+        mut visit_page: impl FnMut(ChunkPage),
+        mut visit: impl FnMut(&[u8], &[EntryRef<'_>]),
     ) -> Option<Box<[u8]>> {
         if let Some(record) = self.record.as_ref().filter(|_| after.is_none()) {
-            see(record.key(), &record.events().iter().map(Record::entry).collect::<Vec<_>>());
+            visit(record.key(), &record.versions().iter().map(Record::entry).collect::<Vec<_>>());
         }
         let collection = self.collection.as_ref()?;
-        if let Some(page) = collection.record().and_then(Stored::entire_page)
+        if let Some(page) = collection.record().and_then(StoredCollection::entire_page)
             && self.record.is_none()
         {
-            see_page(page.to_chunk_page());
+            visit_page(page.to_chunk_page());
             return None;
         }
         let mut records = 0;
         let mut bytes = 0;
         let offer = &mut |page: &OutgoingPage<'_>| {
-            see_page(page.to_chunk_page());
+            visit_page(page.to_chunk_page());
             PageChoice::SkipAndPause
         };
         let after = after.and_then(PartKey::parse);
-        collection.walk_leaves(Parts::All, after, Some(offer), |key, events| {
-            let entries: Vec<_> = events.iter().map(|event| event.entry()).collect();
-            see(key, &entries);
+        collection.walk_leaves(RecordFilter::All, after, Some(offer), |key, versions| {
+            let entries: Vec<_> = versions.iter().map(|version| version.entry()).collect();
+            visit(key, &entries);
             records += 1;
             bytes +=
                 key.len() + entries.iter().flat_map(|it| it.value).map(<[u8]>::len).sum::<usize>();
-            let goes_on = records < STEP && bytes < STEP_BYTES;
+            let goes_on = records < STEP_RECORDS && bytes < STEP_BYTES;
             if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })
     }
 }
 
-/// A table as it was at one moment; from [`ConcurrentStore::capture`]. It yields each key once, in
-/// no order. Dropping it ends the capture.
+/// A table as it was at one moment; from [`ConcurrentStore::cow_snapshot`]. It yields each key
+/// once, in no order. Dropping it ends the capture.
 ///
-/// [`ConcurrentStore::capture`]: crate::ConcurrentStore::capture
-pub struct Capture {
-    records: Arc<Records>,
+/// [`ConcurrentStore::cow_snapshot`]: crate::ConcurrentStore::capture
+pub struct CowSnapshot {
+    records: Arc<TableMemory>,
     /// The policy and the visible owners at the moment of the capture.
-    lens: Lens,
-    grain: Grain,
-    progress: Arc<Mutex<Progress>>,
+    settings: ReadSettings,
+    unit: SnapshotUnit,
+    state: Arc<Mutex<SnapshotState>>,
 }
 
 /// The state of a capture, which its reader shares with the table's writer.
-struct Progress {
-    grain: Grain,
+struct SnapshotState {
+    unit: SnapshotUnit,
     /// The position up to which the walk has passed the keys.
     passed: u128,
     /// True if the reader keeps all records that it gets. Every record that a writer replaces then
-    /// counts against `room` until the capture ends, also one that the walk has passed.
+    /// counts against `memory_limit` until the capture ends, also one that the walk has passed.
     reader_keeps_records: bool,
     /// The keys that have changed: the position and a second hash of each. Those that the walk has
     /// passed are here only with `reader_keeps_records`.
     changed: BTreeSet<(u64, u64)>,
     /// Content that waits for the reader, each with its share of `queued`.
-    ready: VecDeque<(Captured, usize)>,
+    ready: VecDeque<(SnapshotKey, usize)>,
     /// Bytes of the content that the writer has handed over.
     queued: usize,
     /// Bytes of replaced pages and records that the reader may still have.
     pinned: usize,
     /// Limit of the bytes that the capture holds.
-    room: usize,
+    memory_limit: usize,
     is_overrun: bool,
 }
 
-impl Iterator for Capture {
-    type Item = Result<Captured, Overrun>;
+impl Iterator for CowSnapshot {
+    type Item = Result<SnapshotKey, SnapshotOverrun>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let mut progress = lock(&self.progress);
-            if progress.is_overrun {
-                return Some(Err(Overrun));
+            let mut state = lock(&self.state);
+            if state.is_overrun {
+                return Some(Err(SnapshotOverrun));
             }
             // Content that was handed over goes first, because only that takes memory.
-            if let Some((captured, size)) = progress.ready.pop_front() {
-                progress.queued -= size;
-                if progress.reader_keeps_records {
-                    progress.pinned += size;
+            if let Some((content, size)) = state.ready.pop_front() {
+                state.queued -= size;
+                if state.reader_keeps_records {
+                    state.pinned += size;
                 }
-                return Some(Ok(captured));
+                return Some(Ok(content));
             }
-            debug_assert_eq!(progress.queued, 0, "the queue gives back what it was counted with");
-            if !progress.reader_keeps_records {
-                progress.pinned = 0;
+            debug_assert_eq!(state.queued, 0, "the queue gives back what it was counted with");
+            if !state.reader_keeps_records {
+                state.pinned = 0;
             }
-            let from = u64::try_from(progress.passed).ok()?;
-            progress.walk(&self.records, from);
+            let from = u64::try_from(state.passed).ok()?;
+            state.walk(&self.records, from);
         }
     }
 }
 
-impl Capture {
-    /// Passes what readers saw of `captured` at the time `now` to `see`: keys with their values.
-    /// With [`Grain::Keys`] that is one key at most. With [`Grain::Records`] all are strings.
-    /// `offset` is that of the table's time.
-    pub fn show(
+impl CowSnapshot {
+    /// Passes what readers saw of `content` at the time `now` to `visit`: keys with their values.
+    /// With [`SnapshotUnit::Keys`] that is one key at most. With [`SnapshotUnit::Records`] all are
+    /// strings. `offset` is that of the table's time.
+    pub fn for_each_value(
         &self,
-        captured: Captured,
+        content: SnapshotKey,
         now: Millis,
         offset: ClockOffset,
-        mut see: impl FnMut(&[u8], Value<'_>),
+        mut visit: impl FnMut(&[u8], Value<'_>),
     ) {
-        let look = self.lens.look(|| now);
+        let context = self.settings.context(|| now);
         let mut show = |key: &[u8], string: Option<EntryRef<'_>>, found| {
             stored::value(string, found, now, offset, |value| {
                 if !value.is_missing() {
-                    see(key, value);
+                    visit(key, value);
                 }
             });
         };
-        let Some(key) = captured.key().filter(|key| !is_of_lease(key)) else { return };
+        let Some(key) = content.key().filter(|key| !is_of_lease(key)) else { return };
         let mut collection = None;
-        match &captured.collection {
-            Some(stored) if self.grain == Grain::Keys => {
+        match &content.collection {
+            Some(stored) if self.unit == SnapshotUnit::Keys => {
                 collection = Collection::captured(stored.clone(), now).map(|it| Arc::new(it) as _);
             }
-            Some(stored) => drop(stored.walk(Parts::All, None, |key, events| {
-                look.show_part(key, events, |entry| show(key, Some(entry), None));
+            Some(stored) => drop(stored.walk(RecordFilter::All, None, |key, versions| {
+                context.with_visible_part(key, versions, |entry| show(key, Some(entry), None));
                 ControlFlow::Continue(())
             })),
             None => {}
         }
-        look.show(key, captured.record.as_ref(), |string| show(key, string, collection));
+        context.with_visible(key, content.record.as_ref(), |string| show(key, string, collection));
     }
 }
 
-impl Progress {
+impl SnapshotState {
     /// Does the step of the walk that begins at the position `from`.
-    fn walk(&mut self, records: &Records, from: u64) {
+    fn walk(&mut self, records: &TableMemory, from: u64) {
         let pin = records.map.pin();
         let step = pin.step(from);
         let mut end = step.next.map_or(END, u128::from);
@@ -232,13 +232,13 @@ impl Progress {
                 break;
             }
             last = position;
-            let mut captured = Captured::new(records, &entry);
-            if self.grain == Grain::Keys && entry.key().starts_with(&RESERVED) {
-                captured.record = None;
+            let mut content = SnapshotKey::new(records, &entry);
+            if self.unit == SnapshotUnit::Keys && entry.key().starts_with(&RESERVED) {
+                content.record = None;
             }
-            if captured.key().is_some() {
-                bytes += captured.size();
-                self.ready.push_back((captured, 0));
+            if content.key().is_some() {
+                bytes += content.size();
+                self.ready.push_back((content, 0));
             }
         }
         assert!(end > self.passed, "every step of the walk advances");
@@ -252,8 +252,8 @@ impl Progress {
     }
 
     /// Fails the capture if it holds more than it may.
-    fn check_room(&mut self) {
-        if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.room {
+    fn check_memory_limit(&mut self) {
+        if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.memory_limit {
             self.is_overrun = true;
             self.changed.clear();
             self.ready = VecDeque::new();
@@ -261,7 +261,7 @@ impl Progress {
     }
 
     /// Queues the content of `key`, unless the reader has it or will get it already.
-    fn keep(&mut self, records: &Records, key: &[u8]) {
+    fn preserve(&mut self, records: &TableMemory, key: &[u8]) {
         let position = records.map.position(key);
         let is_passed = u128::from(position) < self.passed;
         if is_passed && !self.reader_keeps_records || !self.changed.insert((position, xxh3_64(key)))
@@ -270,16 +270,16 @@ impl Progress {
         }
         let pin = records.map.pin();
         let Some(entry) = pin.get(key) else { return };
-        let captured = Captured::new(records, &entry);
-        if captured.key().is_none() {
+        let content = SnapshotKey::new(records, &entry);
+        if content.key().is_none() {
             return;
         }
-        let size = captured.size();
+        let size = content.size();
         if is_passed {
             self.pinned += size;
         } else {
             self.queued += size;
-            self.ready.push_back((captured, size));
+            self.ready.push_back((content, size));
         }
     }
 }
@@ -290,56 +290,66 @@ fn is_of_lease(key: &[u8]) -> bool {
     key.starts_with(&LeaseId::RECORDS)
 }
 
-fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
-    progress.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(state: &Mutex<SnapshotState>) -> MutexGuard<'_, SnapshotState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The open captures of a table, as its writer has them.
 #[derive(Default)]
-pub(crate) struct Captures(Vec<Weak<Mutex<Progress>>>);
+pub(crate) struct OpenSnapshots(Vec<Weak<Mutex<SnapshotState>>>);
 
-impl Captures {
+impl OpenSnapshots {
     /// Begins a capture of `records` as they are now.
-    pub(crate) fn begin(&mut self, records: &Arc<Records>, grain: Grain, room: usize) -> Capture {
-        let progress = Arc::new(Mutex::new(Progress {
-            grain,
+    pub(crate) fn begin(
+        &mut self,
+        records: &Arc<TableMemory>,
+        unit: SnapshotUnit,
+        memory_limit: usize,
+    ) -> CowSnapshot {
+        let state = Arc::new(Mutex::new(SnapshotState {
+            unit,
             passed: 0,
             reader_keeps_records: false,
             changed: BTreeSet::new(),
             ready: VecDeque::new(),
             queued: 0,
             pinned: 0,
-            room,
+            memory_limit,
             is_overrun: false,
         }));
         self.0.retain(|earlier| earlier.strong_count() > 0);
-        self.0.push(Arc::downgrade(&progress));
-        Capture { records: Arc::clone(records), lens: records.lens.frozen(), grain, progress }
+        self.0.push(Arc::downgrade(&state));
+        CowSnapshot {
+            records: Arc::clone(records),
+            settings: records.settings.frozen(),
+            unit,
+            state,
+        }
     }
 
     /// Hands to each capture what a change under `key` would destroy. Call this before the change,
     /// before the key's entry is marked as busy, and without the lock of a collection.
     #[inline]
-    pub(crate) fn keep(&mut self, records: &Records, key: &[u8]) {
+    pub(crate) fn preserve(&mut self, records: &TableMemory, key: &[u8]) {
         if !self.0.is_empty() {
-            self.0.retain(|progress| progress.strong_count() > 0);
-            self.each(|progress| progress.keep(records, key));
+            self.0.retain(|state| state.strong_count() > 0);
+            self.each(|state| state.preserve(records, key));
         }
     }
 
     /// Counts `bytes` of pages that were replaced while others had them.
     #[inline]
     pub(crate) fn pin(&self, bytes: usize) {
-        self.each(|progress| progress.pinned += bytes);
+        self.each(|state| state.pinned += bytes);
     }
 
     #[inline(never)]
-    fn each(&self, mut change: impl FnMut(&mut Progress)) {
-        for progress in self.0.iter().filter_map(Weak::upgrade) {
-            let mut progress = lock(&progress);
-            if !progress.is_overrun {
-                change(&mut progress);
-                progress.check_room();
+    fn each(&self, mut change: impl FnMut(&mut SnapshotState)) {
+        for state in self.0.iter().filter_map(Weak::upgrade) {
+            let mut state = lock(&state);
+            if !state.is_overrun {
+                change(&mut state);
+                state.check_memory_limit();
             }
         }
     }

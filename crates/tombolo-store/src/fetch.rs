@@ -6,12 +6,12 @@
 #![allow(unsafe_code, reason = "see above; it reads and writes nothing")]
 
 /// Size of a cache line.
-pub(crate) const LINE: usize = 64;
+pub(crate) const CACHE_LINE: usize = 64;
 
 /// Starts to load the cache line at this address, and does not wait for it. The address need not be
 /// valid: the processor ignores a prefetch of unmapped memory.
 #[inline]
-pub(crate) fn fetch<T>(at: *const T) {
+pub(crate) fn prefetch_line<T>(at: *const T) {
     #[cfg(target_arch = "x86_64")]
     {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

@@ -13,23 +13,23 @@
 mod keys;
 
 use arc_swap::{ArcSwap, Guard};
-use keys::{Keys, Plan, Run, separator};
+use keys::{BlockLayout, KeyBlock, KeyRun, separator};
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 
 /// Size limit of a node in bytes, without the common prefix of its keys. Every insert copies one
 /// leaf: larger leaves would make writes slower, smaller ones the tree higher. glibc caches freed
 /// blocks of up to 1,032 bytes.
-const MOST: usize = 960;
+const MAX_NODE_BYTES: usize = 960;
 
 /// Inner nodes with fewer children are never split, however long their keys are.
-const CHILDREN: usize = 4;
+const MIN_CHILDREN_TO_SPLIT: usize = 4;
 
 /// Size in bytes below which a node is merged with a neighbour that has room.
-const FEW: usize = MOST / 4;
+const MERGE_BELOW_BYTES: usize = MAX_NODE_BYTES / 4;
 
 enum Node {
-    Leaf(Keys),
+    Leaf(KeyBlock),
     /// An inner node. Boxed, because inner nodes are rare and would make every leaf larger.
     Inner(Box<Inner>),
 }
@@ -37,34 +37,34 @@ enum Node {
 struct Inner {
     /// The lower bound of each child except the first. These are separators, not necessarily
     /// existing keys.
-    lows: Keys,
+    lows: KeyBlock,
     children: Box<[ArcSwap<Node>]>,
 }
 
 /// Result of an insertion, as reported to the parent node.
-enum Put {
+enum InsertResult {
     Done,
     /// The node was split. The key is the lower bound of the second part.
     Split(Arc<Node>, Vec<u8>, Arc<Node>),
 }
 
 /// The ordered set of a table's keys. One writer at a time; readers never wait.
-pub(crate) struct Index {
+pub(crate) struct OrderedIndex {
     root: ArcSwap<Node>,
 }
 
-impl Default for Index {
-    fn default() -> Index {
-        Index { root: ArcSwap::from_pointee(Node::Leaf(Keys::default())) }
+impl Default for OrderedIndex {
+    fn default() -> OrderedIndex {
+        OrderedIndex { root: ArcSwap::from_pointee(Node::Leaf(KeyBlock::default())) }
     }
 }
 
-impl Index {
+impl OrderedIndex {
     /// Adds a key. Has no effect if the key exists.
     pub(crate) fn insert(&self, key: &[u8]) {
-        if let Put::Split(left, low, right) = put(&self.root, key) {
+        if let InsertResult::Split(left, low, right) = put(&self.root, key) {
             let children = Box::new([left, right].map(ArcSwap::new));
-            self.root.store(Arc::new(Node::inner(Keys::pack(&[Run::one(&low)]), children)));
+            self.root.store(Arc::new(Node::inner(KeyBlock::pack(&[KeyRun::one(&low)]), children)));
         }
     }
 
@@ -80,12 +80,12 @@ impl Index {
         }
     }
 
-    /// Passes the keys from `from` to `to` to `see`, as consecutive runs in ascending order.
+    /// Passes the keys from `from` to `to` to `visit`, as consecutive runs in ascending order.
     pub(crate) fn ascend(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        mut see: impl FnMut(Run<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(KeyRun<'_>) -> ControlFlow<()>,
     ) {
         let mut begin: Option<Vec<u8>> = None;
         loop {
@@ -94,7 +94,7 @@ impl Index {
             // Leaves may have been merged since the last step. Keys that were shown already are
             // skipped.
             let keys = within(leaf.keys(), from, to);
-            if !keys.is_empty() && see(keys).is_break() {
+            if !keys.is_empty() && visit(keys).is_break() {
                 return;
             }
             match end {
@@ -104,13 +104,13 @@ impl Index {
         }
     }
 
-    /// Passes the keys from `to` down to `from` to `see`, as consecutive runs. Each run is in
+    /// Passes the keys from `to` down to `from` to `visit`, as consecutive runs. Each run is in
     /// ascending order and has to be read from its end.
     pub(crate) fn descend(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        mut see: impl FnMut(Run<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(KeyRun<'_>) -> ControlFlow<()>,
     ) {
         let mut end: Option<Vec<u8>> = None;
         loop {
@@ -119,7 +119,7 @@ impl Index {
             let to = end.as_deref().map_or(to, Bound::Excluded);
             let (leaf, begin) = self.leaf_before(to);
             let keys = within(leaf.keys(), from, to);
-            if !keys.is_empty() && see(keys).is_break() {
+            if !keys.is_empty() && visit(keys).is_break() {
                 return;
             }
             match begin {
@@ -174,12 +174,12 @@ impl Index {
 }
 
 impl Node {
-    fn inner(lows: Keys, children: Box<[ArcSwap<Node>]>) -> Node {
+    fn inner(lows: KeyBlock, children: Box<[ArcSwap<Node>]>) -> Node {
         Node::Inner(Box::new(Inner { lows, children }))
     }
 
     /// The keys of a leaf, or the separators of an inner node.
-    fn keys(&self) -> Run<'_> {
+    fn keys(&self) -> KeyRun<'_> {
         match self {
             Node::Leaf(keys) => keys.all(),
             Node::Inner(inner) => inner.lows.all(),
@@ -217,7 +217,7 @@ impl Inner {
     /// The lower bound of a child. `None` for the first child, and if there is no such child.
     fn low_of(&self, child: usize) -> Option<Vec<u8>> {
         let at = child.checked_sub(1).filter(|at| *at < self.lows.all().len())?;
-        Some(self.lows.all().split(at).1.first_whole())
+        Some(self.lows.all().split(at).1.first_key())
     }
 
     /// A copy of the children with `new` in place of the range `gone`.
@@ -229,7 +229,7 @@ impl Inner {
         let before = &self.children[..gone.start];
         let after = &self.children[gone.end..];
         let new = new.map(ArcSwap::new);
-        before.iter().map(same).chain(new).chain(after.iter().map(same)).collect()
+        before.iter().map(clone_slot).chain(new).chain(after.iter().map(clone_slot)).collect()
     }
 }
 
@@ -251,7 +251,7 @@ fn is_past_start(key: &[u8], from: Bound<&[u8]>) -> bool {
 }
 
 /// The part of `keys` within both bounds.
-fn within<'a>(keys: Run<'a>, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Run<'a> {
+fn within<'a>(keys: KeyRun<'a>, from: Bound<&[u8]>, to: Bound<&[u8]>) -> KeyRun<'a> {
     let start = match from {
         Bound::Unbounded => 0,
         Bound::Included(from) => keys.below(from),
@@ -267,38 +267,38 @@ fn within<'a>(keys: Run<'a>, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Run<'a> {
 }
 
 /// A new slot that points to the same node.
-fn same(child: &ArcSwap<Node>) -> ArcSwap<Node> {
+fn clone_slot(child: &ArcSwap<Node>) -> ArcSwap<Node> {
     ArcSwap::new(child.load_full())
 }
 
-fn put(place: &ArcSwap<Node>, key: &[u8]) -> Put {
-    let node = place.load();
+fn put(slot: &ArcSwap<Node>, key: &[u8]) -> InsertResult {
+    let node = slot.load();
     match &**node {
-        Node::Leaf(keys) => put_into_leaf(place, keys.all(), key),
+        Node::Leaf(keys) => put_into_leaf(slot, keys.all(), key),
         Node::Inner(inner) => {
             let at = inner.child_of(key);
-            let Put::Split(left, low, right) = put(&inner.children[at], key) else {
-                return Put::Done;
+            let InsertResult::Split(left, low, right) = put(&inner.children[at], key) else {
+                return InsertResult::Done;
             };
             let children = inner.children_with(at..at + 1, [left, right]);
             let (before, after) = inner.lows.all().split(at);
-            let lows = Keys::pack(&[before, Run::one(&low), after]);
-            put_inner(place, Inner { lows, children })
+            let lows = KeyBlock::pack(&[before, KeyRun::one(&low), after]);
+            put_inner(slot, Inner { lows, children })
         }
     }
 }
 
-fn put_into_leaf(place: &ArcSwap<Node>, keys: Run<'_>, key: &[u8]) -> Put {
+fn put_into_leaf(slot: &ArcSwap<Node>, keys: KeyRun<'_>, key: &[u8]) -> InsertResult {
     let at = keys.below(key);
     if keys.has(at, key) {
-        return Put::Done;
+        return InsertResult::Done;
     }
     let (before, after) = keys.split(at);
-    let all = [before, Run::one(key), after];
-    let plan = Plan::of(&all);
-    if plan.size() <= MOST || plan.len() == 1 {
-        place.store(Arc::new(Node::Leaf(plan.pack())));
-        return Put::Done;
+    let all = [before, KeyRun::one(key), after];
+    let layout = BlockLayout::of(&all);
+    if layout.size() <= MAX_NODE_BYTES || layout.len() == 1 {
+        slot.store(Arc::new(Node::Leaf(layout.pack())));
+        return InsertResult::Done;
     }
     // The middle is the best place to split for random keys. If keys arrive in ascending or
     // descending order, a split at the new key leaves full leaves behind. Such a split also
@@ -306,56 +306,56 @@ fn put_into_leaf(place: &ArcSwap<Node>, keys: Run<'_>, key: &[u8]) -> Put {
     let mut ahead = match (before.is_empty(), after.is_empty()) {
         (true, _) => 1,
         (_, true) => at,
-        _ => plan.len() / 2,
+        _ => layout.len() / 2,
     };
     let halves = all.map(|run| {
         let here = ahead.min(run.len());
         ahead -= here;
         run.split(here)
     });
-    let left = Keys::pack(&halves.map(|(left, _)| left));
-    let right = Keys::pack(&halves.map(|(_, right)| right));
+    let left = KeyBlock::pack(&halves.map(|(left, _)| left));
+    let right = KeyBlock::pack(&halves.map(|(_, right)| right));
     let low = separator(left.all(), right.all());
-    Put::Split(Arc::new(Node::Leaf(left)), low, Arc::new(Node::Leaf(right)))
+    InsertResult::Split(Arc::new(Node::Leaf(left)), low, Arc::new(Node::Leaf(right)))
 }
 
-fn put_inner(place: &ArcSwap<Node>, new: Inner) -> Put {
-    if new.size() <= MOST || new.children.len() < CHILDREN {
-        place.store(Arc::new(Node::Inner(Box::new(new))));
-        return Put::Done;
+fn put_inner(slot: &ArcSwap<Node>, new: Inner) -> InsertResult {
+    if new.size() <= MAX_NODE_BYTES || new.children.len() < MIN_CHILDREN_TO_SPLIT {
+        slot.store(Arc::new(Node::Inner(Box::new(new))));
+        return InsertResult::Done;
     }
     let middle = new.children.len() / 2;
     let (children, others) = new.children.split_at(middle);
     let (lows, rest) = new.lows.all().split(middle - 1);
     let (low, others_lows) = rest.split(1);
-    let half = |lows: Run<'_>, children: &[ArcSwap<Node>]| {
-        Arc::new(Node::inner(Keys::pack(&[lows]), children.iter().map(same).collect()))
+    let half = |lows: KeyRun<'_>, children: &[ArcSwap<Node>]| {
+        Arc::new(Node::inner(KeyBlock::pack(&[lows]), children.iter().map(clone_slot).collect()))
     };
-    Put::Split(half(lows, children), low.first_whole(), half(others_lows, others))
+    InsertResult::Split(half(lows, children), low.first_key(), half(others_lows, others))
 }
 
 /// Removes a key below this slot. A child may become empty; then a neighbour takes over its range.
-fn remove(place: &ArcSwap<Node>, key: &[u8]) {
-    let node = place.load();
+fn remove(slot: &ArcSwap<Node>, key: &[u8]) {
+    let node = slot.load();
     match &**node {
         Node::Leaf(keys) => {
             let keys = keys.all();
             let at = keys.below(key);
             if keys.has(at, key) {
                 let (before, after) = keys.split(at);
-                let left = Keys::pack(&[before, after.split(1).1]);
-                place.store(Arc::new(Node::Leaf(left)));
+                let left = KeyBlock::pack(&[before, after.split(1).1]);
+                slot.store(Arc::new(Node::Leaf(left)));
             }
         }
         Node::Inner(inner) => {
             let at = inner.child_of(key);
             remove(&inner.children[at], key);
-            if inner.children[at].load().size() >= FEW {
+            if inner.children[at].load().size() >= MERGE_BELOW_BYTES {
                 return;
             }
             // Merge the child with the next one, or else with the previous one.
             for first in [Some(at), at.checked_sub(1)].into_iter().flatten() {
-                if first + 1 < inner.children.len() && join(place, inner, first) {
+                if first + 1 < inner.children.len() && merge_children(slot, inner, first) {
                     return;
                 }
             }
@@ -365,42 +365,42 @@ fn remove(place: &ArcSwap<Node>, key: &[u8]) {
 
 /// Merges the child `first` with the next one, if one of them is empty or if both together leave
 /// room for growth. Returns true if it did.
-fn join(place: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
+fn merge_children(slot: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
     let left = inner.children[first].load_full();
     let right = inner.children[first + 1].load_full();
     let (before, after) = inner.lows.all().split(first);
     let (low, after) = after.split(1);
     // Readers keep using the old children until the new node is in place.
-    let joined = if left.is_empty() {
+    let merged = if left.is_empty() {
         right
     } else if right.is_empty() {
         left
-    } else if let Some(joined) = joined(&left, low, &right) {
-        Arc::new(joined)
+    } else if let Some(merged) = merged(&left, low, &right) {
+        Arc::new(merged)
     } else {
         return false;
     };
-    let children = inner.children_with(first..first + 2, [joined]);
-    place.store(Arc::new(Node::inner(Keys::pack(&[before, after]), children)));
+    let children = inner.children_with(first..first + 2, [merged]);
+    slot.store(Arc::new(Node::inner(KeyBlock::pack(&[before, after]), children)));
     true
 }
 
 /// Merges two neighbours of the same height, if the result leaves room for growth. `low` is the
 /// lower bound of the second.
-fn joined(left: &Node, low: Run<'_>, right: &Node) -> Option<Node> {
-    let fits = |size| size <= MOST / 2;
+fn merged(left: &Node, low: KeyRun<'_>, right: &Node) -> Option<Node> {
+    let fits = |size| size <= MAX_NODE_BYTES / 2;
     match (left, right) {
         (Node::Inner(one), Node::Inner(other)) => {
             let lows = [one.lows.all(), low, other.lows.all()];
-            let plan = Plan::of(&lows);
-            let children = || one.children.iter().chain(&other.children).map(same).collect();
-            let size = plan.size() + size_of_val(&*one.children) + size_of_val(&*other.children);
-            fits(size).then(|| Node::inner(plan.pack(), children()))
+            let layout = BlockLayout::of(&lows);
+            let children = || one.children.iter().chain(&other.children).map(clone_slot).collect();
+            let size = layout.size() + size_of_val(&*one.children) + size_of_val(&*other.children);
+            fits(size).then(|| Node::inner(layout.pack(), children()))
         }
         _ => {
             let keys = [left.keys(), right.keys()];
-            let plan = Plan::of(&keys);
-            fits(plan.size()).then(|| Node::Leaf(plan.pack()))
+            let layout = BlockLayout::of(&keys);
+            fits(layout.size()).then(|| Node::Leaf(layout.pack()))
         }
     }
 }

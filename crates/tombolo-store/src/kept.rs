@@ -5,14 +5,14 @@ use std::fmt;
 use tombolo_core::EntryRef;
 
 /// A record that outlives a read. The record is shared with the table and with clones, not copied,
-/// unless a [`View`](crate::View) built it from siblings.
+/// unless a [`SiblingView`](crate::View) built it from siblings.
 #[derive(Clone)]
-pub struct Kept(pub(crate) Record);
+pub struct OwnedRecord(pub(crate) Record);
 
-impl Kept {
+impl OwnedRecord {
     /// A record that does not belong to any table.
-    pub fn new(key: &[u8], entry: EntryRef<'_>) -> Kept {
-        Kept(Record::new(key, entry))
+    pub fn new(key: &[u8], entry: EntryRef<'_>) -> OwnedRecord {
+        OwnedRecord(Record::new(key, entry))
     }
 
     /// The key of the record.
@@ -28,15 +28,15 @@ impl Kept {
     }
 }
 
-impl PartialEq for Kept {
-    fn eq(&self, other: &Kept) -> bool {
+impl PartialEq for OwnedRecord {
+    fn eq(&self, other: &OwnedRecord) -> bool {
         self.entry() == other.entry()
     }
 }
 
-impl Eq for Kept {}
+impl Eq for OwnedRecord {}
 
-impl fmt::Debug for Kept {
+impl fmt::Debug for OwnedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.entry().fmt(f)
     }

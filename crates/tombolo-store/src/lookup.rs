@@ -13,15 +13,15 @@
 //! call these functions for a key that it has marked as busy, because it would wait for itself.
 
 use crate::backoff::retry;
-use crate::collections::{Collection, Slot};
-use crate::map::{Map, Pin, Ref};
+use crate::collections::{Collection, LargeSlot};
+use crate::map::{ItemRef, Map, PinnedMap};
 use crate::record::Record;
 use tombolo_core::Millis;
 
-impl Pin<'_, Record> {
+impl PinnedMap<'_, Record> {
     /// Returns the entry of `key`, once it is not busy. The caller may read the entry's string.
     #[inline]
-    pub(crate) fn entry(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+    pub(crate) fn entry(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         match self.get(key) {
             Some(entry) if entry.is_busy() => self.wait_for_entry(key),
             found => found,
@@ -30,19 +30,19 @@ impl Pin<'_, Record> {
 
     #[cold]
     #[inline(never)]
-    fn wait_for_entry(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+    fn wait_for_entry(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         retry(|| match self.get(key) {
             Some(entry) if entry.is_busy() => None,
             found => Some(found),
         })
     }
 
-    /// Does [`Pin::entry`], and also returns the collection that readers see in the entry.
+    /// Does [`PinnedMap::entry`], and also returns the collection that readers see in the entry.
     #[inline]
     pub(crate) fn entry_and_collection(
         &self,
         key: &[u8],
-    ) -> (Option<Ref<'_, Record>>, Option<Record>) {
+    ) -> (Option<ItemRef<'_, Record>>, Option<Record>) {
         retry(|| match self.entry(key) {
             Some(entry) if entry.is_collection() => {
                 let collection = entry.try_share()?;
@@ -62,7 +62,7 @@ impl Pin<'_, Record> {
         &self,
         key: &[u8],
         now: Millis,
-    ) -> (Option<Ref<'_, Record>>, Option<Collection>) {
+    ) -> (Option<ItemRef<'_, Record>>, Option<Collection>) {
         retry(|| {
             let entry = self.entry(key);
             let snapshot = match entry.as_deref().and_then(Record::collection) {
@@ -73,15 +73,15 @@ impl Pin<'_, Record> {
         })
     }
 
-    /// Returns the snapshot for [`Pin::entry_and_snapshot`], or `None` if the caller must look the
-    /// key up again.
+    /// Returns the snapshot for [`PinnedMap::entry_and_snapshot`], or `None` if the caller must
+    /// look the key up again.
     #[inline(never)]
     fn snapshot_in(&self, entry: &Record, now: Millis) -> Option<Option<Collection>> {
         let collection = entry.try_share()?;
-        let is_large = Slot::of(&collection).is_some();
+        let is_large = LargeSlot::of(&collection).is_some();
         let snapshot = Collection::at(collection, now);
         // The pin keeps the first entry allocated, so no other one can have its address.
-        let is_same = |current: Ref<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
+        let is_same = |current: ItemRef<'_, Record>| current.key().as_ptr() == entry.key().as_ptr();
         let is_current = !is_large || self.entry(entry.key()).is_some_and(is_same);
         is_current.then_some(snapshot)
     }

@@ -1,11 +1,11 @@
 //! The read handle of a table.
 
-use crate::collections::{Collection, Collections, Parts, Stored};
-use crate::kept::Kept;
+use crate::collections::{Collection, Collections, RecordFilter, StoredCollection};
+use crate::kept::OwnedRecord;
 use crate::map::POSITIONS;
 use crate::record::Record;
-use crate::records::Records;
-use crate::view::View;
+use crate::records::TableMemory;
+use crate::view::SiblingView;
 use crate::walk;
 use std::mem::replace;
 use std::ops::{Bound, ControlFlow};
@@ -16,40 +16,40 @@ use tombolo_core::{Cursor, EntryRef, Millis};
 use tombolo_data::encoding::PartKey;
 
 /// Number of keys of a range that are looked up in parallel.
-const BATCH: usize = 8;
+const PREFETCH_KEYS: usize = 8;
 
 /// Number of invisible keys after which one call of a scan returns.
-const UNSEEN: usize = 4_096;
+const MAX_SKIPPED: usize = 4_096;
 
 /// The read handle of a table. Reads take no lock, except for a short one of a large collection. A
 /// read of a key waits while a transaction is editing that key.
 ///
-/// A reader sees at most one entry per key: the one that the table's [`View`] makes of the visible
-/// siblings. An entry is visible if it has a value, has not expired at `now`, and its owner is not
-/// hidden. Clones are cheap, and share the view and the list of owners.
+/// A reader sees at most one entry per key: the one that the table's [`SiblingView`] makes of the
+/// visible siblings. An entry is visible if it has a value, has not expired at `now`, and its owner
+/// is not hidden. Clones are cheap, and share the view and the list of owners.
 #[derive(Clone)]
 pub struct Reader {
-    pub(crate) records: Arc<Records>,
+    pub(crate) records: Arc<TableMemory>,
 }
 
-/// The hash of a key, for [`Reader::arrive`].
+/// The hash of a key, for [`Reader::prefetch_record`].
 #[derive(Clone, Copy, Debug)]
-pub struct Spot(u64);
+pub struct KeyHash(u64);
 
 impl Reader {
-    pub(crate) fn new(records: Arc<Records>) -> Reader {
+    pub(crate) fn new(records: Arc<TableMemory>) -> Reader {
         Reader { records }
     }
 
     /// Sets the view that decides what readers see of siblings. The default is
-    /// [`Newest`](crate::Newest). Reads in progress finish with the old view.
-    pub fn set_view(&self, view: Arc<dyn View>) {
-        self.records.lens.set_view(view);
+    /// [`NewestSibling`](crate::Newest). Reads in progress finish with the old view.
+    pub fn set_view(&self, view: Arc<dyn SiblingView>) {
+        self.records.settings.set_view(view);
     }
 
     /// The keys in their order. `None` if the table has no ordered index.
-    pub fn ordered(&self) -> Option<Ordered<'_>> {
-        self.records.index.is_some().then_some(Ordered { records: &self.records })
+    pub fn ordered(&self) -> Option<OrderedKeys<'_>> {
+        self.records.index.is_some().then_some(OrderedKeys { records: &self.records })
     }
 
     /// The collections of the table.
@@ -58,20 +58,20 @@ impl Reader {
         &self.records.collections
     }
 
-    /// Passes the visible entry of `key` to `look`. The entry's memory cannot be freed while `look`
-    /// runs, so `look` should be short and must not wait. `now` is called only if the entry has an
-    /// expiry.
+    /// Passes the visible entry of `key` to `inspect`. The entry's memory cannot be freed while
+    /// `inspect` runs, so `inspect` should be short and must not wait. `now` is called only if the
+    /// entry has an expiry.
     #[inline]
     pub fn read<R>(
         &self,
         key: &[u8],
         now: impl Fn() -> Millis,
-        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        inspect: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         if let Some(record) = self.records.part(key) {
-            return self.records.lens.look(now).show(key, Some(&record), look);
+            return self.records.settings.context(now).with_visible(key, Some(&record), inspect);
         }
-        self.read_plain(key, now, look)
+        self.read_plain(key, now, inspect)
     }
 
     /// Does the same as [`Reader::read`] for a record that belongs to no collection.
@@ -80,25 +80,25 @@ impl Reader {
         &self,
         key: &[u8],
         now: impl Fn() -> Millis,
-        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        inspect: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         let pin = self.records.map.pin();
         let entry = pin.entry(key);
         let string = entry.as_deref().and_then(Record::string);
         self.note_use_of_record(string);
-        self.records.lens.show(key, string, now, look)
+        self.records.settings.with_visible(key, string, now, inspect)
     }
 
     /// The visible entry of `key`, as a record that outlives the read.
-    pub fn get(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<Kept> {
+    pub fn get(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<OwnedRecord> {
         if let Some(record) = self.records.part(key) {
-            return self.records.lens.look(now).take(key, &record);
+            return self.records.settings.context(now).visible_record(key, &record);
         }
         let pin = self.records.map.pin();
         let entry = pin.entry(key);
         let string = entry.as_deref().and_then(Record::string);
         self.note_use_of_record(string);
-        self.records.lens.look(now).take(key, string?)
+        self.records.settings.context(now).visible_record(key, string?)
     }
 
     /// Memory use of all values in bytes, including keys and per-record overhead.
@@ -110,7 +110,7 @@ impl Reader {
     /// Returns the number of batches that have become visible, or `None` while one does. Reads
     /// between two equal numbers have seen each batch whole, or not at all.
     #[inline]
-    pub fn batches(&self) -> Option<u64> {
+    pub fn batch_count(&self) -> Option<u64> {
         // The fence keeps the caller's earlier reads before this load.
         fence(Acquire);
         let commits = self.records.commits.load(Acquire);
@@ -118,9 +118,9 @@ impl Reader {
     }
 
     /// Returns the number of changes of a record, or `None` during one. Reads between two equal
-    /// numbers, and two equal [`Reader::batches`], have seen the table as it was at one moment.
+    /// numbers, and two equal [`Reader::batch_count`], have seen the table as it was at one moment.
     #[inline]
-    pub fn changes(&self) -> Option<u64> {
+    pub fn change_count(&self) -> Option<u64> {
         fence(Acquire);
         let changes = self.records.changes.load(Acquire);
         changes.is_multiple_of(2).then_some(changes / 2)
@@ -133,225 +133,237 @@ impl Reader {
 
     /// The visible siblings of `key`, newest last. There are several if writes were concurrent and
     /// no later write has replaced them.
-    pub fn siblings(&self, key: &[u8], now: Millis) -> Vec<Kept> {
+    pub fn siblings(&self, key: &[u8], now: Millis) -> Vec<OwnedRecord> {
         if let Some(record) = self.records.part(key) {
-            return self.records.lens.look(|| now).siblings(&record);
+            return self.records.settings.context(|| now).siblings(&record);
         }
         let pin = self.records.map.pin();
-        let look = self.records.lens.look(|| now);
+        let context = self.records.settings.context(|| now);
         let entry = pin.entry(key);
         let string = entry.as_deref().and_then(Record::string);
-        string.map_or_else(Vec::new, |string| look.siblings(string))
+        string.map_or_else(Vec::new, |string| context.siblings(string))
     }
 
     /// Prefetches the records of several keys, so that reading them is fast and a table's lock is
     /// held for a shorter time. For some dozens of keys this takes little longer than for one.
-    pub fn touch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
+    pub fn prefetch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
         let key_of_entry = |key| PartKey::parse(key).map_or(key, |part| part.key);
-        self.records.map.pin().touch(keys.into_iter().map(key_of_entry));
+        self.records.map.pin().prefetch_keys(keys.into_iter().map(key_of_entry));
     }
 
     /// Prefetches the slots of `key`. Useful for a writer that has other work to do before the
-    /// write; the writer should then call [`Reader::arrive`].
-    pub fn approach(&self, key: &[u8]) -> Spot {
+    /// write; the writer should then call [`Reader::prefetch_record`].
+    pub fn prefetch_slots(&self, key: &[u8]) -> KeyHash {
         let hash = self.records.map.hash(key);
-        self.records.map.pin().approach(hash);
-        Spot(hash)
+        self.records.map.pin().prefetch_slots(hash);
+        KeyHash(hash)
     }
 
-    /// Prefetches the record of a key whose slots were prefetched by [`Reader::approach`].
-    pub fn arrive(&self, Spot(hash): Spot) {
-        self.records.map.pin().arrive(hash);
+    /// Prefetches the record of a key whose slots were prefetched by [`Reader::prefetch_slots`].
+    pub fn prefetch_record(&self, KeyHash(hash): KeyHash) {
+        self.records.map.pin().prefetch_record(hash);
     }
 
-    /// Passes every visible key to `see`, in no particular order. A key that stays throughout is
+    /// Passes every visible key to `visit`, in no particular order. A key that stays throughout is
     /// passed exactly once. Keys that are added or removed meanwhile may be missing.
-    pub fn for_each(&self, now: Millis, mut see: impl FnMut(&[u8], EntryRef<'_>)) {
-        let look = self.records.lens.look(|| now);
+    pub fn for_each(&self, now: Millis, mut visit: impl FnMut(&[u8], EntryRef<'_>)) {
+        let context = self.records.settings.context(|| now);
         let map = &self.records.map;
-        walk::each(map, |found| {
-            look.show(found.key(), found.string(), |entry| {
-                entry.into_iter().for_each(|entry| see(found.key(), entry));
+        walk::each(map, |key_entry| {
+            context.with_visible(key_entry.key(), key_entry.string(), |entry| {
+                entry.into_iter().for_each(|entry| visit(key_entry.key(), entry));
             });
-            let Some(collection) = map.collection_in(found) else { return };
-            Stored::of(Some(&collection)).walk(Parts::All, None, |key, events| {
-                look.show_part(key, events, |entry| see(key, entry));
-                ControlFlow::Continue(())
-            });
+            let Some(collection) = map.collection_in(key_entry) else { return };
+            StoredCollection::of(Some(&collection)).walk(
+                RecordFilter::All,
+                None,
+                |key, versions| {
+                    context.with_visible_part(key, versions, |entry| visit(key, entry));
+                    ControlFlow::Continue(())
+                },
+            );
         });
     }
 
-    /// Continues a scan from `cursor` (0 starts one): passes `at_least` visible keys or a few more
-    /// to `see`, and returns the next cursor, 0 at the end. A call may pass fewer keys, or none,
+    /// Continues a scan from `cursor` (0 starts one): passes `min_keys` visible keys or a few more
+    /// to `visit`, and returns the next cursor, 0 at the end. A call may pass fewer keys, or none,
     /// where most keys are tombstones or hidden, so that it never takes long.
     ///
     /// Records that exist throughout a scan are passed as often as by [`Reader::for_each`].
     pub fn scan(
         &self,
         cursor: u64,
-        at_least: usize,
+        min_keys: usize,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>),
+        mut visit: impl FnMut(&[u8], EntryRef<'_>),
     ) -> u64 {
-        let mut left = at_least;
-        self.scan_while(cursor, Parts::All, now, |key, entry| {
-            see(key, entry);
+        let mut left = min_keys;
+        self.scan_while(cursor, RecordFilter::All, now, |key, entry| {
+            visit(key, entry);
             left = left.saturating_sub(1);
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     }
 
-    /// Like [`scan`](Reader::scan), but continues until `see` breaks. Keys with the same cursor are
-    /// still passed together. Among them are all `parts` of one collection.
+    /// Like [`scan`](Reader::scan), but continues until `visit` breaks. Keys with the same cursor
+    /// are still passed together. Among them are all `parts` of one collection.
     pub fn scan_while(
         &self,
         cursor: u64,
-        parts: Parts,
+        parts: RecordFilter,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
-        let next = self.scan_from(&Cursor::at(cursor), parts, false, now, &mut see);
+        let next = self.scan_from(&Cursor::at(cursor), parts, false, now, &mut visit);
         next.map_or(0, |next| next.place)
     }
 
-    /// Continues a scan of all visible records until `see` breaks, also within a collection.
+    /// Continues a scan of all visible records until `visit` breaks, also within a collection.
     /// Returns the cursor at which to go on, or `None` at the end.
     pub fn resume(
         &self,
         from: &Cursor,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> Option<Cursor> {
-        self.scan_from(from, Parts::All, true, now, &mut see)
+        self.scan_from(from, RecordFilter::All, true, now, &mut visit)
     }
 
     /// Not generic, because each caller would get its own copy of the walk and its sort.
     fn scan_from(
         &self,
         from: &Cursor,
-        parts: Parts,
+        parts: RecordFilter,
         stops_within: bool,
         now: Millis,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> Option<Cursor> {
-        let look = self.records.lens.look(|| now);
+        let context = self.records.settings.context(|| now);
         let mut enough = false;
-        let mut unseen = 0;
+        let mut skipped = 0;
         let map = &self.records.map;
-        walk::resume(map, from, |found, after| {
-            if let Some(string) = found.string().filter(|_| after.is_none()) {
-                look.show(string.key(), Some(string), |entry| match entry {
-                    Some(entry) => enough |= see(string.key(), entry).is_break(),
-                    None => unseen += 1,
+        walk::resume(map, from, |key_entry, after| {
+            if let Some(string) = key_entry.string().filter(|_| after.is_none()) {
+                context.with_visible(string.key(), Some(string), |entry| match entry {
+                    Some(entry) => enough |= visit(string.key(), entry).is_break(),
+                    None => skipped += 1,
                 });
             }
-            let last = map.collection_in(found).and_then(|collection| {
-                Stored::of(Some(&collection)).walk(parts, after, |key, events| {
-                    look.show_part(key, events, |entry| enough |= see(key, entry).is_break());
-                    unseen += 1;
-                    enough |= unseen >= UNSEEN;
+            let last = map.collection_in(key_entry).and_then(|collection| {
+                StoredCollection::of(Some(&collection)).walk(parts, after, |key, versions| {
+                    context.with_visible_part(key, versions, |entry| {
+                        enough |= visit(key, entry).is_break()
+                    });
+                    skipped += 1;
+                    enough |= skipped >= MAX_SKIPPED;
                     let stops = enough && stops_within;
                     if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 })
             });
-            unseen += usize::from(found.is_collection());
-            enough |= unseen >= UNSEEN;
+            skipped += usize::from(key_entry.is_collection());
+            enough |= skipped >= MAX_SKIPPED;
             if enough { ControlFlow::Break(last) } else { ControlFlow::Continue(()) }
         })
     }
 
-    /// Does what [`Records::scan_keys`](tombolo_data::Records::scan_keys) describes.
+    /// Does what [`TableMemory::scan_keys`](tombolo_data::Records::scan_keys) describes.
     pub(crate) fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
         now: Millis,
-        see: &mut dyn FnMut(&[u8], bool),
+        visit: &mut dyn FnMut(&[u8], bool),
     ) -> u64 {
-        let look = self.records.lens.look(|| now).without_asking();
-        let mut seen = 0;
-        let mut unseen = 0;
+        let context = self.records.settings.context(|| now).without_resolver();
+        let mut visited = 0;
+        let mut skipped = 0;
         walk::scan(&self.records.map, cursor, |entry| {
-            let has_string = look.show(entry.key(), entry.string(), |it| it.is_some());
+            let has_string = context.with_visible(entry.key(), entry.string(), |it| it.is_some());
             if has_string || entry.is_collection() {
-                see(entry.key(), has_string);
-                seen += 1;
+                visit(entry.key(), has_string);
+                visited += 1;
             } else {
-                unseen += 1;
+                skipped += 1;
             }
-            seen >= count || unseen >= UNSEEN
+            visited >= count || skipped >= MAX_SKIPPED
         })
     }
 
     /// The cursor at which a scan meets `key`.
     pub(crate) fn cursor_of(&self, key: &[u8]) -> u64 {
-        walk::place(self.records.map.position(key))
+        walk::cursor_at(self.records.map.position(key))
     }
 
-    /// The key of a visible record, selected by `dice`. For a random key, pass a random number. A
+    /// The key of a visible record, selected by `random`. For a random key, pass a random number. A
     /// collection has the same chance as a string, and yields its first visible record.
     ///
-    /// [`Records::any_key`](tombolo_data::Records::any_key) explains `may_go_on`.
+    /// [`TableMemory::any_key`](tombolo_data::Records::any_key) explains `may_go_on`.
     pub fn any_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>> {
-        let look = self.records.lens.look(|| now).without_asking();
-        self.select_key(dice, now, may_go_on, &|collection| {
+        let context = self.records.settings.context(|| now).without_resolver();
+        self.select_key(random, now, may_go_on, &|collection| {
             let mut first = None;
-            Stored::of(Some(&collection)).walk(Parts::All, None, |key, events| {
-                look.show_part(key, events, |_| first = Some(key.into()));
-                let is_done = first.is_some() || !may_go_on(1);
-                if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
+            StoredCollection::of(Some(&collection)).walk(
+                RecordFilter::All,
+                None,
+                |key, versions| {
+                    context.with_visible_part(key, versions, |_| first = Some(key.into()));
+                    let is_done = first.is_some() || !may_go_on(1);
+                    if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                },
+            );
             first
         })
     }
 
-    /// Does what [`Records::any_key`](tombolo_data::Records::any_key) describes.
+    /// Does what [`TableMemory::any_key`](tombolo_data::Records::any_key) describes.
     pub(crate) fn any_user_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>> {
-        self.select_key(dice, now, may_go_on, &|collection| {
+        self.select_key(random, now, may_go_on, &|collection| {
             let key = collection.key().into();
             Collection::unexpired(collection).map(|_| key)
         })
     }
 
-    /// Selects an entry by `dice`. Returns the key of its string if that is visible, or else the
+    /// Selects an entry by `random`. Returns the key of its string if that is visible, or else the
     /// result of `of_collection`. Without either, the search moves on to the next entry.
     fn select_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
         may_go_on: &dyn Fn(usize) -> bool,
         of_collection: &dyn Fn(Record) -> Option<Box<[u8]>>,
     ) -> Option<Box<[u8]>> {
-        let look = self.records.lens.look(|| now).without_asking();
+        let context = self.records.settings.context(|| now).without_resolver();
         let map = &self.records.map;
-        let is_candidate = |entry: &Record| entry.is_collection() || look.sees_any(entry);
+        let is_candidate =
+            |entry: &Record| entry.is_collection() || context.has_visible_version(entry);
         // Apply the view only to the selected string, because that may be slow.
         let pick = |entry: &Record| {
-            let key = look.show(entry.key(), entry.string(), |it| it.map(|_| entry.key().into()));
+            let key = context
+                .with_visible(entry.key(), entry.string(), |it| it.map(|_| entry.key().into()));
             key.or_else(|| of_collection(map.collection_in(entry)?))
         };
-        map.any(dice % POSITIONS, is_candidate, pick, may_go_on)
+        map.pick_random(random % POSITIONS, is_candidate, pick, may_go_on)
     }
 }
 
 /// The keys of an ordered table, in the order of their bytes.
 #[derive(Clone, Copy)]
-pub struct Ordered<'a> {
-    records: &'a Records,
+pub struct OrderedKeys<'a> {
+    records: &'a TableMemory,
 }
 
-impl Ordered<'_> {
-    /// Passes the visible keys from `from` to `to` to `see`, in ascending order, until `see`
+impl OrderedKeys<'_> {
+    /// Passes the visible keys from `from` to `to` to `visit`, in ascending order, until `visit`
     /// breaks. Contradictory bounds give an empty range.
     ///
     /// Records that exist throughout the call are passed exactly once; others may be missing.
@@ -362,12 +374,12 @@ impl Ordered<'_> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) {
         if let Some(index) = &self.records.index {
-            let mut batch = Batch::default();
+            let mut batch = KeyBatch::default();
             index.ascend(from, to, |keys| {
-                self.show(keys.prefix(), keys.suffixes(), &mut batch, now, &mut see)
+                self.visit_keys(keys.prefix(), keys.suffixes(), &mut batch, now, &mut visit)
             });
         }
     }
@@ -379,37 +391,37 @@ impl Ordered<'_> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) {
         if let Some(index) = &self.records.index {
-            let mut batch = Batch::default();
+            let mut batch = KeyBatch::default();
             index.descend(from, to, |keys| {
-                self.show(keys.prefix(), keys.suffixes().rev(), &mut batch, now, &mut see)
+                self.visit_keys(keys.prefix(), keys.suffixes().rev(), &mut batch, now, &mut visit)
             });
         }
     }
 
-    /// Passes the visible entries of some keys to `see`. All of the keys begin with `prefix`.
-    fn show<'k>(
+    /// Passes the visible entries of some keys to `visit`. All of the keys begin with `prefix`.
+    fn visit_keys<'k>(
         &self,
         prefix: &[u8],
         mut suffixes: impl Iterator<Item = &'k [u8]>,
-        batch: &mut Batch,
+        batch: &mut KeyBatch,
         now: Millis,
-        see: &mut impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        visit: &mut impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let look = self.records.lens.look(|| now);
+        let context = self.records.settings.context(|| now);
         let pin = self.records.map.pin();
         while batch.fill(prefix, &mut suffixes) {
             // Prefetch all keys of the batch in parallel, instead of waiting for memory once per
             // key.
-            pin.touch(batch.keys());
+            pin.prefetch_keys(batch.keys());
             for key in batch.keys() {
                 let part = self.records.part(key);
-                let found = pin.entry(key);
-                let string = found.as_deref().and_then(Record::string);
-                look.show(key, part.as_ref().or(string), |entry| match entry {
-                    Some(entry) => see(key, entry),
+                let key_entry = pin.entry(key);
+                let string = key_entry.as_deref().and_then(Record::string);
+                context.with_visible(key, part.as_ref().or(string), |entry| match entry {
+                    Some(entry) => visit(key, entry),
                     None => ControlFlow::Continue(()),
                 })?;
             }
@@ -420,7 +432,7 @@ impl Ordered<'_> {
 
 /// A batch of complete keys, assembled from prefix and suffixes, so that their records can be
 /// prefetched together. Looking up each key separately took more than twice as long.
-struct Batch {
+struct KeyBatch {
     bytes: Vec<u8>,
     /// End of each key in `bytes`.
     ends: Vec<usize>,
@@ -428,19 +440,19 @@ struct Batch {
     count: usize,
 }
 
-impl Default for Batch {
+impl Default for KeyBatch {
     /// Begins with a batch of one key, because callers often need no more.
-    fn default() -> Batch {
-        Batch { bytes: Vec::new(), ends: Vec::new(), count: 1 }
+    fn default() -> KeyBatch {
+        KeyBatch { bytes: Vec::new(), ends: Vec::new(), count: 1 }
     }
 }
 
-impl Batch {
+impl KeyBatch {
     /// Replaces the batch by the next keys. Returns false if there are none.
     fn fill<'k>(&mut self, prefix: &[u8], suffixes: &mut impl Iterator<Item = &'k [u8]>) -> bool {
         self.bytes.clear();
         self.ends.clear();
-        for suffix in suffixes.take(replace(&mut self.count, BATCH)) {
+        for suffix in suffixes.take(replace(&mut self.count, PREFETCH_KEYS)) {
             self.bytes.extend_from_slice(prefix);
             self.bytes.extend_from_slice(suffix);
             self.ends.push(self.bytes.len());

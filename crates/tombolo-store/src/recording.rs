@@ -1,6 +1,6 @@
 //! Recordings: the messages of a snapshot, made from a capture.
 
-use crate::capture::{Capture, Captured, Grain, Overrun};
+use crate::capture::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
 use crate::store::ConcurrentStore;
 use std::borrow::BorrowMut;
 use std::collections::VecDeque;
@@ -8,12 +8,12 @@ use std::fmt;
 use tombolo_core::{Chunk, ChunkKey, ChunkPage, EntryRef, Incarnation, Store, SyncBody, Table};
 
 /// The messages that [`Table::replay`] makes a table of, equal to the recorded table at the moment
-/// of [`Recording::begin`]. Taking them needs no access to the table.
-pub struct Recording {
+/// of [`SnapshotStream::begin`]. Taking them needs no access to the table.
+pub struct SnapshotStream {
     opening: std::vec::IntoIter<SyncBody>,
-    capture: Capture,
+    snapshot: CowSnapshot,
     /// The key that is being read, and the last of its records so far.
-    open: Option<(Captured, Option<Box<[u8]>>)>,
+    open: Option<(SnapshotKey, Option<Box<[u8]>>)>,
     /// Entries that the capture has yielded, and that no chunk holds yet.
     keys: VecDeque<ChunkKey>,
     /// The page that follows `keys`.
@@ -22,22 +22,26 @@ pub struct Recording {
     closing: Option<SyncBody>,
 }
 
-impl fmt::Debug for Recording {
+impl fmt::Debug for SnapshotStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Recording").finish_non_exhaustive()
     }
 }
 
-impl Recording {
-    /// Begins a recording that may hold `room` bytes of records which writers have replaced.
-    pub fn begin<S>(table: &mut Table<S>, room: usize) -> Recording
+impl SnapshotStream {
+    /// Begins a recording that may hold `memory_limit` bytes of records which writers have
+    /// replaced.
+    pub fn begin<S>(table: &mut Table<S>, memory_limit: usize) -> SnapshotStream
     where
         S: Store + BorrowMut<ConcurrentStore>,
     {
         let (opening, closing) = table.record();
-        Recording {
+        SnapshotStream {
             opening: opening.into_iter(),
-            capture: table.store_mut().borrow_mut().capture(Grain::Records, room),
+            snapshot: table
+                .store_mut()
+                .borrow_mut()
+                .cow_snapshot(SnapshotUnit::Records, memory_limit),
             open: None,
             keys: VecDeque::new(),
             page: None,
@@ -47,26 +51,26 @@ impl Recording {
     }
 
     /// Returns the recording of a table that was never written.
-    pub fn empty() -> Recording {
+    pub fn empty() -> SnapshotStream {
         let (store, limits) = <(ConcurrentStore, _)>::default();
         let nobody = Incarnation::NOBODY;
         let mut table = Table::new(nobody, store, limits, &Default::default(), Default::default());
-        Recording::begin(&mut table, 0)
+        SnapshotStream::begin(&mut table, 0)
     }
 
     /// Reads some further records into `keys` and `page`. Returns false at the end of the table.
-    fn read_more(&mut self) -> Result<bool, Overrun> {
+    fn read_more(&mut self) -> Result<bool, SnapshotOverrun> {
         if self.open.is_none() {
-            self.open = self.capture.next().transpose()?.map(|captured| (captured, None));
+            self.open = self.snapshot.next().transpose()?.map(|content| (content, None));
         }
-        let Some((captured, after)) = self.open.take() else { return Ok(false) };
+        let Some((content, after)) = self.open.take() else { return Ok(false) };
         let add = |key: &[u8], entries: &[EntryRef<'_>]| self.keys.extend(one_by_one(key, entries));
-        let last = captured.step(after.as_deref(), |page| self.page = Some(page), add);
-        self.open = last.map(|last| (captured, Some(last)));
+        let last = content.step(after.as_deref(), |page| self.page = Some(page), add);
+        self.open = last.map(|last| (content, Some(last)));
         Ok(true)
     }
 
-    fn next_message(&mut self) -> Result<Option<SyncBody>, Overrun> {
+    fn next_message(&mut self) -> Result<Option<SyncBody>, SnapshotOverrun> {
         let mut chunk = Chunk::default();
         let mut bytes = 0;
         while bytes < self.chunk_bytes {
@@ -84,8 +88,8 @@ impl Recording {
     }
 }
 
-impl Iterator for Recording {
-    type Item = Result<SyncBody, Overrun>;
+impl Iterator for SnapshotStream {
+    type Item = Result<SyncBody, SnapshotOverrun>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.opening.next().map(Ok).or_else(|| self.next_message().transpose())

@@ -1,11 +1,11 @@
 //! The memory of a table.
 
 use crate::collections::{BagIndex, BagRecords, Collections};
-use crate::index::Index;
+use crate::index::OrderedIndex;
 use crate::map::Map;
 use crate::record::Record;
-use crate::uses::Uses;
-use crate::view::Lens;
+use crate::uses::RecentUses;
+use crate::view::ReadSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use tombolo_core::{EntryRef, LeaseId, Millis, VisibleOwners};
@@ -13,17 +13,17 @@ use tombolo_data::Objects;
 use tombolo_data::encoding::PartKey;
 
 /// The memory of one table, shared by both ends.
-pub struct Records {
+pub struct TableMemory {
     /// The key entries. Each has the string of its key, the collection, or both.
     pub(crate) map: Arc<Map<Record>>,
     /// The keys of an ordered table that hold a value. Without tombstones, a range does not have to
     /// pass millions of them. A key is added after its first value, and removed after its last. So
     /// a key that holds a value all the time is always found.
-    pub(crate) index: Option<Index>,
+    pub(crate) index: Option<OrderedIndex>,
     /// The index of the objects, if the table is a bag.
     pub(crate) bag: Option<BagIndex>,
     pub(crate) collections: Collections,
-    pub(crate) lens: Lens,
+    pub(crate) settings: ReadSettings,
     /// Number of bytes of all values, with their keys. Only the writer changes it.
     pub(crate) bytes: AtomicUsize,
     /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
@@ -39,28 +39,28 @@ pub struct Records {
     /// See [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys). `usize::MAX` stands
     /// for `None`.
     pub(crate) hidden_keys: AtomicUsize,
-    pub(crate) uses: Uses,
+    pub(crate) uses: RecentUses,
 }
 
-impl Records {
+impl TableMemory {
     /// A copy of the record of `key`, if that belongs to a collection.
     #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> Option<Record> {
         self.collections.record(key, PartKey::parse(key)?)
     }
 
-    /// Calls `look` with the record of `key`, whether or not that belongs to a collection.
-    fn with_record<R>(&self, key: &[u8], look: impl FnOnce(Option<&Record>) -> R) -> R {
+    /// Calls `inspect` with the record of `key`, whether or not that belongs to a collection.
+    fn with_record<R>(&self, key: &[u8], inspect: impl FnOnce(Option<&Record>) -> R) -> R {
         let part = self.part(key);
         let pin = self.map.pin();
         let entry = pin.entry(key);
-        look(part.as_ref().or(entry.as_deref().and_then(Record::string)))
+        inspect(part.as_ref().or(entry.as_deref().and_then(Record::string)))
     }
 
     /// Returns the ordered index, if there is one and `record` belongs into it. A range must not
     /// have to pass the grants and terms of all leases.
     #[inline]
-    pub(crate) fn index_of(&self, record: &[u8]) -> Option<&Index> {
+    pub(crate) fn index_of(&self, record: &[u8]) -> Option<&OrderedIndex> {
         self.index.as_ref().filter(|_| !record.starts_with(&LeaseId::RECORDS))
     }
 
@@ -78,23 +78,28 @@ impl Records {
     }
 }
 
-impl BagRecords for Records {
+impl BagRecords for TableMemory {
     fn owners(&self) -> Option<Arc<VisibleOwners>> {
-        self.lens.owners()
+        self.settings.owners()
     }
 
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
         self.with_record(key, |record| {
-            record.into_iter().flat_map(Record::events).for_each(|event| see(event.entry()));
+            record
+                .into_iter()
+                .flat_map(Record::versions)
+                .for_each(|version| visit(version.entry()));
         });
     }
 
     fn chosen_value(&self, key: &[u8], now: Millis) -> Option<Vec<u8>> {
-        let look = self.lens.look(|| now);
-        self.with_record(key, |record| look.show(key, record, |it| it?.value.map(<[u8]>::to_vec)))
+        let context = self.settings.context(|| now);
+        self.with_record(key, |record| {
+            context.with_visible(key, record, |it| it?.value.map(<[u8]>::to_vec))
+        })
     }
 
     fn form(&self) -> Objects {
-        self.lens.objects().unwrap_or(Objects(None))
+        self.settings.objects().unwrap_or(Objects(None))
     }
 }

@@ -4,20 +4,20 @@ use crate::collections::Collection;
 use crate::map::POSITIONS;
 use crate::reader::Reader;
 use crate::record::Record;
-use crate::records::Records;
-use crate::uses::{LEVEL, dice, used_again};
+use crate::records::TableMemory;
+use crate::uses::{USAGE_MASK, next_random, used_again};
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use tombolo_core::Millis;
 use tombolo_data::{PLACES, Sampled, Usage};
 
 /// Number of positions of a map for each place of a sample.
-const WIDTH: u64 = POSITIONS / PLACES;
+const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
 
 /// Number of entries without a visible key after which a sample ends early.
-const UNSEEN: usize = 4_096;
+const MAX_SKIPPED: usize = 4_096;
 
-impl Records {
+impl TableMemory {
     /// Notes the use of a string, if uses are noted.
     #[inline]
     pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
@@ -32,14 +32,14 @@ impl Records {
 
 impl Reader {
     /// Turns the noting of uses on or off.
-    pub fn set_notes_use(&self, notes: bool) {
+    pub fn set_tracks_usage(&self, notes: bool) {
         self.records.uses.is_on.store(notes, Relaxed);
     }
 
     /// Has `call` called by the first reader that notes a use after [`Reader::take_uses`]. Only the
     /// first function that is given counts.
     pub fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
-        self.records.uses.on_filled.get_or_init(|| Box::new(call));
+        self.records.uses.on_first_use.get_or_init(|| Box::new(call));
     }
 
     /// Notes the use of a string, if uses are noted.
@@ -63,7 +63,7 @@ impl Reader {
     pub fn add_uses(&self, uses: &[u64]) {
         for used in uses {
             let more = Usage::from_bits(*used as u8);
-            self.change_usage(*used, |usage| usage.plus(more, dice()));
+            self.change_usage(*used, |usage| usage.plus(more, next_random()));
         }
     }
 
@@ -71,7 +71,7 @@ impl Reader {
     /// lowest bits. Returns the highest level before.
     pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
         let records = &self.records;
-        let is_meant = |key: &[u8]| records.map.hash(key) | LEVEL == hash | LEVEL;
+        let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
         let pin = records.map.pin();
         let entry = pin.find(hash, |entry| is_meant(entry.key()))?;
         let parts = entry.string().into_iter().chain(entry.collection());
@@ -84,21 +84,21 @@ impl Reader {
     /// editing it.
     pub(crate) fn sample(
         &self,
-        places: Range<u64>,
+        buckets: Range<u64>,
         now: Millis,
         age: &dyn Fn(Usage) -> Usage,
-        see: &mut dyn FnMut(Sampled<'_>),
+        visit: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
-        let look = self.records.lens.look(|| now).without_asking();
-        let mut end = places.end * WIDTH;
-        let mut unseen = 0;
-        let mut from = places.start * WIDTH;
+        let context = self.records.settings.context(|| now).without_resolver();
+        let mut end = buckets.end * POSITIONS_PER_BUCKET;
+        let mut skipped = 0;
+        let mut from = buckets.start * POSITIONS_PER_BUCKET;
         while from < end && (self.strings() > 0 || !self.collections().is_empty()) {
             let pin = self.records.map.pin();
             let step = pin.step(from);
             for (_, entry) in step.items.filter(|(position, _)| *position < end) {
                 let key = entry.key();
-                let string = look.show(key, entry.string(), |shown| {
+                let string = context.with_visible(key, entry.string(), |shown| {
                     let (shown, string) = shown.zip(entry.string())?;
                     let usage = string.change_usage(age);
                     let written = shown.stamp.millis();
@@ -108,16 +108,16 @@ impl Reader {
                 let shared = entry.collection().and_then(Record::try_share);
                 let collection = shared
                     .and_then(|shared| Collection::at(shared, now))
-                    .filter(Collection::has_members);
-                unseen += usize::from(string.is_none() && collection.is_none());
+                    .filter(Collection::has_elements);
+                skipped += usize::from(string.is_none() && collection.is_none());
                 let collection = collection.as_ref().map(|found| found.sampled(age));
-                string.into_iter().chain(collection).for_each(&mut *see);
+                string.into_iter().chain(collection).for_each(&mut *visit);
             }
             from = step.next.unwrap_or(end);
-            if unseen >= UNSEEN {
-                end = end.min(from.next_multiple_of(WIDTH));
+            if skipped >= MAX_SKIPPED {
+                end = end.min(from.next_multiple_of(POSITIONS_PER_BUCKET));
             }
         }
-        end / WIDTH
+        end / POSITIONS_PER_BUCKET
     }
 }

@@ -3,7 +3,7 @@
 use crate::collections::{BagRecords, BagView, ClonedCollection, build_pages};
 use crate::reader::Reader;
 use crate::record::Record;
-use crate::view::Shown;
+use crate::view::ViewResult;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,33 +16,33 @@ impl Reader {
     /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
     /// another key.
     #[cold]
-    fn read_reserved_key(&self, key: &[u8], now: Millis, see: &mut data::SeeContent<'_>) {
+    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
         let collection = data::Records::collection(self, key, now);
-        self.read(key, || now, |string| see(string, collection.as_deref()));
+        self.read(key, || now, |string| visit(string, collection.as_deref()));
     }
 }
 
 impl data::Records for Reader {
     #[inline]
-    fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.read(key, || now, |entry| entry.into_iter().for_each(see));
+    fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.read(key, || now, |entry| entry.into_iter().for_each(visit));
     }
 
     #[inline]
-    fn key(&self, key: &[u8], now: Millis, see: &mut data::SeeContent<'_>) {
+    fn key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
         if PartKey::parse(key).is_some() {
-            return self.read_reserved_key(key, now, see);
+            return self.read_reserved_key(key, now, visit);
         }
         let pin = self.records.map.pin();
         let (entry, collection) = pin.entry_and_snapshot(key, now);
         let collection = collection.as_ref().map(|found| found as &dyn data::Collection);
         let string = entry.as_deref().and_then(Record::string);
         self.note_use_of_record(string);
-        self.records.lens.show(key, string, || now, |string| see(string, collection));
+        self.records.settings.with_visible(key, string, || now, |string| visit(string, collection));
     }
 
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>> {
-        self.records.lens.function()?;
+        self.records.settings.function()?;
         let siblings = self.siblings(key, now);
         let differ = siblings.windows(2).any(|two| two[0].entry().value != two[1].entry().value);
         let is_open = differ && !siblings.iter().all(|kept| kept.entry().mark.outcome);
@@ -55,27 +55,29 @@ impl data::Records for Reader {
 
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
         let siblings: Vec<_> = siblings.iter().map(Entry::as_ref).collect();
-        match self.records.lens.function().map(|view| view.view(key, &siblings)) {
-            None | Some(Shown::Unresolved) => Err(TransactionError::Unresolved),
+        match self.records.settings.function().map(|view| view.view(key, &siblings)) {
+            None | Some(ViewResult::Unresolved) => Err(TransactionError::Unresolved),
             Some(shown) => Ok(shown.entry(&siblings).map(|entry| entry.to_entry())),
         }
     }
 
     fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry> {
-        let look = self.records.lens.look(|| now).without_asking();
-        look.show_of(key, siblings.iter().map(Entry::as_ref), |seen| seen.map(|it| it.to_entry()))
+        let context = self.records.settings.context(|| now).without_resolver();
+        context.with_visible_of(key, siblings.iter().map(Entry::as_ref), |seen| {
+            seen.map(|it| it.to_entry())
+        })
     }
 
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.records.entries(key, see);
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.records.entries(key, visit);
     }
 
     fn owners(&self) -> Option<Arc<VisibleOwners>> {
-        self.records.lens.owners()
+        self.records.settings.owners()
     }
 
     fn objects(&self) -> Option<Objects> {
-        self.records.lens.objects()
+        self.records.settings.objects()
     }
 
     fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn data::BagSnapshot>> {
@@ -87,9 +89,9 @@ impl data::Records for Reader {
         &self,
         [from, to]: [Bound<&[u8]>; 2],
         now: Millis,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) {
-        self.ordered().into_iter().for_each(|ordered| ordered.range(from, to, now, &mut *see));
+        self.ordered().into_iter().for_each(|ordered| ordered.range(from, to, now, &mut *visit));
     }
 
     #[inline]
@@ -119,53 +121,53 @@ impl data::Records for Reader {
         cursor: u64,
         count: usize,
         now: Millis,
-        see: &mut dyn FnMut(&[u8], bool),
+        visit: &mut dyn FnMut(&[u8], bool),
     ) -> u64 {
-        self.scan_keys(cursor, count, now, see)
+        self.scan_keys(cursor, count, now, visit)
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
-        self.touch(keys);
+        self.prefetch_keys(keys);
     }
 
     fn scan_collections(
         &self,
         cursor: u64,
         count: usize,
-        see: &mut dyn FnMut(&dyn data::Collection),
+        visit: &mut dyn FnMut(&dyn data::Collection),
     ) -> u64 {
-        self.collections().scan(cursor, count, |found| see(found))
+        self.collections().scan(cursor, count, |found| visit(found))
     }
 
     fn cursor_of(&self, key: &[u8]) -> u64 {
         self.cursor_of(key)
     }
 
-    fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due> {
-        self.collections().due(after, now, most)
+    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+        self.collections().due(after, now, limit)
     }
 
     fn sample(
         &self,
-        places: Range<u64>,
+        buckets: Range<u64>,
         now: Millis,
         age: &dyn Fn(Usage) -> Usage,
-        see: &mut dyn FnMut(Sampled<'_>),
+        visit: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
-        self.sample(places, now, age, see)
+        self.sample(buckets, now, age, visit)
     }
 
     fn any_key(
         &self,
-        dice: u64,
+        random: u64,
         now: Millis,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<Box<[u8]>> {
-        self.any_user_key(dice, now, may_go_on)
+        self.any_user_key(random, now, may_go_on)
     }
 
     fn version(&self) -> Option<u64> {
-        Some(self.changes()? + self.batches()?)
+        Some(self.change_count()? + self.batch_count()?)
     }
 
     fn is_catching_up(&self) -> bool {

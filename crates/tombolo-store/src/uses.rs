@@ -13,27 +13,27 @@ const SLOTS: usize = 8_192;
 const BUCKET: usize = 8;
 
 /// The bits of a slot that hold the level. The others are those of the key's hash.
-pub(crate) const LEVEL: u64 = (1 << Usage::BITS) - 1;
+pub(crate) const USAGE_MASK: u64 = (1 << Usage::BITS) - 1;
 
 /// The keys that were used lately. Readers note them without a lock, so a few uses get lost.
 #[derive(Default)]
-pub(crate) struct Uses {
+pub(crate) struct RecentUses {
     pub(crate) is_on: AtomicBool,
     /// Allocated when the first use is noted. A free slot holds 0.
     buckets: OnceLock<Box<[Bucket]>>,
     /// True if a use was noted since the last ones were taken.
-    is_filled: AtomicBool,
-    pub(crate) on_filled: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    has_new_uses: AtomicBool,
+    pub(crate) on_first_use: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
 #[repr(align(64))]
 struct Bucket([AtomicU64; BUCKET]);
 
-impl Uses {
+impl RecentUses {
     /// Returns the slots that are taken, and frees them.
     pub(crate) fn take(&self) -> Vec<u64> {
-        self.is_filled.swap(false, Acquire);
+        self.has_new_uses.swap(false, Acquire);
         let slots = self.buckets.get().into_iter().flatten().flat_map(|Bucket(slots)| slots);
         let taken = slots.filter(|slot| slot.load(Relaxed) != 0).map(|slot| slot.swap(0, Relaxed));
         taken.collect()
@@ -42,48 +42,50 @@ impl Uses {
     /// Notes a use of the key with this hash.
     pub(crate) fn note(&self, hash: u64) {
         let new = || (0..SLOTS / BUCKET).map(|_| Bucket::default()).collect();
-        let name = hash & !LEVEL;
+        let name = hash & !USAGE_MASK;
         // Similar keys share the middle bits of their hashes. Fibonacci hashing spreads them.
         let index = name.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - (SLOTS / BUCKET).ilog2());
         let Bucket(slots) = &self.buckets.get_or_init(new)[index as usize];
         let mut slots = slots.iter().map(|slot| (slot, slot.load(Relaxed)));
-        let Some((slot, held)) = slots.find(|(_, held)| *held == 0 || held & !LEVEL == name) else {
+        let Some((slot, current)) =
+            slots.find(|(_, current)| *current == 0 || current & !USAGE_MASK == name)
+        else {
             return;
         };
-        let noted = name | u64::from(used_again(Usage::from_bits(held as u8)).bits());
+        let noted = name | u64::from(used_again(Usage::from_bits(current as u8)).bits());
         // Mostly nothing is written for a key that is read all the time, so readers share the line.
-        if noted != held {
+        if noted != current {
             slot.store(noted, Relaxed);
         }
-        if !self.is_filled.load(Relaxed) && !self.is_filled.swap(true, Release) {
-            self.on_filled.get().into_iter().for_each(|call| call());
+        if !self.has_new_uses.load(Relaxed) && !self.has_new_uses.swap(true, Release) {
+            self.on_first_use.get().into_iter().for_each(|call| call());
         }
     }
 }
 
 thread_local! {
-    static DICE: Cell<u32> = const { Cell::new(FIRST_THROW) };
+    static RANDOM_STATE: Cell<u32> = const { Cell::new(RANDOM_SEED) };
 }
 
-const FIRST_THROW: u32 = 0x9e37_79b9;
+const RANDOM_SEED: u32 = 0x9e37_79b9;
 
 /// Makes the random numbers of this thread begin anew, so that a simulation can be repeated.
-pub(crate) fn reset_dice() {
-    DICE.set(FIRST_THROW);
+pub(crate) fn reset_random() {
+    RANDOM_STATE.set(RANDOM_SEED);
 }
 
 /// Returns a random number. Anything regular would miss uses that come in a regular order.
-pub(crate) fn dice() -> u32 {
+pub(crate) fn next_random() -> u32 {
     // The generator "xorshift32" of George Marsaglia.
-    let mut next = DICE.get();
+    let mut next = RANDOM_STATE.get();
     next ^= next << 13;
     next ^= next >> 17;
     next ^= next << 5;
-    DICE.set(next);
+    RANDOM_STATE.set(next);
     next
 }
 
 /// Returns the level after one more use.
 pub(crate) fn used_again(usage: Usage) -> Usage {
-    usage.plus(Usage::ONCE, dice())
+    usage.plus(Usage::ONCE, next_random())
 }

@@ -1,7 +1,7 @@
 //! Views: what readers see of a key's entries.
 
-use crate::kept::Kept;
-use crate::record::{Rare, Record};
+use crate::kept::OwnedRecord;
+use crate::record::{Indirect, Record};
 use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,13 +10,13 @@ use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
 /// replaced. It is not asked about the records of collections.
-pub trait View: Send + Sync {
+pub trait SiblingView: Send + Sync {
     /// Selects what a reader sees of `key`.
     ///
     /// `siblings` are the visible entries, ordered by time, so that the newest is the last. There
     /// are at least two, and their values are not all equal. This is called for every read of such
     /// a key, so it should be quick and must not wait.
-    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown;
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult;
 
     /// Returns true if the view calls a function of the program for siblings that are not all
     /// outcomes, or never decides about them. Such a view is never asked under a table's lock.
@@ -30,9 +30,9 @@ pub trait View: Send + Sync {
     }
 }
 
-/// Result of a [`View`].
+/// Result of a [`SiblingView`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Shown {
+pub enum ViewResult {
     /// One of the siblings, by its index. An invalid index stands for the newest.
     Sibling(usize),
     /// Another value. It is shown as an outcome with the dot and the stamp of the newest sibling.
@@ -55,40 +55,40 @@ pub enum Shown {
     Unresolved,
 }
 
-impl Shown {
+impl ViewResult {
     /// Returns the entry that readers see of `siblings`, until it expires.
     pub(crate) fn entry<'a>(&'a self, siblings: &[EntryRef<'a>]) -> Option<EntryRef<'a>> {
         let newest = *siblings.last()?;
         match self {
-            Shown::Sibling(index) => Some(siblings.get(*index).copied().unwrap_or(newest)),
-            Shown::Value { value, expires } => {
+            ViewResult::Sibling(index) => Some(siblings.get(*index).copied().unwrap_or(newest)),
+            ViewResult::Value { value, expires } => {
                 let mark = Mark { outcome: true, ..newest.mark };
                 Some(EntryRef { mark, expires: *expires, value: Some(value), ..newest })
             }
-            Shown::Amended { sibling, value } => {
+            ViewResult::Amended { sibling, value } => {
                 Some(EntryRef { value: Some(value), ..*siblings.get(*sibling).unwrap_or(&newest) })
             }
-            Shown::Nothing => None,
-            Shown::Unresolved => Some(newest),
+            ViewResult::Nothing => None,
+            ViewResult::Unresolved => Some(newest),
         }
     }
 }
 
 /// The default view: the newest sibling. The records of collections merge by their own rules.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Newest;
+pub struct NewestSibling;
 
-impl View for Newest {
-    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+impl SiblingView for NewestSibling {
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         let newest = siblings.len().saturating_sub(1);
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         match Subject::merge(key, values.clone()) {
-            None => Shown::Sibling(newest),
-            Some(Merged::Keep(at)) => Shown::Sibling(at),
-            Some(Merged::Value(sum)) => {
+            None => ViewResult::Sibling(newest),
+            Some(Merged::Keep(at)) => ViewResult::Sibling(at),
+            Some(Merged::Value(merged)) => {
                 // The increments that a reset has not seen keep their own time and expiry.
                 let last = values.clone().rposition(|value| Subject::of(key).counts(value));
-                Shown::Amended { sibling: last.unwrap_or(newest), value: sum.into() }
+                ViewResult::Amended { sibling: last.unwrap_or(newest), value: merged.into() }
             }
         }
     }
@@ -96,34 +96,34 @@ impl View for Newest {
 
 /// The view and the owner filter of a table. Readers share them, and they can change during reads.
 #[derive(Default)]
-pub(crate) struct Lens {
-    /// The view of strings. `None` stands for [`Newest`].
-    view: ArcSwapOption<Arc<dyn View>>,
+pub(crate) struct ReadSettings {
+    /// The view of strings. `None` stands for [`NewestSibling`].
+    view: ArcSwapOption<Arc<dyn SiblingView>>,
     /// True once `owners` was set. Most tables never hide owners, and their reads should not pay
     /// for the check. It is never reset, so that concurrent changes cannot leave a wrong value.
-    lists_owners: AtomicBool,
+    filters_owners: AtomicBool,
     owners: ArcSwapOption<VisibleOwners>,
 }
 
 /// The list of owners that one read uses.
-type Owners = Option<Guard<Option<Arc<VisibleOwners>>>>;
+type OwnersGuard = Option<Guard<Option<Arc<VisibleOwners>>>>;
 
-impl Lens {
-    pub(crate) fn set_view(&self, view: Arc<dyn View>) {
+impl ReadSettings {
+    pub(crate) fn set_view(&self, view: Arc<dyn SiblingView>) {
         self.view.store(Some(Arc::new(view)));
     }
 
     /// Returns a lens with the present view and owners, which later changes do not reach.
-    pub(crate) fn frozen(&self) -> Lens {
-        Lens {
+    pub(crate) fn frozen(&self) -> ReadSettings {
+        ReadSettings {
             view: ArcSwapOption::new(self.view.load_full()),
-            lists_owners: AtomicBool::new(self.lists_owners.load(Relaxed)),
+            filters_owners: AtomicBool::new(self.filters_owners.load(Relaxed)),
             owners: ArcSwapOption::new(self.owners.load_full()),
         }
     }
 
     /// Returns the view if it calls a function of the program.
-    pub(crate) fn function(&self) -> Option<Arc<dyn View>> {
+    pub(crate) fn function(&self) -> Option<Arc<dyn SiblingView>> {
         self.view.load().as_deref().filter(|view| view.has_function()).cloned()
     }
 
@@ -138,152 +138,155 @@ impl Lens {
 
     pub(crate) fn show_owners(&self, owners: Option<Arc<VisibleOwners>>) {
         if owners.is_some() {
-            self.lists_owners.store(true, Relaxed);
+            self.filters_owners.store(true, Relaxed);
         }
         self.owners.store(owners);
     }
 
-    /// Does the same as [`Look::show`], for a single lookup.
+    /// Does the same as [`ReadContext::with_visible`], for a single lookup.
     ///
     /// A lookup in a large table mostly waits for memory. The processor begins the next lookup
     /// meanwhile only if few instructions depend on the record. So the usual case is short, and all
     /// others are out of line.
     #[inline]
-    pub(crate) fn show<R>(
+    pub(crate) fn with_visible<R>(
         &self,
         key: &[u8],
         record: Option<&Record>,
         now: impl Fn() -> Millis,
-        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        visit: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         match record {
-            Some(record) if record.is_simple_value() && !self.lists_owners.load(Relaxed) => {
+            Some(record) if record.is_simple_value() && !self.filters_owners.load(Relaxed) => {
                 let entry = record.entry();
-                see(is_unexpired(&entry, now).then_some(entry))
+                visit(is_unexpired(&entry, now).then_some(entry))
             }
-            _ => self.show_any(key, record, now, see),
+            _ => self.with_visible_slow(key, record, now, visit),
         }
     }
 
-    /// Handles what [`Lens::show`] keeps out of line: missing keys, siblings and hidden owners.
+    /// Handles what [`ReadSettings::with_visible`] keeps out of line: missing keys, siblings and
+    /// hidden owners.
     #[inline(never)]
-    fn show_any<R>(
+    fn with_visible_slow<R>(
         &self,
         key: &[u8],
         record: Option<&Record>,
         now: impl Fn() -> Millis,
-        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        visit: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
-        self.look(now).show(key, record, see)
+        self.context(now).with_visible(key, record, visit)
     }
 
     /// The present settings, for one read. `now` is called only if it matters.
     #[inline]
-    pub(crate) fn look<N: Fn() -> Millis>(&self, now: N) -> Look<'_, N> {
-        let owners = self.lists_owners.load(Relaxed).then(|| self.owners.load());
-        Look { lens: self, owners, now, asks: true }
+    pub(crate) fn context<N: Fn() -> Millis>(&self, now: N) -> ReadContext<'_, N> {
+        let owners = self.filters_owners.load(Relaxed).then(|| self.owners.load());
+        ReadContext { settings: self, owners, now, may_resolve: true }
     }
 }
 
 /// The settings of one read: view, visible owners and time.
-pub(crate) struct Look<'a, N> {
-    lens: &'a Lens,
-    owners: Owners,
+pub(crate) struct ReadContext<'a, N> {
+    settings: &'a ReadSettings,
+    owners: OwnersGuard,
     now: N,
     /// True if the read may call a function of the program.
-    asks: bool,
+    may_resolve: bool,
 }
 
-impl<N: Fn() -> Millis> Look<'_, N> {
-    /// Passes the visible entry of a key to `see`.
+impl<N: Fn() -> Millis> ReadContext<'_, N> {
+    /// Passes the visible entry of a key to `visit`.
     #[inline]
-    pub(crate) fn show<R>(
+    pub(crate) fn with_visible<R>(
         &self,
         key: &[u8],
         record: Option<&Record>,
-        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        visit: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
-        let Some(record) = record else { return see(None) };
-        match record.as_rare() {
-            Some(Rare::Siblings(siblings)) => {
-                self.show_of(key, siblings.iter().map(Record::entry), see)
+        let Some(record) = record else { return visit(None) };
+        match record.as_indirect() {
+            Some(Indirect::Siblings(siblings)) => {
+                self.with_visible_of(key, siblings.iter().map(Record::entry), visit)
             }
-            _ => see(Some(record.entry()).filter(|entry| self.sees(entry))),
+            _ => visit(Some(record.entry()).filter(|entry| self.is_visible(entry))),
         }
     }
 
     /// The visible entry of a key, as a record that outlives the read.
-    pub(crate) fn take(&self, key: &[u8], record: &Record) -> Option<Kept> {
-        match record.as_rare() {
-            Some(Rare::Siblings(siblings)) => {
+    pub(crate) fn visible_record(&self, key: &[u8], record: &Record) -> Option<OwnedRecord> {
+        match record.as_indirect() {
+            Some(Indirect::Siblings(siblings)) => {
                 let siblings = siblings.iter().map(Record::entry);
-                self.show_of(key, siblings, |seen| seen.map(|entry| Kept::new(key, entry)))
+                self.with_visible_of(key, siblings, |seen| {
+                    seen.map(|entry| OwnedRecord::new(key, entry))
+                })
             }
-            _ => self.sees(&record.entry()).then(|| Kept(record.clone())),
+            _ => self.is_visible(&record.entry()).then(|| OwnedRecord(record.clone())),
         }
     }
 
-    /// Passes the visible entry among the events of a collection's record to `see`, if there is
+    /// Passes the visible entry among the events of a collection's record to `visit`, if there is
     /// one.
-    pub(crate) fn show_part(
+    pub(crate) fn with_visible_part(
         &self,
         key: &[u8],
-        events: &[Part<'_>],
-        see: impl FnOnce(EntryRef<'_>),
+        versions: &[Part<'_>],
+        visit: impl FnOnce(EntryRef<'_>),
     ) {
-        self.show_of(key, events.iter().map(Part::entry), |seen| _ = seen.map(see));
+        self.with_visible_of(key, versions.iter().map(Part::entry), |seen| _ = seen.map(visit));
     }
 
-    /// Passes the entry that these siblings of `key` show to `see`.
-    pub(crate) fn show_of<'e, R>(
+    /// Passes the entry that these siblings of `key` show to `visit`.
+    pub(crate) fn with_visible_of<'e, R>(
         &self,
         key: &[u8],
         siblings: impl Iterator<Item = EntryRef<'e>> + Clone,
-        see: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        visit: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
-        let visible = siblings.filter(|entry| self.sees(entry));
+        let visible = siblings.filter(|entry| self.is_visible(entry));
         let Some(newest) = visible.clone().max_by_key(EntryRef::recency) else {
-            return see(None);
+            return visit(None);
         };
         if visible.clone().all(|entry| entry.value == newest.value) {
-            return see(Some(newest));
+            return visit(Some(newest));
         }
-        let own = self.lens.view.load();
+        let own = self.settings.view.load();
         let is_string = Subject::of(key).aspect == Aspect::String;
-        let view: &dyn View = match own.as_deref().filter(|_| is_string) {
-            Some(view) if self.asks || !view.has_function() => &**view,
-            _ => &Newest,
+        let view: &dyn SiblingView = match own.as_deref().filter(|_| is_string) {
+            Some(view) if self.may_resolve || !view.has_function() => &**view,
+            _ => &NewestSibling,
         };
         let mut siblings: Vec<EntryRef<'_>> = visible.collect();
         siblings.sort_unstable_by_key(EntryRef::recency);
         let shown = view.view(key, &siblings);
-        see(shown.entry(&siblings).filter(|entry| is_unexpired(entry, &self.now)))
+        visit(shown.entry(&siblings).filter(|entry| is_unexpired(entry, &self.now)))
     }
 
     /// The same settings for a read that may hold the table's lock, and needs no value. It sees the
     /// newest sibling where a function of the program would decide.
-    pub(crate) fn without_asking(self) -> Self {
-        Look { asks: false, ..self }
+    pub(crate) fn without_resolver(self) -> Self {
+        ReadContext { may_resolve: false, ..self }
     }
 
     /// True if any entry of a key is visible. The view may still hide it.
-    pub(crate) fn sees_any(&self, record: &Record) -> bool {
-        record.events().iter().any(|event| self.sees(&event.entry()))
+    pub(crate) fn has_visible_version(&self, record: &Record) -> bool {
+        record.versions().iter().any(|version| self.is_visible(&version.entry()))
     }
 
     /// The visible entries of a key, the newest last.
-    pub(crate) fn siblings(&self, record: &Record) -> Vec<Kept> {
-        let visible = record.events().iter().filter(|event| self.sees(&event.entry()));
-        let mut siblings: Vec<Kept> = visible.cloned().map(Kept).collect();
+    pub(crate) fn siblings(&self, record: &Record) -> Vec<OwnedRecord> {
+        let visible = record.versions().iter().filter(|version| self.is_visible(&version.entry()));
+        let mut siblings: Vec<OwnedRecord> = visible.cloned().map(OwnedRecord).collect();
         siblings.sort_unstable_by_key(|kept| kept.entry().recency());
         siblings
     }
 
     #[inline]
-    fn sees(&self, entry: &EntryRef<'_>) -> bool {
+    fn is_visible(&self, entry: &EntryRef<'_>) -> bool {
         entry.value.is_some()
             && is_unexpired(entry, &self.now)
-            && self.owners.as_ref().is_none_or(|owners| lists(owners, entry))
+            && self.owners.as_ref().is_none_or(|owners| is_owner_visible(owners, entry))
     }
 }
 
@@ -294,6 +297,6 @@ fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
 }
 
 /// True if entries of this owner are shown. Without a list, those of all are.
-fn lists(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
+fn is_owner_visible(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
     owners.as_ref().is_none_or(|owners| owners.contains(entry.owner()))
 }

@@ -8,7 +8,7 @@ thread_local! {
 
 /// Number of records that this thread has passed over in ranges and scans. Always 0 without debug
 /// assertions.
-pub fn visits() -> usize {
+pub fn visited_records() -> usize {
     VISITS.get()
 }
 

@@ -5,7 +5,7 @@
 //! the records of the collection. A step may end within a collection, and the cursor then also
 //! names the last record that was visited.
 
-use crate::map::{Map, POSITIONS, Ref, UNWALKED_BITS};
+use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
 use crate::visits::note_visits;
 use std::cell::Cell;
@@ -24,37 +24,37 @@ const MIN_SKIPPED_STRINGS: usize = 16_384;
 const STEP_COST: usize = 32;
 
 /// Returns the place of a position.
-pub(crate) fn place(position: u64) -> u64 {
-    position >> UNWALKED_BITS
+pub(crate) fn cursor_at(position: u64) -> u64 {
+    position >> CURSOR_SHIFT
 }
 
 /// Returns the place of the position at which a step has ended, or `None` if no key follows.
-pub(crate) fn next_place(position: u64) -> Option<u64> {
-    (position < POSITIONS).then(|| place(position))
+pub(crate) fn next_cursor(position: u64) -> Option<u64> {
+    (position < POSITIONS).then(|| cursor_at(position))
 }
 
 /// Returns the first position of a place, or `None` if no key has such a place. A cursor that did
 /// not come from a scan may be too large.
-pub(crate) fn position(place: u64) -> Option<u64> {
-    place.checked_mul(1 << UNWALKED_BITS).filter(|position| *position < POSITIONS)
+pub(crate) fn position(cursor: u64) -> Option<u64> {
+    cursor.checked_mul(1 << CURSOR_SHIFT).filter(|position| *position < POSITIONS)
 }
 
-/// Passes every item of a map to `see`, in no particular order.
-pub(crate) fn each(map: &Map<Record>, mut see: impl FnMut(&Record)) {
+/// Passes every item of a map to `visit`, in no particular order.
+pub(crate) fn each(map: &Map<Record>, mut visit: impl FnMut(&Record)) {
     let mut next = Some(0);
     while let Some(from) = next {
         let pin = map.pin();
         let step = pin.step(from);
-        step.items.for_each(|(_, item)| see(&item));
+        step.items.for_each(|(_, item)| visit(&item));
         next = step.next;
     }
 }
 
-/// Continues a scan of a map from `cursor` (0 starts one) until `see` returns true. Returns the
+/// Continues a scan of a map from `cursor` (0 starts one) until `visit` returns true. Returns the
 /// next cursor, 0 at the end. Items with the same cursor, which practically never occur, are still
 /// passed together.
-pub(crate) fn scan(map: &Map<Record>, cursor: u64, see: impl FnMut(&Record) -> bool) -> u64 {
-    scan_among(map, cursor, |_| true, || true, see)
+pub(crate) fn scan(map: &Map<Record>, cursor: u64, visit: impl FnMut(&Record) -> bool) -> u64 {
+    scan_among(map, cursor, |_| true, || true, visit)
 }
 
 /// Does [`scan`] for the entries that have a collection. Also ends once it has passed over as many
@@ -63,7 +63,7 @@ pub(crate) fn scan_collections(
     map: &Map<Record>,
     cursor: u64,
     count: usize,
-    see: impl FnMut(&Record) -> bool,
+    visit: impl FnMut(&Record) -> bool,
 ) -> u64 {
     let limit = count.saturating_mul(STRINGS_PER_COLLECTION).max(MIN_SKIPPED_STRINGS);
     let cost = Cell::new(0);
@@ -72,7 +72,7 @@ pub(crate) fn scan_collections(
         is_collection
     };
     let may_go_on = || cost.replace(cost.get() + STEP_COST) < limit;
-    scan_among(map, cursor, is_wanted, may_go_on, see)
+    scan_among(map, cursor, is_wanted, may_go_on, visit)
 }
 
 /// Does [`scan`] for the entries that `is_wanted` accepts; it gets true for an entry with a
@@ -82,15 +82,15 @@ fn scan_among(
     cursor: u64,
     is_wanted: impl Fn(bool) -> bool,
     may_go_on: impl Fn() -> bool,
-    mut see: impl FnMut(&Record) -> bool,
+    mut visit: impl FnMut(&Record) -> bool,
 ) -> u64 {
     let mut enough = false;
     let mut next = position(cursor);
     while let Some(from) = next.filter(|_| !enough && may_go_on()) {
         let pin = map.pin();
         let step = pin.step_among(from, &is_wanted);
-        let placed = step.items.map(|(position, item)| (place(position), item));
-        let mut found: Vec<(u64, Ref<'_, Record>)> = placed.collect();
+        let placed = step.items.map(|(position, item)| (cursor_at(position), item));
+        let mut found: Vec<(u64, ItemRef<'_, Record>)> = placed.collect();
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
         note_visits(found.len());
         let mut last = None;
@@ -100,34 +100,35 @@ fn scan_among(
                 return cursor;
             }
             last = Some(cursor);
-            enough |= see(&item);
+            enough |= visit(&item);
         }
         next = step.next.filter(|next| *next < POSITIONS);
     }
-    next.map_or(0, place)
+    next.map_or(0, cursor_at)
 }
 
-/// Continues a walk until `see` breaks. Returns the cursor at which to go on, or `None` at the end.
+/// Continues a walk until `visit` breaks. Returns the cursor at which to go on, or `None` at the
+/// end.
 ///
-/// `see` gets each entry. If the previous step ended within the entry's collection, `see` also gets
-/// the record after which to go on, and must skip the string. It may break with the record at which
-/// it has stopped.
+/// `visit` gets each entry. If the previous step ended within the entry's collection, `visit` also
+/// gets the record after which to go on, and must skip the string. It may break with the record at
+/// which it has stopped.
 pub(crate) fn resume(
     map: &Map<Record>,
     from: &Cursor,
-    mut see: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
+    mut visit: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
 ) -> Option<Cursor> {
     let after = from.after.as_deref().and_then(PartKey::parse);
     let mut stopped = None;
     let next = scan(map, from.place, |found| {
-        let place = || place(map.position(found.key()));
-        let after = after.filter(|_| place() == from.place);
+        let cursor = || cursor_at(map.position(found.key()));
+        let after = after.filter(|_| cursor() == from.place);
         if stopped.is_some() || after.is_some_and(|after| found.key() < after.key) {
             return stopped.is_some();
         }
-        let last = see(found, after.filter(|after| after.key == found.key())).break_value();
+        let last = visit(found, after.filter(|after| after.key == found.key())).break_value();
         let is_enough = last.is_some();
-        stopped = last.flatten().map(|last| Cursor { place: place(), after: Some(last) });
+        stopped = last.flatten().map(|last| Cursor { place: cursor(), after: Some(last) });
         is_enough
     });
     stopped.or((next > 0).then(|| Cursor::at(next)))

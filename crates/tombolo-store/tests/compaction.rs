@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
 use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_store::{Compaction, Order, Reader, allocated_records, set_room};
+use tombolo_store::{Compaction, KeyOrder, Reader, allocated_records, set_heap_limit};
 
 const RECORDS: usize = 150_000;
 
@@ -52,8 +52,8 @@ fn expect_every_tenth(reader: &Reader) {
 }
 
 /// Returns the compaction that the heap asks for, if any.
-fn due(round: &mut u64) -> Option<Compaction> {
-    match pin!(Compaction::next(round)).poll(&mut Context::from_waker(Waker::noop())) {
+fn due(pass: &mut u64) -> Option<Compaction> {
+    match pin!(Compaction::next(pass)).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(compaction) => Some(compaction),
         Poll::Pending => None,
     }
@@ -62,7 +62,7 @@ fn due(round: &mut u64) -> Option<Compaction> {
 #[test]
 fn memory_goes_back_although_every_tenth_record_stays() {
     let before = resident();
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..RECORDS).for_each(|number| writer.put(&key(number), &value(number)));
     (0..RECORDS).filter(|number| number % 10 > 0).for_each(|number| writer.remove(&key(number)));
     let scattered = resident() - before;
@@ -70,7 +70,7 @@ fn memory_goes_back_although_every_tenth_record_stays() {
     assert!(scattered > 6 * used, "{scattered} for {used}");
     let bytes = reader.bytes();
 
-    set_room(0);
+    set_heap_limit(0);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -78,8 +78,8 @@ fn memory_goes_back_although_every_tenth_record_stays() {
                 expect_every_tenth(&reader);
             }
         });
-        let mut round = 0;
-        while let Some(mut compaction) = due(&mut round) {
+        let mut pass = 0;
+        while let Some(mut compaction) = due(&mut pass) {
             let mut next = Some(0);
             while let Some(from) = next {
                 next = writer.store.compact(from, &mut compaction);

@@ -12,7 +12,7 @@ use std::sync::Barrier;
 use std::thread;
 use tombolo_core::{BatchKind, Store};
 use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_store::{Order, allocated_records};
+use tombolo_store::{KeyOrder, allocated_records};
 
 static MEASURING: Mutex<()> = Mutex::new(());
 
@@ -28,9 +28,9 @@ fn growth_since(start: usize) -> usize {
 }
 
 #[test]
-fn a_batch_that_removes_many_members_frees_their_pages_at_once() {
+fn a_batch_that_removes_many_elements_frees_their_pages_at_once() {
     let _alone = MEASURING.lock();
-    let (mut writer, _) = Writer::open(Order::Hashed);
+    let (mut writer, _) = Writer::open(KeyOrder::Hashed);
     fields(0..20).for_each(|field| writer.put(&field, &[7; 1_000]));
     let start = allocated_records();
     fields(20..1_120).for_each(|field| writer.put(&field, &[7; 1_000]));
@@ -44,7 +44,7 @@ fn a_batch_that_removes_many_members_frees_their_pages_at_once() {
 #[test]
 fn any_thread_can_free_what_another_has_removed() {
     let _alone = MEASURING.lock();
-    let (mut writer, _) = Writer::open(Order::Hashed);
+    let (mut writer, _) = Writer::open(KeyOrder::Hashed);
     let start = allocated_records();
     writer.put(b"key", &[7; 300_000]);
     thread::scope(|scope| _ = scope.spawn(|| writer.remove(b"key")));
@@ -55,7 +55,7 @@ fn any_thread_can_free_what_another_has_removed() {
 #[test]
 fn a_single_record_is_freed_when_several_readers_finish() {
     let _alone = MEASURING.lock();
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let start = allocated_records();
     writer.put(b"key", &[7; 1_000_000]);
     let [pinned, removed] = [Barrier::new(4), Barrier::new(4)];

@@ -17,7 +17,7 @@ mod heap;
 mod map;
 mod sync;
 
-use map::{Keyed, Map, Ref, Writer};
+use map::{ItemRef, Map, MapItem, MapWriter};
 use std::ptr::NonNull;
 
 /// A reference-counted item with a key of one byte.
@@ -57,7 +57,7 @@ impl Drop for Item {
 }
 
 // SAFETY: An item consists of the pointer only.
-unsafe impl Keyed for Item {
+unsafe impl MapItem for Item {
     type Target = Inner;
 
     fn key(&self) -> &[u8] {
@@ -78,28 +78,28 @@ unsafe impl Keyed for Item {
     }
 }
 
-fn put(writer: &mut Writer<Item>, key: u8, value: u8) {
-    writer.place(&[key]).put(Item::new(key, value));
+fn put(writer: &mut MapWriter<Item>, key: u8, value: u8) {
+    writer.slot(&[key]).put(Item::new(key, value));
 }
 
-fn remove(writer: &mut Writer<Item>, key: u8) {
-    writer.place(&[key]).remove();
+fn remove(writer: &mut MapWriter<Item>, key: u8) {
+    writer.slot(&[key]).remove();
 }
 
 fn read(map: &Map<Item>, key: u8) -> Option<u8> {
-    map.pin().get(&[key]).map(|item: Ref<'_, Item>| item.value())
+    map.pin().get(&[key]).map(|item: ItemRef<'_, Item>| item.value())
 }
 
-/// Runs `write` and `look` concurrently, on a map with `count` items.
+/// Runs `write` and `inspect` concurrently, on a map with `count` items.
 fn beside(
     items: u8,
-    write: impl Fn(&mut Writer<Item>) + Send + Sync + Copy + 'static,
-    look: impl Fn(&Map<Item>) + Send + Sync + Copy + 'static,
+    write: impl Fn(&mut MapWriter<Item>) + Send + Sync + Copy + 'static,
+    inspect: impl Fn(&Map<Item>) + Send + Sync + Copy + 'static,
 ) {
     loom::model(move || {
         let (mut writer, map) = Map::open(0, 0, 64);
         (0..items).for_each(|key| put(&mut writer, key, key));
-        let reader = loom::thread::spawn(move || look(&map));
+        let reader = loom::thread::spawn(move || inspect(&map));
         write(&mut writer);
         reader.join().expect("the reader ends");
     });

@@ -1,10 +1,10 @@
 //! Encoding of atomic operations: leases, requests and replies.
 
-use crate::answered::{Answered, read_answered, write_answered};
+use crate::answered::{ExecutedRequest, read_executed_request, write_executed_request};
 use crate::parts::{
-    LEAST_DOT, read_dot, read_name, read_option, write_dot, write_names, write_option,
+    MIN_DOT_BYTES, read_dot, read_name, read_option, write_dot, write_names, write_option,
 };
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::route::{read_following, read_path, write_following, write_path};
 use crate::write;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const UNCERTAIN: u8 = 3;
 const REFUSED: u8 = 4;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
-const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
+const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequest::MIN_BYTES + 1;
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
@@ -75,8 +75,8 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     }
 }
 
-pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
-    reader.rename("serial");
+pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMessage> {
+    reader.name_frame("serial");
     match reader.u8("what")? {
         READY => Ok(AtomicMessage::Ready),
         DEFER => Ok(AtomicMessage::Defer { defers: reader.flag("defers")? }),
@@ -93,7 +93,7 @@ pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
 }
 
 /// Reads one of the messages that peers may pass on.
-fn read_relayable(reader: &mut Reader<'_>, what: u8) -> Read<AtomicMessage> {
+fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<AtomicMessage> {
     match what {
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
         ECHO => {
@@ -102,11 +102,11 @@ fn read_relayable(reader: &mut Reader<'_>, what: u8) -> Read<AtomicMessage> {
         }
         // Rename the reader, so that errors name the request instead of the whole group of
         // messages.
-        REQUEST => read_request(reader.rename("request")).map(AtomicMessage::Request),
+        REQUEST => read_request(reader.name_frame("request")).map(AtomicMessage::Request),
         REPLY => {
-            reader.rename("reply");
+            reader.name_frame("reply");
             let id = read_id(reader)?;
-            let attempt = reader.narrow("attempt")?;
+            let attempt = reader.narrow_varint("attempt")?;
             Ok(AtomicMessage::Reply { id, attempt, reply: read_reply(reader)? })
         }
         other => Err(reader.unknown("what", other)),
@@ -118,7 +118,7 @@ fn write_id(out: &mut Vec<u8>, id: RequestId) {
     write::varint(out, id.number);
 }
 
-fn read_id(reader: &mut Reader<'_>) -> Read<RequestId> {
+fn read_id(reader: &mut FieldReader<'_>) -> DecodeResult<RequestId> {
     let origin = Incarnation(reader.u64("asker")?);
     Ok(RequestId { origin, number: reader.varint("number")? })
 }
@@ -134,10 +134,10 @@ fn write_request(out: &mut Vec<u8>, request: &Request) {
     write::u32(out, request.patience);
 }
 
-fn read_request(reader: &mut Reader<'_>) -> Read<Request> {
+fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
-    let attempt = reader.narrow("attempt")?;
+    let attempt = reader.narrow_varint("attempt")?;
     let is_recall = reader.flag("recall")?;
     let after = reader.varint("after")?;
     let call = reader.bytes("call")?.into();
@@ -163,7 +163,7 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     }
 }
 
-fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
+fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
     match reader.u8("answer")? {
         DONE => Ok(Reply::Done(Done {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
@@ -184,7 +184,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
     }
 }
 
-fn read_names(reader: &mut Reader<'_>) -> Read<Vec<String>> {
+fn read_names(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<String>> {
     reader.list("names", 1, |reader| read_name(reader, "name"))
 }
 
@@ -192,15 +192,15 @@ pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[Remembered]) {
     write::list(out, requests, |out, known| {
         write_dot(out, known.dot);
         let Remembered { id, floor, lost, .. } = *known;
-        write_answered(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
+        write_executed_request(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
         write::flag(out, known.old);
     });
 }
 
-pub(crate) fn read_remembered(reader: &mut Reader<'_>) -> Read<Vec<Remembered>> {
-    reader.list("requests", LEAST_REMEMBERED, |reader| {
+pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Remembered>> {
+    reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
         let dot = read_dot(reader, "dot")?;
-        let RequestRef { id, floor, told, lost } = read_answered(reader)?;
+        let RequestRef { id, floor, told, lost } = read_executed_request(reader)?;
         let told = told.map(Arc::from);
         let old = reader.flag("old")?;
         Ok(Remembered { id, floor, dot, told, lost, old })

@@ -1,11 +1,11 @@
 //! Encoding of a table's declaration and its history.
 //!
-//! Links and backups use the same frame, with one difference: see [`Layout`].
+//! Links and backups use the same frame, with one difference: see [`ConfigLayout`].
 
-use crate::error::{DecodeError, Problem};
+use crate::error::{DecodeError, DecodeProblem};
 use crate::frame::framed;
 use crate::parts::{read_option, read_table_name, write_option};
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
@@ -35,17 +35,17 @@ const EVICTS: Tags<Evict> = &[
 ];
 
 /// Encoded length of an earlier declaration, in bytes.
-const PAST: usize = 9;
+const PAST_CONFIG_BYTES: usize = 9;
 
 /// Maximum length of a policy's argument, in bytes.
-const MAX_WORD: usize = 200;
+const MAX_ARGUMENT_BYTES: usize = 200;
 
 /// The kind of a frame that declares a table.
 pub(crate) const DECLARE: u8 = 2;
 
 /// The two layouts of a declaration.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Layout {
+pub(crate) enum ConfigLayout {
     /// On links, in snapshots and in the Raft log.
     Message,
     /// In backups, whose format is shared with all earlier releases. It has one more number after
@@ -55,10 +55,10 @@ pub(crate) enum Layout {
 }
 
 /// Appends the frame that declares a table in a backup.
-pub fn encode_backup_declaration(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
+pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     // A table that a restore creates has never been altered, so a backup needs no epochs.
-    let epochs = Epochs::default();
-    framed(out, DECLARE, |out| write_declare(out, Layout::Backup, name, declaration, &epochs));
+    let versions = Epochs::default();
+    framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
 }
 
 /// A table as a backup declares it.
@@ -67,7 +67,7 @@ pub struct BackupTable {
     /// The name of the table.
     pub name: String,
     /// The table's configuration.
-    pub declaration: TableConfig,
+    pub config: TableConfig,
     /// True if the table was split into fragments, which releases up to 0.3.0 could do.
     pub had_fragments: bool,
 }
@@ -77,63 +77,68 @@ pub struct BackupTable {
 /// # Errors
 ///
 /// [`DecodeError`] if the frame is anything else.
-pub fn decode_backup_declaration(frame: &[u8]) -> Result<BackupTable, DecodeError> {
-    let mut reader = Reader::new("declare", frame);
+pub fn decode_backup_config(frame: &[u8]) -> Result<BackupTable, DecodeError> {
+    let mut reader = FieldReader::new("declare", frame);
     reader.tag("kind of frame", &[(DECLARE, ())])?;
-    let (table, _) = read_table(&mut reader, Layout::Backup)?;
+    let (table, _) = read_table_config(&mut reader, ConfigLayout::Backup)?;
     reader.end()?;
     Ok(table)
 }
 
 pub(crate) fn write_declare(
     out: &mut Vec<u8>,
-    layout: Layout,
+    layout: ConfigLayout,
     name: &str,
-    declaration: &TableConfig,
-    epochs: &Epochs,
+    config: &TableConfig,
+    versions: &Epochs,
 ) {
     write::string(out, name);
-    write::tag(out, KINDS, &declaration.kind);
-    write_policy(out, &declaration.policy);
-    write::tag(out, OWNER_DOWNS, &declaration.owner_down);
-    write::tag(out, MERGES, &declaration.merge);
+    write::tag(out, KINDS, &config.kind);
+    write_policy(out, &config.policy);
+    write::tag(out, OWNER_DOWNS, &config.owner_down);
+    write::tag(out, MERGES, &config.merge);
     // 0 encodes "no time to live". A time to live of 0 cannot be declared.
-    write::varint(out, declaration.ttl_millis().unwrap_or(0));
-    if layout == Layout::Backup {
+    write::varint(out, config.ttl_millis().unwrap_or(0));
+    if layout == ConfigLayout::Backup {
         write::varint(out, 1);
     }
-    write::tag(out, CONSISTENCIES, &declaration.consistency);
+    write::tag(out, CONSISTENCIES, &config.consistency);
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
-    write::varint(out, declaration.max_memory.unwrap_or(0));
-    write::tag(out, EVICTS, &declaration.evict);
-    write::tag(out, ENCODINGS, &declaration.encoding);
-    write::list(out, epochs.past(), |out, past| {
+    write::varint(out, config.max_memory.unwrap_or(0));
+    write::tag(out, EVICTS, &config.evict);
+    write::tag(out, ENCODINGS, &config.encoding);
+    write::list(out, versions.past(), |out, past| {
         write::u64(out, past.declaration);
         write::flag(out, past.last_writer_wins);
     });
-    write::flag(out, epochs.is_settled());
+    write::flag(out, versions.is_settled());
 }
 
-/// Reads a declaration in the layout [`Layout::Message`].
-pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<(String, TableConfig, Epochs)> {
-    let (table, epochs) = read_table(reader, Layout::Message)?;
-    Ok((table.name, table.declaration, epochs))
+/// Reads a declaration in the layout [`ConfigLayout::Message`].
+pub(crate) fn read_declare(
+    reader: &mut FieldReader<'_>,
+) -> DecodeResult<(String, TableConfig, Epochs)> {
+    let (table, versions) = read_table_config(reader, ConfigLayout::Message)?;
+    Ok((table.name, table.config, versions))
 }
 
-fn read_table(reader: &mut Reader<'_>, layout: Layout) -> Read<(BackupTable, Epochs)> {
-    reader.rename("declare");
+fn read_table_config(
+    reader: &mut FieldReader<'_>,
+    layout: ConfigLayout,
+) -> DecodeResult<(BackupTable, Epochs)> {
+    reader.name_frame("declare");
     let name = read_table_name(reader, is_full_name)?;
     let kind = reader.tag("kind of table", KINDS)?;
     let policy = read_policy(reader)?;
     let owner_down = reader.tag("owner down", OWNER_DOWNS)?;
     let merge = reader.tag("merge", MERGES)?;
     let ttl = Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero());
-    let had_fragments = layout == Layout::Backup && reader.varint("fragments")? > 1;
+    let had_fragments = layout == ConfigLayout::Backup && reader.varint("fragments")? > 1;
     let consistency = reader.tag("consistency", CONSISTENCIES)?;
     let max_memory = Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0);
     let evict = reader.tag("evict", EVICTS)?;
     let encoding = reader.tag("encoding", ENCODINGS)?;
-    let declaration = TableConfig {
+    let config = TableConfig {
         kind,
         policy,
         owner_down,
@@ -144,7 +149,7 @@ fn read_table(reader: &mut Reader<'_>, layout: Layout) -> Read<(BackupTable, Epo
         evict,
         encoding,
     };
-    Ok((BackupTable { name, declaration, had_fragments }, read_epochs(reader)?))
+    Ok((BackupTable { name, config, had_fragments }, read_config_versions(reader)?))
 }
 
 fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
@@ -160,36 +165,36 @@ fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
 
 /// Reads a policy. Refuses one whose text would not parse to the same policy: the text appears in
 /// logs and hashes, and must mean the same on every node.
-fn read_policy(reader: &mut Reader<'_>) -> Read<Policy> {
+fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
     let number = reader.u8("policy")?;
     let Some(policy) = Policy::numbered(number) else {
         return Err(reader.unknown("policy", number));
     };
     let Arguments { mut first, mut per } = policy.arguments();
     if let Some(first) = &mut first {
-        *first = reader.short_string("argument of the policy", MAX_WORD)?;
+        *first = reader.short_string("argument of the policy", MAX_ARGUMENT_BYTES)?;
     }
     if let Some(per) = &mut per {
         let field = "second key of the policy";
-        *per = read_option(reader, field, |reader| reader.short_string(field, MAX_WORD))?;
+        *per = read_option(reader, field, |reader| reader.short_string(field, MAX_ARGUMENT_BYTES))?;
     }
     let policy = policy.with(Arguments { first, per });
     // Only the parser knows which characters a name may have.
     match policy.to_string().parse::<Policy>() {
         Ok(same) if same == policy => Ok(policy),
-        _ => Err(reader.error("policy", Problem::Policy)),
+        _ => Err(reader.error("policy", DecodeProblem::Policy)),
     }
 }
 
-fn read_epochs(reader: &mut Reader<'_>) -> Read<Epochs> {
-    let past = reader.list("epochs", PAST, |reader| {
+fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<Epochs> {
+    let past = reader.list("epochs", PAST_CONFIG_BYTES, |reader| {
         Ok(Past { declaration: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
     })?;
     let count = past.len();
     let limit = Epochs::MOST;
     let settled = reader.flag("in use")?;
     // An epoch number must fit into one byte.
-    let many = || reader.error("epochs", Problem::Many { count, limit });
+    let many = || reader.error("epochs", DecodeProblem::TooManyItems { count, limit });
     Epochs::from_past(past, settled).ok_or_else(many)
 }
 

@@ -1,20 +1,20 @@
 //! Dumps: reading another node's copy of a table in parts.
 
 use crate::parts::{read_option, read_table, write_option};
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use crate::{Frame, frame::framed};
 use tombolo_core::{Millis, TableId};
 
-pub(crate) const DUMP_ASK: u8 = 14;
+pub(crate) const DUMP_REQUEST: u8 = 14;
 pub(crate) const DUMP_PART: u8 = 15;
 
 /// Shortest encoding of a record: two lengths and a flag.
-const LEAST_RECORD: usize = 3;
+const MIN_RECORD_BYTES: usize = 3;
 
 /// Request for the next part of a node's copy of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DumpAsk {
+pub struct DumpRequest {
     /// The table to read.
     pub table: TableId,
     /// Number of the request, which the response repeats.
@@ -23,7 +23,7 @@ pub struct DumpAsk {
     pub cursor: u64,
 }
 
-/// Response to a [`DumpAsk`].
+/// Response to a [`DumpRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DumpPart {
     /// The table that was read.
@@ -55,11 +55,11 @@ pub struct DumpRecord {
 }
 
 /// Appends a frame with a dump request.
-pub fn encode_dump_ask(out: &mut Vec<u8>, ask: &DumpAsk) {
-    framed(out, DUMP_ASK, |out| {
-        write::u64(out, ask.table.0);
-        write::varint(out, ask.call);
-        write::varint(out, ask.cursor);
+pub fn encode_dump_request(out: &mut Vec<u8>, request: &DumpRequest) {
+    framed(out, DUMP_REQUEST, |out| {
+        write::u64(out, request.table.0);
+        write::varint(out, request.call);
+        write::varint(out, request.cursor);
     });
 }
 
@@ -81,30 +81,30 @@ pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
     });
 }
 
-pub(crate) fn read_ask(reader: &mut Reader<'_>) -> Read<Frame<'static>> {
-    reader.rename("dump ask");
-    Ok(Frame::DumpAsk(DumpAsk {
+pub(crate) fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+    reader.name_frame("dump ask");
+    Ok(Frame::DumpRequest(DumpRequest {
         table: read_table(reader)?,
         call: reader.varint("call")?,
         cursor: reader.varint("cursor")?,
     }))
 }
 
-pub(crate) fn read_part(reader: &mut Reader<'_>) -> Read<Frame<'static>> {
-    reader.rename("dump part");
+pub(crate) fn read_dump_part(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+    reader.name_frame("dump part");
     Ok(Frame::DumpPart(DumpPart {
         table: read_table(reader)?,
         call: reader.varint("call")?,
         page: read_option(reader, "page", |reader| {
             Ok(DumpPage {
                 next: reader.varint("next")?,
-                records: reader.list("records", LEAST_RECORD, read_record)?,
+                records: reader.list("records", MIN_RECORD_BYTES, read_dump_record)?,
             })
         })?,
     }))
 }
 
-fn read_record(reader: &mut Reader<'_>) -> Read<DumpRecord> {
+fn read_dump_record(reader: &mut FieldReader<'_>) -> DecodeResult<DumpRecord> {
     Ok(DumpRecord {
         key: Box::from(reader.bytes("key")?),
         value: Box::from(reader.bytes("value")?),

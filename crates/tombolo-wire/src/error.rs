@@ -10,15 +10,15 @@ pub struct DecodeError {
     /// The field with the error.
     pub field: &'static str,
     /// The problem with the field.
-    pub problem: Problem,
+    pub problem: DecodeProblem,
 }
 
 /// An error in a field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Problem {
+pub enum DecodeProblem {
     /// The frame ends inside the field.
     #[error("the frame ends too early")]
-    Ends,
+    Truncated,
     /// The field announces more items than the rest of the frame can contain.
     #[error("it announces {count} items, more than the rest of the frame can hold")]
     Count {
@@ -33,7 +33,7 @@ pub enum Problem {
     Unknown(u64),
     /// A sequence number or start time that is implausibly large.
     #[error("{0} is larger than any value that a node can have reached")]
-    Beyond(u64),
+    Implausible(u64),
     /// A string that is not UTF-8.
     #[error("it is not UTF-8")]
     Utf8,
@@ -53,7 +53,7 @@ pub enum Problem {
     },
     /// A list with too many items.
     #[error("it has {count} items, more than the {limit} allowed")]
-    Many {
+    TooManyItems {
         /// Number of items.
         count: usize,
         /// Maximum number of items.

@@ -6,7 +6,7 @@
 //! Their bytes add up to the packet with its header, from which the receiver learns the size.
 
 use crate::frame::framed;
-use crate::read::Reader;
+use crate::read::FieldReader;
 use crate::{DecodeError, write};
 
 const FRAGMENT: u8 = 31;
@@ -37,7 +37,7 @@ impl<'a> Fragment<'a> {
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Option<Fragment<'a>>, DecodeError> {
         let [FRAGMENT, body @ ..] = frame else { return Ok(None) };
-        let mut reader = Reader::new("fragment", body);
+        let mut reader = FieldReader::new("fragment", body);
         Ok(Some(Fragment { packet: reader.u64("packet")?, bytes: reader.remainder() }))
     }
 }

@@ -11,7 +11,7 @@ pub const MAX_HELLO_FRAME: usize = 64 << 10;
 
 /// Largest frame of the handshake that contains members. 300 members with links between all of them
 /// take about 700 KiB.
-pub const MAX_MEMBERS_FRAME: usize = 1 << 20;
+pub const MAX_NODE_LIST_FRAME: usize = 1 << 20;
 
 /// Size of the length prefix of each frame, in bytes.
 pub const LENGTH_BYTES: usize = 4;
@@ -40,7 +40,7 @@ pub enum FrameError {
 
 /// Splits the first frame off `buffer`. Returns the frame, beginning with its kind, and its size
 /// including the length prefix. `None` if the frame is not complete yet.
-pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, FrameError> {
+pub fn split_frame(buffer: &[u8], limit: usize) -> Result<Option<(&[u8], usize)>, FrameError> {
     let Some((length, rest)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
     };
@@ -80,19 +80,19 @@ mod tests {
         framed(&mut buffer, 9, |out| out.extend_from_slice(b"abc"));
         framed(&mut buffer, 7, |_| ());
         for end in 0..8 {
-            assert_eq!(split(&buffer[..end], 100), Ok(None), "of {end} bytes");
+            assert_eq!(split_frame(&buffer[..end], 100), Ok(None), "of {end} bytes");
         }
-        assert_eq!(split(&buffer, 100), Ok(Some((&b"\x09abc"[..], 8))));
-        assert_eq!(split(&buffer[8..], 100), Ok(Some((&b"\x07"[..], 5))));
+        assert_eq!(split_frame(&buffer, 100), Ok(Some((&b"\x09abc"[..], 8))));
+        assert_eq!(split_frame(&buffer[8..], 100), Ok(Some((&b"\x07"[..], 5))));
     }
 
     #[test]
     fn a_length_above_the_limit_is_refused_before_the_body_arrives() {
         let header = 101u32.to_le_bytes();
         let refused = FrameError::TooLong { length: 101, limit: 100 };
-        assert_eq!(split(&header, 100), Err(refused));
-        assert_eq!(split(&header, 101), Ok(None));
-        assert!(split(&[0xff; 4], MAX_FRAME).is_err());
-        assert_eq!(split(&[0; 4], 100), Err(FrameError::Empty));
+        assert_eq!(split_frame(&header, 100), Err(refused));
+        assert_eq!(split_frame(&header, 101), Ok(None));
+        assert!(split_frame(&[0xff; 4], MAX_FRAME).is_err());
+        assert_eq!(split_frame(&[0; 4], 100), Err(FrameError::Empty));
     }
 }

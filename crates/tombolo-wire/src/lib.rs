@@ -4,8 +4,8 @@
 //! Between linked nodes, frames travel in packets with a checksum: [`packet`] and [`split_packet`].
 //! [`OpsEncoder`] makes the packets of ops.
 //!
-//! Every frame is `u32 length of the rest | u8 kind | body`, little-endian. [`split`] splits frames
-//! off a read buffer, and refuses a length above the limit before the body has arrived.
+//! Every frame is `u32 length of the rest | u8 kind | body`, little-endian. [`split_frame`] splits
+//! frames off a read buffer, and refuses a length above the limit before the body has arrived.
 //! [`decode_frame`] decodes a frame of a linked peer. Of a frame of ops it reads only the header,
 //! and [`decode_ops`] reads the records. [`hello`] is the handshake, which begins every connection.
 //!
@@ -36,16 +36,19 @@ mod sync;
 mod topics;
 mod write;
 
-pub use declaration::{BackupTable, decode_backup_declaration, encode_backup_declaration};
-pub use dump::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_dump_ask, encode_dump_part};
-pub use error::{DecodeError, Problem};
+pub use declaration::{BackupTable, decode_backup_config, encode_backup_config};
+pub use dump::{
+    DumpPage, DumpPart, DumpRecord, DumpRequest, encode_dump_part, encode_dump_request,
+};
+pub use error::{DecodeError, DecodeProblem};
 pub use fragment::Fragment;
 pub use frame::{
-    FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME, MAX_RECORD, split,
+    FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_NODE_LIST_FRAME, MAX_RECORD,
+    split_frame,
 };
 pub use message::{
-    Follows, Frame, decode_frame, encode_busy, encode_functions, encode_memory, encode_message,
-    encode_ping, encode_pong, encode_taken,
+    Frame, FrameOrdering, decode_frame, encode_busy, encode_functions, encode_memory,
+    encode_message, encode_ping, encode_pong, encode_sync_processed,
 };
 pub use ops::{Commit, DecodedOps, OpsBuffer, OpsEncoder, OpsFrame, decode_ops};
 pub use packet::{
@@ -53,4 +56,4 @@ pub use packet::{
 };
 pub use releases::{Release, Releases, encode_releases};
 pub use strict::encode_strict;
-pub use topics::{Subscribers, encode_published, encode_subscribers, encode_used};
+pub use topics::{Subscribers, encode_key_usage, encode_published, encode_subscribers};

@@ -1,19 +1,19 @@
 //! Encoding of the frames on a link other than ops, and the decoder for all frames.
 
 use crate::atomic::{read_atomic, write_atomic};
-use crate::declaration::{DECLARE, Layout, read_declare, write_declare};
-use crate::dump::{self, DUMP_ASK, DUMP_PART, DumpAsk, DumpPart};
+use crate::declaration::{ConfigLayout, DECLARE, read_declare, write_declare};
+use crate::dump::{self, DUMP_PART, DUMP_REQUEST, DumpPart, DumpRequest};
 use crate::frame::framed;
 use crate::ops::{OPS, OpsFrame, RELAYED_OPS};
 use crate::parts::{
-    read_members, read_name, read_seq, read_table, read_table_name, read_vector, write_members,
+    read_name, read_nodes, read_seq, read_table, read_table_name, read_vector, write_nodes,
     write_vector,
 };
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::releases::{RELEASES, Releases, read_releases};
 use crate::strict::STRICT;
-use crate::sync::{read_body, write_body};
-use crate::topics::{self, PUBLISHED, SUBSCRIBERS, Subscribers, USED};
+use crate::sync::{read_sync_body, write_sync_body};
+use crate::topics::{self, KEY_USAGE, PUBLISHED, SUBSCRIBERS, Subscribers};
 use crate::write::Tags;
 use crate::{DecodeError, write};
 use tombolo_core::{Dropped, Incarnation, JoinState, Message, Millis, TableId, is_table_name};
@@ -25,10 +25,10 @@ const REPORT: u8 = 6;
 const MEMBERS: u8 = 7;
 const PING: u8 = 9;
 const PONG: u8 = 10;
-const APART: u8 = 11;
+const MERGE_BLOCKED: u8 = 11;
 const ATOMIC: u8 = 13;
-const TAKEN: u8 = 16;
-const ASK_CLOCK: u8 = 17;
+const SYNC_PROCESSED: u8 = 16;
+const CLOCK_REQUEST: u8 = 17;
 const CLOCK: u8 = 18;
 const JOIN: u8 = 19;
 const DROPPED: u8 = 22;
@@ -41,7 +41,7 @@ const JOIN_STATES: Tags<JoinState> =
     &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
 
 /// Shortest encoding of a dropped table: an empty name and a number.
-const LEAST_DROPPED: usize = 2;
+const MIN_DROPPED_BYTES: usize = 2;
 
 /// A frame received from a linked peer.
 #[derive(Clone, PartialEq, Debug)]
@@ -73,19 +73,19 @@ pub enum Frame<'a> {
     Functions(Vec<TableId>),
     /// Flow control of syncs: the amount of sync data that the peer has processed. The frame also
     /// shows that the peer reads the data connection.
-    Taken {
+    SyncProcessed {
         /// Number of bytes since the link came up, including the length of each frame.
         bytes: u64,
     },
     /// The keys that clients of the peer have used lately, for eviction.
-    Used {
+    KeyUsage {
         /// The table of the keys.
         table: TableId,
         /// The hash of each key, with a level of use in place of the lowest four bits.
         uses: Vec<u64>,
     },
     /// A request for a part of this node's copy of a table.
-    DumpAsk(DumpAsk),
+    DumpRequest(DumpRequest),
     /// A part of the peer's copy of a table.
     DumpPart(DumpPart),
     /// A message that was published on the peer, borrowed from the frame.
@@ -109,23 +109,25 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
         return Ok(Frame::Ops(ops));
     }
     // Errors name the kind of the frame, which is not known yet. Each match arm sets the name.
-    let mut reader = Reader::new("unknown kind", frame);
+    let mut reader = FieldReader::new("unknown kind", frame);
     let kind = reader.u8("kind")?;
     let frame = match kind {
-        PING => Frame::Ping { sent: reader.rename("ping").u64("sent")? },
-        PONG => Frame::Pong { sent: reader.rename("pong").u64("sent")? },
+        PING => Frame::Ping { sent: reader.name_frame("ping").u64("sent")? },
+        PONG => Frame::Pong { sent: reader.name_frame("pong").u64("sent")? },
         BUSY => Frame::Busy,
         MEMORY => Frame::Memory {
-            used: reader.rename("memory").u64("used")?,
+            used: reader.name_frame("memory").u64("used")?,
             limit: Some(reader.u64("limit")?).filter(|limit| *limit != u64::MAX),
         },
-        FUNCTIONS => Frame::Functions(reader.rename("functions").list("tables", 8, read_table)?),
-        TAKEN => Frame::Taken { bytes: reader.rename("taken").u64("bytes")? },
-        DUMP_ASK => dump::read_ask(&mut reader)?,
-        DUMP_PART => dump::read_part(&mut reader)?,
+        FUNCTIONS => {
+            Frame::Functions(reader.name_frame("functions").list("tables", 8, read_table)?)
+        }
+        SYNC_PROCESSED => Frame::SyncProcessed { bytes: reader.name_frame("taken").u64("bytes")? },
+        DUMP_REQUEST => dump::read_dump_request(&mut reader)?,
+        DUMP_PART => dump::read_dump_part(&mut reader)?,
         STRICT => Frame::Strict(reader.remainder()),
         RELEASES => Frame::Releases(read_releases(&mut reader)?),
-        USED => topics::read_used(&mut reader)?,
+        KEY_USAGE => topics::read_key_usage(&mut reader)?,
         PUBLISHED => topics::read_published(&mut reader)?,
         SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
         _ => Frame::Message(read_message(&mut reader, kind)?),
@@ -136,51 +138,54 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
 }
 
 /// Reads a message for the core. Fields are evaluated in source order, which is the encoding's.
-fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
+fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message> {
     Ok(match kind {
         DECLARE => {
             let (name, declaration, epochs) = read_declare(reader)?;
             Message::Declare { name, declaration, epochs }
         }
         ATTACH => Message::Attach {
-            table: read_table(reader.rename("attach"))?,
+            table: read_table(reader.name_frame("attach"))?,
             seq: read_seq(reader, "seq")?,
         },
-        ACK => {
-            Message::Ack { table: read_table(reader.rename("ack"))?, seq: read_seq(reader, "seq")? }
-        }
+        ACK => Message::Ack {
+            table: read_table(reader.name_frame("ack"))?,
+            seq: read_seq(reader, "seq")?,
+        },
         SYNC => Message::Sync {
-            table: read_table(reader.rename("sync"))?,
+            table: read_table(reader.name_frame("sync"))?,
             session: reader.varint("session")?,
-            body: read_body(reader)?,
+            body: read_sync_body(reader)?,
         },
         ATOMIC => Message::Atomic {
-            table: read_table(reader.rename("serial"))?,
+            table: read_table(reader.name_frame("serial"))?,
             body: read_atomic(reader)?,
         },
         REPORT => Message::Report {
-            table: read_table(reader.rename("report"))?,
+            table: read_table(reader.name_frame("report"))?,
             about: Incarnation(reader.u64("about")?),
             seen: read_vector(reader, "seen")?,
             fingerprint: reader.u64("fingerprint")?,
         },
-        APART => Message::Apart {
-            table: read_table(reader.rename("apart"))?,
+        MERGE_BLOCKED => Message::Apart {
+            table: read_table(reader.name_frame("apart"))?,
             members: reader.u32("members")?,
             lowest: read_name(reader, "lowest name")?,
             must_hold: reader.flag("must_hold")?,
         },
-        JOIN => Message::Join(reader.rename("join").tag("state", JOIN_STATES)?),
-        DROPPED => Message::Dropped(reader.rename("dropped").list(
+        JOIN => Message::Join(reader.name_frame("join").tag("state", JOIN_STATES)?),
+        DROPPED => Message::Dropped(reader.name_frame("dropped").list(
             "tables",
-            LEAST_DROPPED,
+            MIN_DROPPED_BYTES,
             read_dropped,
         )?),
         RELEASED => Message::Released,
-        MEMBERS => Message::Members(read_members(reader.rename("members"))?),
-        ASK_CLOCK => Message::AskClock { asked: Millis(reader.rename("ask clock").u64("asked")?) },
+        MEMBERS => Message::Members(read_nodes(reader.name_frame("members"))?),
+        CLOCK_REQUEST => {
+            Message::AskClock { asked: Millis(reader.name_frame("ask clock").u64("asked")?) }
+        }
         CLOCK => Message::Clock {
-            asked: Millis(reader.rename("clock").u64("asked")?),
+            asked: Millis(reader.name_frame("clock").u64("asked")?),
             wall: Millis(reader.u64("wall")?),
         },
         other => return Err(reader.unknown("kind", other)),
@@ -191,7 +196,7 @@ fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
         Message::Declare { name, declaration, epochs } => framed(out, DECLARE, |out| {
-            write_declare(out, Layout::Message, name, declaration, epochs);
+            write_declare(out, ConfigLayout::Message, name, declaration, epochs);
         }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {
@@ -210,7 +215,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         Message::Sync { table, session, body } => framed(out, SYNC, |out| {
             write::u64(out, table.0);
             write::varint(out, *session);
-            write_body(out, body);
+            write_sync_body(out, body);
         }),
         Message::Report { table, about, seen, fingerprint } => framed(out, REPORT, |out| {
             write::u64(out, table.0);
@@ -218,7 +223,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::Apart { table, members, lowest, must_hold } => framed(out, APART, |out| {
+        Message::Apart { table, members, lowest, must_hold } => framed(out, MERGE_BLOCKED, |out| {
             write::u64(out, table.0);
             write::u32(out, *members);
             write::string(out, lowest);
@@ -230,8 +235,8 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         }),
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
-        Message::Members(members) => framed(out, MEMBERS, |out| write_members(out, members)),
-        Message::AskClock { asked } => framed(out, ASK_CLOCK, |out| write::u64(out, asked.0)),
+        Message::Members(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
+        Message::AskClock { asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
         Message::Clock { asked, wall } => framed(out, CLOCK, |out| {
             write::u64(out, asked.0);
             write::u64(out, wall.0);
@@ -268,18 +273,18 @@ pub fn encode_functions(out: &mut Vec<u8>, tables: &[TableId]) {
 }
 
 /// Appends a frame with the number of bytes of sync data that were processed.
-pub fn encode_taken(out: &mut Vec<u8>, bytes: u64) {
-    framed(out, TAKEN, |out| write::u64(out, bytes));
+pub fn encode_sync_processed(out: &mut Vec<u8>, bytes: u64) {
+    framed(out, SYNC_PROCESSED, |out| write::u64(out, bytes));
 }
 
-fn read_dropped(reader: &mut Reader<'_>) -> Read<Dropped> {
+fn read_dropped(reader: &mut FieldReader<'_>) -> DecodeResult<Dropped> {
     let name = read_table_name(reader, is_table_name)?;
-    Ok(Dropped { name, generations: reader.narrow("generations")? })
+    Ok(Dropped { name, generations: reader.narrow_varint("generations")? })
 }
 
 /// The earlier frames of the data lane that a frame must not overtake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Follows {
+pub enum FrameOrdering {
     /// None: the frame is about the link.
     Nothing,
     /// Those of this table.
@@ -290,17 +295,17 @@ pub enum Follows {
     Everything,
 }
 
-impl Follows {
+impl FrameOrdering {
     /// Looks at the beginning of a frame. A damaged one follows everything.
-    pub fn of(frame: &[u8]) -> Follows {
+    pub fn of(frame: &[u8]) -> FrameOrdering {
         let table = match frame {
-            [PING | MEMORY | TAKEN | STRICT, ..] => return Follows::Nothing,
-            [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
+            [PING | MEMORY | SYNC_PROCESSED | STRICT, ..] => return FrameOrdering::Nothing,
+            [PONG | BUSY | CLOCK_REQUEST | CLOCK, ..] => return FrameOrdering::Ops,
             [OPS | RELAYED_OPS | ACK | ATOMIC | SYNC, rest @ ..] => {
-                read_table(&mut Reader::new("table", rest)).ok()
+                read_table(&mut FieldReader::new("table", rest)).ok()
             }
             _ => None,
         };
-        table.map_or(Follows::Everything, Follows::Table)
+        table.map_or(FrameOrdering::Everything, FrameOrdering::Table)
     }
 }

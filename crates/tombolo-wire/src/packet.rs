@@ -9,7 +9,7 @@
 //!
 //! The format does not limit the size of a packet. The receiver decides how much it buffers.
 
-use crate::frame::{MAX_FRAME, TO_THE_END, split};
+use crate::frame::{MAX_FRAME, TO_THE_END, split_frame};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Length of a packet's header: the length of the frames, a check of that length, and the checksum.
@@ -39,15 +39,16 @@ pub enum PacketError {
 /// Appends a packet with the frames that `write` appends. Returns their size in bytes.
 pub fn packet(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     let start = out.len();
-    // The header needs the length and the checksum of the frames, so `seal` fills it in afterwards.
+    // The header needs the length and the checksum of the frames, so `fill_header` fills it in
+    // afterwards.
     out.extend_from_slice(&[0; PACKET_HEAD]);
     write(out);
-    seal(&mut out[start..]);
+    fill_header(&mut out[start..]);
     out.len() - start - PACKET_HEAD
 }
 
 /// Fills in the header of a packet: the first [`PACKET_HEAD`] bytes of `packet`, before its frames.
-pub(crate) fn seal(packet: &mut [u8]) {
+pub(crate) fn fill_header(packet: &mut [u8]) {
     let (head, frames) = packet.split_at_mut(PACKET_HEAD);
     let length = frames.len() as u64;
     head[0..8].copy_from_slice(&length.to_le_bytes());
@@ -100,7 +101,8 @@ pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Resul
             break;
         }
         // The checksum was right, so whatever is wrong here is the sender's fault.
-        let (frame, length) = split(packet, MAX_FRAME).ok().flatten().ok_or(PacketError::Frames)?;
+        let (frame, length) =
+            split_frame(packet, MAX_FRAME).ok().flatten().ok_or(PacketError::Frames)?;
         each(frame);
         packet = &packet[length..];
     }
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_split_off_once_it_is_whole() {
+    fn a_packet_is_split_off_once_it_is_complete() {
         let packet = two_frames();
         for end in 0..packet.len() {
             assert_eq!(split_packet(&packet[..end]), Ok(None), "of {end} bytes");

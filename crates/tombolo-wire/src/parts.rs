@@ -1,7 +1,7 @@
 //! Encoding of the parts that several messages have in common.
 
-use crate::error::Problem;
-use crate::read::{Read, Reader};
+use crate::error::DecodeProblem;
+use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
@@ -17,10 +17,10 @@ pub const MAX_NAME: usize = 512;
 
 /// Largest sequence number. A process that writes a million records a second reaches it after
 /// 70,000 years. Below this limit, no sum of a few such numbers overflows.
-pub(crate) const LAST_SEQ: u64 = Dot::MAX_SEQ;
+pub(crate) const MAX_SEQ: u64 = Dot::MAX_SEQ;
 
 /// Maximum number of members in a message. A node accepts even fewer members from gossip.
-const MAX_MEMBERS: usize = 4_096;
+const MAX_NODES: usize = 4_096;
 
 /// Flag for an entry that has a value, which may be empty. Without this flag, it is a delete.
 const HAS_VALUE: u8 = 1;
@@ -29,7 +29,7 @@ const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;
 
 /// Flag for an entry that is the outcome of a conflict.
-const OUTCOME: u8 = 4;
+const RESOLUTION: u8 = 4;
 
 /// Flag for an entry whose owner is not the origin of its dot.
 const OWNER: u8 = 16;
@@ -38,52 +38,52 @@ const OWNER: u8 = 16;
 const ORIGINAL: u8 = 32;
 
 /// Flag of an entry that was written after an alteration of its table. Few tables are ever altered.
-const EPOCH: u8 = 8;
+const CONFIG_VERSION: u8 = 8;
 
 /// Shortest encoding of a dot: an origin, and a number of one byte.
-pub(crate) const LEAST_DOT: usize = 9;
+pub(crate) const MIN_DOT_BYTES: usize = 9;
 
 /// Shortest encoding of an entry: dot, stamp and flags.
-pub(crate) const LEAST_ENTRY: usize = LEAST_DOT + 9;
+pub(crate) const MIN_ENTRY_BYTES: usize = MIN_DOT_BYTES + 9;
 
 /// Shortest encoding of a set of dots: its count.
-pub(crate) const LEAST_SET: usize = 8;
+pub(crate) const MIN_SET_BYTES: usize = 8;
 
 /// The flags of a member.
 const LEFT: u8 = 1;
 const FORGOTTEN: u8 = 2;
-const MOST_FORGOTTEN: u64 = u32::MAX as u64;
+const MAX_FORGOTTEN: u64 = u32::MAX as u64;
 
 /// Shortest encoding of a member: two empty strings, start time, flags, a count and a version.
-pub(crate) const LEAST_MEMBER: usize = 13;
+pub(crate) const MIN_NODE_BYTES: usize = 13;
 
-pub(crate) fn read_table(reader: &mut Reader<'_>) -> Read<TableId> {
+pub(crate) fn read_table(reader: &mut FieldReader<'_>) -> DecodeResult<TableId> {
     reader.u64("table").map(TableId)
 }
 
 /// Reads the name of a table, and validates it with `is_name`. A forged name could collide with the
 /// full name of another table.
 pub(crate) fn read_table_name(
-    reader: &mut Reader<'_>,
+    reader: &mut FieldReader<'_>,
     is_name: impl Fn(&str) -> bool,
-) -> Read<String> {
+) -> DecodeResult<String> {
     let name = reader.short_string("name", MAX_NAME)?;
-    if is_name(&name) { Ok(name) } else { Err(reader.error("name", Problem::TableName)) }
+    if is_name(&name) { Ok(name) } else { Err(reader.error("name", DecodeProblem::TableName)) }
 }
 
-pub(crate) fn read_seq(reader: &mut Reader<'_>, field: &'static str) -> Read<u64> {
+pub(crate) fn read_seq(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<u64> {
     match reader.varint(field)? {
-        seq @ ..=LAST_SEQ => Ok(seq),
-        seq => Err(reader.error(field, Problem::Beyond(seq))),
+        seq @ ..=MAX_SEQ => Ok(seq),
+        seq => Err(reader.error(field, DecodeProblem::Implausible(seq))),
     }
 }
 
 /// Reads the start time of a process. An implausibly late time is refused: that process would
 /// supersede all others of its name.
-pub(crate) fn read_start(reader: &mut Reader<'_>, field: &'static str) -> Read<u64> {
+pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<u64> {
     match reader.u64(field)? {
         started @ ..=LATEST_START => Ok(started),
-        started => Err(reader.error(field, Problem::Beyond(started))),
+        started => Err(reader.error(field, DecodeProblem::Implausible(started))),
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn read_start(reader: &mut Reader<'_>, field: &'static str) -> Read<u
 fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let has_value = u8::from(entry.value.is_some()) * HAS_VALUE;
     let expires = u8::from(entry.expires.is_some()) * EXPIRES;
-    let outcome = u8::from(entry.mark.outcome) * OUTCOME;
+    let outcome = u8::from(entry.mark.outcome) * RESOLUTION;
     let owner = u8::from(entry.mark.owner.is_some()) * OWNER;
     let original = u8::from(entry.mark.original.is_some()) * ORIGINAL;
     has_value | expires | outcome | owner | original
@@ -103,7 +103,10 @@ pub(crate) fn write_original(out: &mut Vec<u8>, original: Original) {
     write::u64(out, original.origin.0);
 }
 
-pub(crate) fn read_original(reader: &mut Reader<'_>, field: &'static str) -> Read<Original> {
+pub(crate) fn read_original(
+    reader: &mut FieldReader<'_>,
+    field: &'static str,
+) -> DecodeResult<Original> {
     Ok(Original { stamp: Stamp(reader.u64(field)?), origin: Incarnation(reader.u64(field)?) })
 }
 
@@ -112,7 +115,7 @@ pub(crate) fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     write::varint(out, dot.seq);
 }
 
-pub(crate) fn read_dot(reader: &mut Reader<'_>, field: &'static str) -> Read<Dot> {
+pub(crate) fn read_dot(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<Dot> {
     Ok(Dot { origin: Incarnation(reader.u64(field)?), seq: read_seq(reader, field)? })
 }
 
@@ -120,8 +123,11 @@ pub(crate) fn write_dots(out: &mut Vec<u8>, dots: &[Dot]) {
     write::list(out, dots, |out, dot| write_dot(out, *dot));
 }
 
-pub(crate) fn read_dots(reader: &mut Reader<'_>, field: &'static str) -> Read<Vec<Dot>> {
-    reader.list(field, LEAST_DOT, |reader| read_dot(reader, field))
+pub(crate) fn read_dots(
+    reader: &mut FieldReader<'_>,
+    field: &'static str,
+) -> DecodeResult<Vec<Dot>> {
+    reader.list(field, MIN_DOT_BYTES, |reader| read_dot(reader, field))
 }
 
 pub(crate) fn write_vector(out: &mut Vec<u8>, vector: &VersionVector) {
@@ -131,9 +137,12 @@ pub(crate) fn write_vector(out: &mut Vec<u8>, vector: &VersionVector) {
     }
 }
 
-pub(crate) fn read_vector(reader: &mut Reader<'_>, field: &'static str) -> Read<VersionVector> {
+pub(crate) fn read_vector(
+    reader: &mut FieldReader<'_>,
+    field: &'static str,
+) -> DecodeResult<VersionVector> {
     // A vector leaves out origins without events, so a zero is never sent.
-    let map = read_map(reader, field, LEAST_DOT, |reader| match read_seq(reader, field)? {
+    let map = read_map(reader, field, MIN_DOT_BYTES, |reader| match read_seq(reader, field)? {
         0 => Err(reader.unknown(field, 0_u8)),
         seq => Ok(seq),
     })?;
@@ -153,10 +162,10 @@ pub(crate) fn write_option<T>(
 }
 
 pub(crate) fn read_option<'a, T>(
-    reader: &mut Reader<'a>,
+    reader: &mut FieldReader<'a>,
     field: &'static str,
-    read_value: impl Fn(&mut Reader<'a>) -> Read<T>,
-) -> Read<Option<T>> {
+    read_value: impl Fn(&mut FieldReader<'a>) -> DecodeResult<T>,
+) -> DecodeResult<Option<T>> {
     if reader.flag(field)? { read_value(reader).map(Some) } else { Ok(None) }
 }
 
@@ -176,17 +185,17 @@ pub(crate) fn write_map<T>(
 /// Reads a map from origins to values. The origins must be in ascending order, so that none occurs
 /// twice.
 pub(crate) fn read_map<'a, T>(
-    reader: &mut Reader<'a>,
+    reader: &mut FieldReader<'a>,
     field: &'static str,
-    least: usize,
-    read_value: impl Fn(&mut Reader<'a>) -> Read<T>,
-) -> Read<BTreeMap<Incarnation, T>> {
+    min_item_bytes: usize,
+    read_value: impl Fn(&mut FieldReader<'a>) -> DecodeResult<T>,
+) -> DecodeResult<BTreeMap<Incarnation, T>> {
     let mut map = BTreeMap::new();
-    for _ in 0..reader.count(field, least)? {
+    for _ in 0..reader.count(field, min_item_bytes)? {
         let origin = Incarnation(reader.u64(field)?);
         // A fixed order gives each map one encoding.
         if map.last_key_value().is_some_and(|(last, _)| *last >= origin) {
-            return Err(reader.error(field, Problem::Order));
+            return Err(reader.error(field, DecodeProblem::Order));
         }
         map.insert(origin, read_value(reader)?);
     }
@@ -213,19 +222,19 @@ pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
 ///
 /// The library's own decoder accepts treemaps with duplicate, unsorted or empty parts. So the
 /// library only decodes the individual parts.
-pub(crate) fn read_set(reader: &mut Reader<'_>, field: &'static str) -> Read<DotSet> {
+pub(crate) fn read_set(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<DotSet> {
     let count = reader.u64(field)?;
     let mut parts: Vec<(u32, RoaringBitmap)> = Vec::new();
     // A forged count does no harm: the loop fails when the bytes run out.
     for _ in 0..count {
         let high = reader.u32(field)?;
         if parts.last().is_some_and(|(last, _)| *last >= high) {
-            return Err(reader.error(field, Problem::Order));
+            return Err(reader.error(field, DecodeProblem::Order));
         }
         // Use the library's validating decoder, because a peer may send anything.
         match reader.through(|rest| RoaringBitmap::deserialize_from(rest)) {
             Ok(bitmap) if !bitmap.is_empty() => parts.push((high, bitmap)),
-            _ => return Err(reader.error(field, Problem::Set)),
+            _ => return Err(reader.error(field, DecodeProblem::Set)),
         }
     }
     Ok(DotSet::from_bitmaps(parts))
@@ -235,7 +244,7 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
     write_dot(out, entry.dot);
     write::u64(out, entry.stamp.0);
     let epoch = entry.mark.epoch;
-    let altered = u8::from(epoch > 0) * EPOCH;
+    let altered = u8::from(epoch > 0) * CONFIG_VERSION;
     out.push(flags_of(&entry.as_ref()) | altered);
     if epoch > 0 {
         out.push(epoch);
@@ -255,15 +264,15 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
     }
 }
 
-pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
+pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     let dot = read_dot(reader, "entry's dot")?;
     let stamp = Stamp(reader.u64("entry's stamp")?);
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
-    if flags & !(HAS_VALUE | EXPIRES | OUTCOME | EPOCH | OWNER | ORIGINAL) != 0 {
+    if flags & !(HAS_VALUE | EXPIRES | RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL) != 0 {
         return Err(reader.unknown("entry's flags", flags));
     }
-    let epoch = match flags & EPOCH {
+    let epoch = match flags & CONFIG_VERSION {
         0 => 0,
         _ => match reader.u8("entry's epoch")? {
             // The flag is only set for epochs above 0, so that every entry has a single encoding.
@@ -287,30 +296,30 @@ pub(crate) fn read_entry(reader: &mut Reader<'_>) -> Read<Entry> {
         0 => None,
         _ => Some(Arc::from(reader.bytes("entry's value")?)),
     };
-    let mark = Mark { epoch, outcome: flags & OUTCOME != 0, owner, original };
+    let mark = Mark { epoch, outcome: flags & RESOLUTION != 0, owner, original };
     Ok(Entry { dot, stamp, mark, expires, value })
 }
 
-pub(crate) fn write_member(out: &mut Vec<u8>, member: &Member) {
-    write_node(out, &member.id);
-    write::string(out, &member.address);
-    let left = if member.left { LEFT } else { 0 };
+pub(crate) fn write_node(out: &mut Vec<u8>, node: &Member) {
+    write_node_id(out, &node.id);
+    write::string(out, &node.address);
+    let left = if node.left { LEFT } else { 0 };
     // Few members were ever forgotten, so the count is optional.
-    let forgotten = if member.forgotten > 0 { FORGOTTEN } else { 0 };
+    let forgotten = if node.forgotten > 0 { FORGOTTEN } else { 0 };
     out.push(left | forgotten);
-    if member.forgotten > 0 {
-        write::varint(out, member.forgotten.into());
+    if node.forgotten > 0 {
+        write::varint(out, node.forgotten.into());
     }
-    write::varint(out, member.links_version);
-    write::list(out, &member.linked_to, |out, linked| write::u64(out, linked.0));
+    write::varint(out, node.links_version);
+    write::list(out, &node.linked_to, |out, linked| write::u64(out, linked.0));
 }
 
 /// Reads a name or an address, which must have at most [`MAX_NAME`] bytes and no control
 /// characters.
-pub(crate) fn read_name(reader: &mut Reader<'_>, field: &'static str) -> Read<String> {
+pub(crate) fn read_name(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<String> {
     let name = reader.short_string(field, MAX_NAME)?;
     if name.chars().any(char::is_control) {
-        return Err(reader.error(field, Problem::Control));
+        return Err(reader.error(field, DecodeProblem::Control));
     }
     Ok(name)
 }
@@ -319,7 +328,7 @@ pub(crate) fn write_names(out: &mut Vec<u8>, names: &[String]) {
     write::list(out, names, |out, name| write::string(out, name));
 }
 
-pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
+pub(crate) fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
     let name = read_name(reader, "member's name")?;
     let id = NodeId { name, started: read_start(reader, "member's start")? };
     let address = read_name(reader, "member's address")?;
@@ -331,7 +340,7 @@ pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
         0 => 0,
         // A count of 0 is encoded by omitting the flag, so an explicit 0 is invalid.
         _ => match reader.varint("member's forgotten")? {
-            number @ 1..=MOST_FORGOTTEN => number as u32,
+            number @ 1..=MAX_FORGOTTEN => number as u32,
             other => return Err(reader.unknown("member's forgotten", other)),
         },
     };
@@ -348,29 +357,29 @@ pub(crate) fn read_member(reader: &mut Reader<'_>) -> Read<Member> {
     })
 }
 
-pub(crate) fn write_members(out: &mut Vec<u8>, members: &[Member]) {
-    write::list(out, members, write_member);
+pub(crate) fn write_nodes(out: &mut Vec<u8>, members: &[Member]) {
+    write::list(out, members, write_node);
 }
 
-pub(crate) fn read_members(reader: &mut Reader<'_>) -> Read<Vec<Member>> {
-    let members = reader.list("members", LEAST_MEMBER, read_member)?;
-    reader.at_most("members", members.len(), MAX_MEMBERS).map(|()| members)
+pub(crate) fn read_nodes(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Member>> {
+    let members = reader.list("members", MIN_NODE_BYTES, read_node)?;
+    reader.check_count("members", members.len(), MAX_NODES).map(|()| members)
 }
 
-pub(crate) fn write_node(out: &mut Vec<u8>, node: &NodeId) {
+pub(crate) fn write_node_id(out: &mut Vec<u8>, node: &NodeId) {
     write::string(out, &node.name);
     write::u64(out, node.started);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Reader, read_member, write_member};
+    use super::{FieldReader, read_node, write_node};
     use tombolo_core::{Member, NodeId};
 
     #[test]
-    fn a_member_that_was_never_forgotten_has_one_encoding() {
+    fn a_node_that_was_never_forgotten_has_one_encoding() {
         let id = NodeId { name: "n".to_owned(), started: 1 };
-        let member = Member {
+        let node = Member {
             id,
             address: "a".to_owned(),
             left: false,
@@ -379,9 +388,9 @@ mod tests {
             links_version: 1,
         };
         let mut bytes = Vec::new();
-        write_member(&mut bytes, &member);
-        let read = |bytes: &[u8]| read_member(&mut Reader::new("test", bytes));
-        assert_eq!(read(&bytes).unwrap(), member);
+        write_node(&mut bytes, &node);
+        let read = |bytes: &[u8]| read_node(&mut FieldReader::new("test", bytes));
+        assert_eq!(read(&bytes).unwrap(), node);
         let number = bytes.iter().position(|byte| *byte == 77).unwrap();
         bytes[number] = 0;
         assert!(read(&bytes).is_err());

@@ -1,39 +1,48 @@
 //! Reading the fields of a frame.
 
-use crate::error::{DecodeError, Problem};
+use crate::error::{DecodeError, DecodeProblem};
 use crate::write::Tags;
 
 /// The unread rest of a frame, and its name for errors.
-pub(crate) struct Reader<'a> {
+pub(crate) struct FieldReader<'a> {
     rest: &'a [u8],
     frame: &'static str,
 }
 
-pub(crate) type Read<T> = Result<T, DecodeError>;
+pub(crate) type DecodeResult<T> = Result<T, DecodeError>;
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(frame: &'static str, rest: &'a [u8]) -> Reader<'a> {
-        Reader { rest, frame }
+impl<'a> FieldReader<'a> {
+    pub(crate) fn new(frame: &'static str, rest: &'a [u8]) -> FieldReader<'a> {
+        FieldReader { rest, frame }
     }
 
     /// Sets a more precise name of the frame, for errors.
-    pub(crate) fn rename(&mut self, frame: &'static str) -> &mut Self {
+    pub(crate) fn name_frame(&mut self, frame: &'static str) -> &mut Self {
         self.frame = frame;
         self
     }
 
-    pub(crate) fn error(&self, field: &'static str, problem: Problem) -> DecodeError {
+    pub(crate) fn error(&self, field: &'static str, problem: DecodeProblem) -> DecodeError {
         DecodeError { frame: self.frame, field, problem }
     }
 
     /// The error for a value that the protocol does not define for `field`.
     pub(crate) fn unknown(&self, field: &'static str, value: impl Into<u64>) -> DecodeError {
-        self.error(field, Problem::Unknown(value.into()))
+        self.error(field, DecodeProblem::Unknown(value.into()))
     }
 
     /// Refuses a list of `count` items if that is more than `limit`.
-    pub(crate) fn at_most(&self, field: &'static str, count: usize, limit: usize) -> Read<()> {
-        if count > limit { Err(self.error(field, Problem::Many { count, limit })) } else { Ok(()) }
+    pub(crate) fn check_count(
+        &self,
+        field: &'static str,
+        count: usize,
+        limit: usize,
+    ) -> DecodeResult<()> {
+        if count > limit {
+            Err(self.error(field, DecodeProblem::TooManyItems { count, limit }))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the number of unread bytes.
@@ -42,48 +51,51 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn take(&mut self, field: &'static str, length: usize) -> Read<&'a [u8]> {
+    pub(crate) fn take(&mut self, field: &'static str, length: usize) -> DecodeResult<&'a [u8]> {
         let Some((taken, rest)) = self.rest.split_at_checked(length) else {
-            return Err(self.error(field, Problem::Ends));
+            return Err(self.error(field, DecodeProblem::Truncated));
         };
         self.rest = rest;
         Ok(taken)
     }
 
-    pub(crate) fn chunk<const N: usize>(&mut self, field: &'static str) -> Read<&'a [u8; N]> {
+    pub(crate) fn chunk<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> DecodeResult<&'a [u8; N]> {
         let Some((taken, rest)) = self.rest.split_first_chunk::<N>() else {
-            return Err(self.error(field, Problem::Ends));
+            return Err(self.error(field, DecodeProblem::Truncated));
         };
         self.rest = rest;
         Ok(taken)
     }
 
-    pub(crate) fn array<const N: usize>(&mut self, field: &'static str) -> Read<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self, field: &'static str) -> DecodeResult<[u8; N]> {
         self.chunk(field).copied()
     }
 
     #[inline]
-    pub(crate) fn u8(&mut self, field: &'static str) -> Read<u8> {
+    pub(crate) fn u8(&mut self, field: &'static str) -> DecodeResult<u8> {
         self.array::<1>(field).map(|[byte]| byte)
     }
 
-    pub(crate) fn u16(&mut self, field: &'static str) -> Read<u16> {
+    pub(crate) fn u16(&mut self, field: &'static str) -> DecodeResult<u16> {
         self.array(field).map(u16::from_le_bytes)
     }
 
-    pub(crate) fn u32(&mut self, field: &'static str) -> Read<u32> {
+    pub(crate) fn u32(&mut self, field: &'static str) -> DecodeResult<u32> {
         self.array(field).map(u32::from_le_bytes)
     }
 
     #[inline]
-    pub(crate) fn u64(&mut self, field: &'static str) -> Read<u64> {
+    pub(crate) fn u64(&mut self, field: &'static str) -> DecodeResult<u64> {
         self.array(field).map(u64::from_le_bytes)
     }
 
     /// Reads a variable-length number: groups of seven bits, lowest first (LEB128). Accepts only
     /// the shortest form.
     #[inline]
-    pub(crate) fn varint(&mut self, field: &'static str) -> Read<u64> {
+    pub(crate) fn varint(&mut self, field: &'static str) -> DecodeResult<u64> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8(field)?;
@@ -91,24 +103,27 @@ impl<'a> Reader<'a> {
             // Reject bits beyond the 64th, and a trailing zero group, which the shortest form
             // omits.
             if (group << shift) >> shift != group || (byte == 0 && shift > 0) {
-                return Err(self.error(field, Problem::Varint));
+                return Err(self.error(field, DecodeProblem::Varint));
             }
             number |= group << shift;
             if byte & 0x80 == 0 {
                 return Ok(number);
             }
         }
-        Err(self.error(field, Problem::Varint))
+        Err(self.error(field, DecodeProblem::Varint))
     }
 
     /// Reads a variable-length number that must fit into a smaller type.
-    pub(crate) fn narrow<T: TryFrom<u64>>(&mut self, field: &'static str) -> Read<T> {
+    pub(crate) fn narrow_varint<T: TryFrom<u64>>(
+        &mut self,
+        field: &'static str,
+    ) -> DecodeResult<T> {
         let number = self.varint(field)?;
         T::try_from(number).map_err(|_| self.unknown(field, number))
     }
 
     /// Reads a byte that stands for one of the values in `tags`.
-    pub(crate) fn tag<T: Clone>(&mut self, field: &'static str, tags: Tags<T>) -> Read<T> {
+    pub(crate) fn tag<T: Clone>(&mut self, field: &'static str, tags: Tags<T>) -> DecodeResult<T> {
         let tag = self.u8(field)?;
         let found = tags.iter().find(|(known, _)| *known == tag);
         found.map(|(_, value)| value.clone()).ok_or_else(|| self.unknown(field, tag))
@@ -116,49 +131,57 @@ impl<'a> Reader<'a> {
 
     /// Reads a length and that number of bytes.
     #[inline]
-    pub(crate) fn bytes(&mut self, field: &'static str) -> Read<&'a [u8]> {
+    pub(crate) fn bytes(&mut self, field: &'static str) -> DecodeResult<&'a [u8]> {
         let length = self.varint(field)?;
         // A length beyond `usize` fails like any other length that exceeds the frame.
         self.take(field, usize::try_from(length).unwrap_or(usize::MAX))
     }
 
     /// Reads a string of at most `limit` bytes. For strings that end up in logs.
-    pub(crate) fn short_string(&mut self, field: &'static str, limit: usize) -> Read<String> {
-        let string =
-            str::from_utf8(self.bytes(field)?).map_err(|_| self.error(field, Problem::Utf8))?;
+    pub(crate) fn short_string(
+        &mut self,
+        field: &'static str,
+        limit: usize,
+    ) -> DecodeResult<String> {
+        let string = str::from_utf8(self.bytes(field)?)
+            .map_err(|_| self.error(field, DecodeProblem::Utf8))?;
         let length = string.len();
         if length > limit {
-            return Err(self.error(field, Problem::Length { length, limit }));
+            return Err(self.error(field, DecodeProblem::Length { length, limit }));
         }
         Ok(string.to_owned())
     }
 
-    pub(crate) fn flag(&mut self, field: &'static str) -> Read<bool> {
+    pub(crate) fn flag(&mut self, field: &'static str) -> DecodeResult<bool> {
         self.tag(field, &[(0, false), (1, true)])
     }
 
-    /// Reads the number of the items that follow. Each takes at least `least` bytes.
-    pub(crate) fn count(&mut self, field: &'static str, least: usize) -> Read<usize> {
+    /// Reads the number of the items that follow. Each takes at least `min_item_bytes` bytes.
+    pub(crate) fn count(
+        &mut self,
+        field: &'static str,
+        min_item_bytes: usize,
+    ) -> DecodeResult<usize> {
         let count = self.varint(field)?;
         match usize::try_from(count) {
             // Bound the count by the remaining bytes, so that a small frame cannot reserve memory
             // for millions of items.
-            Ok(items) if items <= self.rest.len() / least => Ok(items),
-            _ => Err(self.error(field, Problem::Count { count })),
+            Ok(items) if items <= self.rest.len() / min_item_bytes => Ok(items),
+            _ => Err(self.error(field, DecodeProblem::Count { count })),
         }
     }
 
-    /// Reads a list of items. Each takes at least `least` bytes.
+    /// Reads a list of items. Each takes at least `min_item_bytes` bytes.
     ///
     /// The memory reserved in advance never exceeds the size of the frame, even if the decoded
     /// items are much larger than their encoding.
     pub(crate) fn list<T>(
         &mut self,
         field: &'static str,
-        least: usize,
-        mut item: impl FnMut(&mut Reader<'a>) -> Read<T>,
-    ) -> Read<Vec<T>> {
-        let count = self.count(field, least)?;
+        min_item_bytes: usize,
+        mut item: impl FnMut(&mut FieldReader<'a>) -> DecodeResult<T>,
+    ) -> DecodeResult<Vec<T>> {
+        let count = self.count(field, min_item_bytes)?;
         // A peer may claim any count, so reserve no more memory than the frame has bytes left.
         let affordable = self.rest.len() / size_of::<T>().max(1);
         let mut items = Vec::with_capacity(count.min(affordable));
@@ -179,11 +202,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails unless the whole frame has been read.
-    pub(crate) fn end(&self) -> Read<()> {
+    pub(crate) fn end(&self) -> DecodeResult<()> {
         // Reject surplus bytes, so that each message has exactly one encoding.
         match self.rest.len() {
             0 => Ok(()),
-            left => Err(self.error("end", Problem::Trailing(left))),
+            left => Err(self.error("end", DecodeProblem::Trailing(left))),
         }
     }
 }
@@ -193,8 +216,8 @@ mod tests {
     use super::*;
     use crate::write;
 
-    fn varint(bytes: &[u8]) -> Read<u64> {
-        let mut reader = Reader::new("test", bytes);
+    fn varint(bytes: &[u8]) -> DecodeResult<u64> {
+        let mut reader = FieldReader::new("test", bytes);
         let number = reader.varint("number")?;
         reader.end().map(|()| number)
     }
@@ -212,14 +235,14 @@ mod tests {
     #[test]
     fn a_number_has_exactly_one_encoding_and_at_most_64_bits() {
         let problem = |bytes: &[u8]| varint(bytes).map_err(|error| error.problem);
-        assert_eq!(problem(&[0x80, 0x00]), Err(Problem::Varint));
-        assert_eq!(problem(&[0xff; 10]), Err(Problem::Varint));
+        assert_eq!(problem(&[0x80, 0x00]), Err(DecodeProblem::Varint));
+        assert_eq!(problem(&[0xff; 10]), Err(DecodeProblem::Varint));
         let mut largest = [0xff; 10];
         largest[9] = 0x02;
-        assert_eq!(problem(&largest), Err(Problem::Varint));
+        assert_eq!(problem(&largest), Err(DecodeProblem::Varint));
         largest[9] = 0x01;
         assert_eq!(problem(&largest), Ok(u64::MAX));
-        assert_eq!(problem(&[0x80]), Err(Problem::Ends));
+        assert_eq!(problem(&[0x80]), Err(DecodeProblem::Truncated));
     }
 
     #[test]
@@ -227,8 +250,8 @@ mod tests {
         let mut out = Vec::new();
         write::varint(&mut out, u64::MAX >> 1);
         out.extend_from_slice(&[0; 100]);
-        let read = Reader::new("test", &out).list("items", 1, |reader| reader.u64("item"));
+        let read = FieldReader::new("test", &out).list("items", 1, |reader| reader.u64("item"));
         let count = u64::MAX >> 1;
-        assert_eq!(read.unwrap_err().problem, Problem::Count { count });
+        assert_eq!(read.unwrap_err().problem, DecodeProblem::Count { count });
     }
 }

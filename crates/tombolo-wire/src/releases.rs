@@ -3,14 +3,14 @@
 
 use crate::frame::framed;
 use crate::parts::read_name;
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::Incarnation;
 
 pub(crate) const RELEASES: u8 = 29;
 
 /// Shortest encoding of a process with its release: the name is empty.
-const LEAST_RELEASE: usize = 13;
+const MIN_RELEASE_BYTES: usize = 13;
 
 /// The release of Tombolo that a process runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,7 +27,7 @@ pub struct Release {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Releases {
     /// Version of the protocol that the sender writes.
-    pub level: u16,
+    pub protocol: u16,
     /// Releases of the sender and of other members.
     pub processes: Vec<(Incarnation, Release)>,
 }
@@ -35,7 +35,7 @@ pub struct Releases {
 /// Appends a frame with the level and the releases.
 pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
     framed(out, RELEASES, |out| {
-        write::u16(out, releases.level);
+        write::u16(out, releases.protocol);
         write::list(out, &releases.processes, |out, (process, release)| {
             write::u64(out, process.0);
             write::string(out, &release.name);
@@ -45,13 +45,13 @@ pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
     });
 }
 
-pub(crate) fn read_releases(reader: &mut Reader<'_>) -> Read<Releases> {
-    let level = reader.rename("releases").u16("level")?;
-    let processes = reader.list("processes", LEAST_RELEASE, |reader| {
+pub(crate) fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
+    let protocol = reader.name_frame("releases").u16("level")?;
+    let processes = reader.list("processes", MIN_RELEASE_BYTES, |reader| {
         let process = Incarnation(reader.u64("process")?);
         let name = read_name(reader, "release")?;
         let lowest = reader.u16("lowest")?;
         Ok((process, Release { name, lowest, highest: reader.u16("highest")? }))
     })?;
-    Ok(Releases { level, processes })
+    Ok(Releases { protocol, processes })
 }

@@ -2,11 +2,11 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LAST_SEQ, LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map,
-    read_option, read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map,
-    write_option, write_set, write_vector,
+    MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,
+    read_map, read_option, read_seq, read_set, read_vector, write_dot, write_dots, write_entry,
+    write_map, write_option, write_set, write_vector,
 };
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::{
     Ask, Begin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenMember, Incarnation,
@@ -15,11 +15,11 @@ use tombolo_core::{
 };
 
 // Tags of the sync messages.
-const ASK: u8 = 1;
+const REQUEST: u8 = 1;
 const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
 const DONE: u8 = 4;
-const ASK_MORE: u8 = 5;
+const REQUEST_MORE: u8 = 5;
 const OFFER: u8 = 6;
 const FULL: u8 = 7;
 const CANCEL: u8 = 8;
@@ -27,28 +27,28 @@ const DONE_WITH_LEASES: u8 = 9;
 const CHUNK_WITH_PAGES: u8 = 10;
 
 // Tags for the purpose of a sync request.
-const JOIN: u8 = 1;
-const FILL: u8 = 2;
-const LOOK: u8 = 3;
+const MERGE: u8 = 1;
+const INITIAL_SYNC: u8 = 2;
+const PREVIEW: u8 = 3;
 
 /// Shortest encoding of a key in a chunk: its length, two counts and a flag.
-const LEAST_KEY: usize = 4;
+const MIN_KEY_BYTES: usize = 4;
 
 /// Shortest encoding of a page in a chunk: two lengths, a count and a flag.
-const LEAST_PAGE: usize = 4;
+const MIN_PAGE_BYTES: usize = 4;
 
 /// Shortest encoding of a forgotten member: two `u64`, a count and a flag.
-const LEAST_FORGOTTEN: usize = 18;
+const MIN_FORGOTTEN_BYTES: usize = 18;
 
-pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
+pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
-        SyncBody::Ask(ask) => {
-            out.push(ASK);
-            write_map(out, &ask.reclaimed, write_set);
-            write_ask(out, ask);
+        SyncBody::Ask(request) => {
+            out.push(REQUEST);
+            write_map(out, &request.reclaimed, write_set);
+            write_request(out, request);
         }
         SyncBody::AskMore { parts } => {
-            out.push(ASK_MORE);
+            out.push(REQUEST_MORE);
             write::bytes(out, parts);
         }
         SyncBody::Begin(begin) => {
@@ -94,21 +94,21 @@ fn write_lease_notes(out: &mut Vec<u8>, notes: &LeaseNotes) {
         write::u64(out, id.owner().0);
         write_dot(out, *dot);
     });
-    write::list(out, &notes.forgotten, |out, member| {
-        write::u64(out, member.process.0);
-        write::u64(out, member.since.0);
-        write_vector(out, &member.confirmed);
-        write::flag(out, member.is_awaited);
+    write::list(out, &notes.forgotten, |out, node| {
+        write::u64(out, node.process.0);
+        write::u64(out, node.since.0);
+        write_vector(out, &node.confirmed);
+        write::flag(out, node.is_awaited);
     });
 }
 
-fn read_lease_notes(reader: &mut Reader<'_>) -> Read<LeaseNotes> {
-    let losses = reader.list("losses", 8 + LEAST_DOT, |reader| {
+fn read_lease_notes(reader: &mut FieldReader<'_>) -> DecodeResult<LeaseNotes> {
+    let losses = reader.list("losses", 8 + MIN_DOT_BYTES, |reader| {
         let owner = reader.u64("lease")?;
         let id = LeaseId::of_owner(Incarnation(owner));
         Ok((id.ok_or_else(|| reader.unknown("lease", owner))?, read_dot(reader, "record")?))
     })?;
-    let forgotten = reader.list("forgotten", LEAST_FORGOTTEN, |reader| {
+    let forgotten = reader.list("forgotten", MIN_FORGOTTEN_BYTES, |reader| {
         Ok(ForgottenMember {
             process: Incarnation(reader.u64("process")?),
             since: Millis(reader.u64("since")?),
@@ -119,93 +119,95 @@ fn read_lease_notes(reader: &mut Reader<'_>) -> Read<LeaseNotes> {
     Ok(LeaseNotes { losses, forgotten })
 }
 
-fn read_end(reader: &mut Reader<'_>) -> Read<SyncEnd> {
+fn read_end(reader: &mut FieldReader<'_>) -> DecodeResult<SyncEnd> {
     Ok(SyncEnd {
-        live: reader.list("live", 8 + LEAST_SET, read_live)?,
+        live: reader.list("live", 8 + MIN_SET_BYTES, read_live)?,
         removed_ahead: read_sets(reader, "removed ahead")?,
         reclaimed: read_sets(reader, "reclaimed")?,
         leases: LeaseNotes::default(),
     })
 }
 
-fn read_sets(reader: &mut Reader<'_>, field: &'static str) -> Read<Dots> {
-    read_map(reader, field, 8 + LEAST_SET, |reader| read_set(reader, field))
+fn read_sets(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<Dots> {
+    read_map(reader, field, 8 + MIN_SET_BYTES, |reader| read_set(reader, field))
 }
 
-pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
+pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncBody> {
     match reader.u8("step")? {
         // Rename the reader, so that an error names the sync message and not only the frame kind.
-        ASK => {
-            let reclaimed = read_sets(reader.rename("sync ask"), "reclaimed")?;
-            read_ask(reader, reclaimed).map(SyncBody::Ask)
+        REQUEST => {
+            let reclaimed = read_sets(reader.name_frame("sync ask"), "reclaimed")?;
+            read_request(reader, reclaimed).map(SyncBody::Ask)
         }
-        ASK_MORE => Ok(SyncBody::AskMore { parts: read_parts(reader.rename("sync ask more"))? }),
+        REQUEST_MORE => {
+            Ok(SyncBody::AskMore { parts: read_parts(reader.name_frame("sync ask more"))? })
+        }
         BEGIN => {
-            reader.rename("sync begin");
+            reader.name_frame("sync begin");
             Ok(SyncBody::Begin(Begin {
-                seen: read_map(reader, "seen", LEAST_DOT, |reader| read_seq(reader, "seen"))?,
+                seen: read_map(reader, "seen", MIN_DOT_BYTES, |reader| read_seq(reader, "seen"))?,
                 clock: Stamp(reader.u64("clock")?),
                 fingerprint: reader.u64("fingerprint")?,
                 lacking: reader.varint("lacking")?,
             }))
         }
         step @ (CHUNK | CHUNK_WITH_PAGES) => {
-            let reclaimed = read_sets(reader.rename("sync chunk"), "reclaimed")?;
+            let reclaimed = read_sets(reader.name_frame("sync chunk"), "reclaimed")?;
             let mut chunk = read_chunk(reader, reclaimed)?;
             if step == CHUNK_WITH_PAGES {
-                chunk.pages = reader.list("pages", LEAST_PAGE, read_page)?;
+                chunk.pages = reader.list("pages", MIN_PAGE_BYTES, read_page)?;
             }
             Ok(SyncBody::Chunk(chunk))
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
-        FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
-        DONE => read_end(reader.rename("sync done")).map(SyncBody::Done),
+        FULL => Ok(SyncBody::Full { missing: reader.name_frame("sync full").u64("missing")? }),
+        DONE => read_end(reader.name_frame("sync done")).map(SyncBody::Done),
         DONE_WITH_LEASES => {
-            let end = read_end(reader.rename("sync done"))?;
+            let end = read_end(reader.name_frame("sync done"))?;
             Ok(SyncBody::Done(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
         }
         other => Err(reader.unknown("step", other)),
     }
 }
 
-fn write_ask(out: &mut Vec<u8>, ask: &Ask) {
-    write_vector(out, &ask.seen);
-    write_option(out, ask.rest.as_ref(), write_rest);
-    write_map(out, &ask.live_beyond, write_set);
-    write_map(out, &ask.sums, |out, sum| write::u64(out, *sum));
-    match ask.purpose {
-        Purpose::Join => out.push(JOIN),
+fn write_request(out: &mut Vec<u8>, request: &Ask) {
+    write_vector(out, &request.seen);
+    write_option(out, request.rest.as_ref(), write_rest);
+    write_map(out, &request.live_beyond, write_set);
+    write_map(out, &request.sums, |out, checksum| write::u64(out, *checksum));
+    match request.purpose {
+        Purpose::Join => out.push(MERGE),
         Purpose::Fill { index, of } => {
-            out.push(FILL);
+            out.push(INITIAL_SYNC);
             write::u32(out, index);
             write::u32(out, of);
         }
-        Purpose::Look => out.push(LOOK),
+        Purpose::Look => out.push(PREVIEW),
     }
 }
 
 fn write_rest(out: &mut Vec<u8>, rest: &Rest) {
     write::bytes(out, &rest.whole);
     // There are always `DIGEST_PARTS` checksums, so no count is needed.
-    rest.sums.iter().for_each(|sum| write::u64(out, *sum));
+    rest.sums.iter().for_each(|checksum| write::u64(out, *checksum));
 }
 
-fn read_rest(reader: &mut Reader<'_>) -> Read<Rest> {
+fn read_rest(reader: &mut FieldReader<'_>) -> DecodeResult<Rest> {
     let whole = read_parts(reader)?;
     let sums = (0..DIGEST_PARTS).map(|_| reader.u64("sums of the rest"));
-    Ok(Rest { whole, sums: sums.collect::<Read<Vec<u64>>>()? })
+    Ok(Rest { whole, sums: sums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
 /// Reads a list of digest parts (groups of origins), at most one byte for each part.
-fn read_parts(reader: &mut Reader<'_>) -> Read<Vec<u8>> {
+fn read_parts(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<u8>> {
     let parts = reader.bytes("parts")?;
     // Each part is one byte, so a longer list must contain duplicates.
-    reader.at_most("parts", parts.len(), DIGEST_PARTS)?;
+    reader.check_count("parts", parts.len(), DIGEST_PARTS)?;
     Ok(parts.to_vec())
 }
 
-fn read_ask(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Ask> {
+fn read_request(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Ask> {
     Ok(Ask {
         reclaimed,
         seen: read_vector(reader, "seen")?,
@@ -216,10 +218,10 @@ fn read_ask(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Ask> {
     })
 }
 
-fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
+fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<Purpose> {
     match reader.u8("purpose")? {
-        JOIN => Ok(Purpose::Join),
-        FILL => {
+        MERGE => Ok(Purpose::Join),
+        INITIAL_SYNC => {
             let index = reader.u32("part")?;
             let of = reader.u32("parts")?;
             match (index, of) {
@@ -229,7 +231,7 @@ fn read_purpose(reader: &mut Reader<'_>) -> Read<Purpose> {
                 _ => Ok(Purpose::Fill { index, of }),
             }
         }
-        LOOK => Ok(Purpose::Look),
+        PREVIEW => Ok(Purpose::Look),
         other => Err(reader.unknown("purpose", other)),
     }
 }
@@ -246,14 +248,14 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_remembered(out, &chunk.requests);
 }
 
-fn read_chunk(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Chunk> {
+fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chunk> {
     let seen_since = read_vector(reader, "seen since")?;
     let ahead = read_vector(reader, "ahead")?;
-    let keys = reader.list("keys", LEAST_KEY, |reader| {
+    let keys = reader.list("keys", MIN_KEY_BYTES, |reader| {
         Ok(ChunkKey {
             key: Box::from(reader.bytes("key")?),
             others: read_dots(reader, "other live dots of a key")?,
-            entries: reader.list("entries", LEAST_ENTRY, read_entry)?,
+            entries: reader.list("entries", MIN_ENTRY_BYTES, read_entry)?,
             rest_of_key: read_option(reader, "rest of a key", read_dot_runs)?,
         })
     })?;
@@ -269,7 +271,7 @@ fn write_page(out: &mut Vec<u8>, page: &ChunkPage) {
 }
 
 /// Reads a page, but leaves its bytes for the store to validate.
-fn read_page(reader: &mut Reader<'_>) -> Read<ChunkPage> {
+fn read_page(reader: &mut FieldReader<'_>) -> DecodeResult<ChunkPage> {
     let key = reader.bytes("page's key")?.into();
     let records = reader.varint("page's records")?;
     Ok(ChunkPage {
@@ -292,21 +294,21 @@ fn write_dot_runs(out: &mut Vec<u8>, dots: &[Dot]) {
     }
 }
 
-fn read_dot_runs(reader: &mut Reader<'_>) -> Read<Vec<Dot>> {
+fn read_dot_runs(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Dot>> {
     const FIELD: &str = "rest of a key";
     let mut dots: Vec<Dot> = Vec::new();
-    for _ in 0..reader.count(FIELD, LEAST_DOT + 1)? {
+    for _ in 0..reader.count(FIELD, MIN_DOT_BYTES + 1)? {
         let mut dot = read_dot(reader, FIELD)?;
         // A list has one encoding.
         if dots.last().is_some_and(|last| is_one_run(last, &dot)) {
             return Err(reader.unknown(FIELD, dot.seq));
         }
         let further = reader.count(FIELD, 1)?;
-        reader.at_most(FIELD, dots.len() + 1 + further, MAX_SMALL_KEY_ENTRIES)?;
+        reader.check_count(FIELD, dots.len() + 1 + further, MAX_SMALL_KEY_ENTRIES)?;
         dots.push(dot);
         for _ in 0..further {
             dot.seq += read_seq(reader, FIELD)?;
-            if dot.seq > LAST_SEQ {
+            if dot.seq > MAX_SEQ {
                 return Err(reader.unknown(FIELD, dot.seq));
             }
             dots.push(dot);
@@ -319,6 +321,6 @@ fn is_one_run(one: &Dot, next: &Dot) -> bool {
     one.origin == next.origin && one.seq <= next.seq
 }
 
-fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {
+fn read_live(reader: &mut FieldReader<'_>) -> DecodeResult<LiveSet> {
     Ok(LiveSet { origin: Incarnation(reader.u64("live")?), live: read_set(reader, "live")? })
 }

@@ -2,13 +2,13 @@
 
 use crate::frame::framed;
 use crate::parts::read_table;
-use crate::read::{Read, Reader};
+use crate::read::{DecodeResult, FieldReader};
 use crate::{Frame, write};
 use tombolo_core::TableId;
 
 pub(crate) const PUBLISHED: u8 = 20;
 pub(crate) const SUBSCRIBERS: u8 = 21;
-pub(crate) const USED: u8 = 27;
+pub(crate) const KEY_USAGE: u8 = 27;
 
 /// Number of subscribers that a node has for a topic, or for the topics that match a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,29 +39,29 @@ pub fn encode_subscribers(out: &mut Vec<u8>, subscribers: Subscribers<'_>) {
 }
 
 /// Appends a frame with the keys of a table that were used lately.
-pub fn encode_used(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
-    framed(out, USED, |out| {
+pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
+    framed(out, KEY_USAGE, |out| {
         write::u64(out, table.0);
         write::list(out, uses, |out, used| write::u64(out, *used));
     });
 }
 
-pub(crate) fn read_used<'a>(reader: &mut Reader<'a>) -> Read<Frame<'a>> {
-    reader.rename("used");
+pub(crate) fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("used");
     let table = read_table(reader)?;
     let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
-    Ok(Frame::Used { table, uses })
+    Ok(Frame::KeyUsage { table, uses })
 }
 
-pub(crate) fn read_published<'a>(reader: &mut Reader<'a>) -> Read<Frame<'a>> {
-    reader.rename("published");
+pub(crate) fn read_published<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("published");
     let topic = reader.bytes("topic")?;
     let message = reader.bytes("message")?;
     Ok(Frame::Published { topic, message })
 }
 
-pub(crate) fn read_subscribers<'a>(reader: &mut Reader<'a>) -> Read<Frame<'a>> {
-    reader.rename("subscribers");
+pub(crate) fn read_subscribers<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("subscribers");
     let pattern = reader.flag("pattern")?;
     let name = reader.bytes("name")?;
     let count = reader.varint("count")?;

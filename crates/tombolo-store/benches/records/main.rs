@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use subject::{Bare, Key, Ours, Subject, Writer, key, shuffled};
-use tombolo_store::Order;
+use tombolo_store::KeyOrder;
 
 const RECORDS: usize = 1_000_000;
 const WINDOW: Duration = Duration::from_millis(700);
@@ -27,11 +27,11 @@ fn main() {
     if !arguments.iter().any(|argument| argument == "--bench") {
         return;
     }
-    let rounds = arguments.iter().filter_map(|argument| argument.parse().ok()).next().unwrap_or(5);
+    let passes = arguments.iter().filter_map(|argument| argument.parse().ok()).next().unwrap_or(5);
     let keys: Vec<Key> = (0..RECORDS as u64).map(key).collect();
     let shuffled = shuffled(&keys);
     let mut lines: Vec<Line> = Vec::new();
-    for _ in 0..rounds {
+    for _ in 0..passes {
         measure::<Bare>(0, &keys, &shuffled, &mut lines);
         measure::<Ours>(1, &keys, &shuffled, &mut lines);
     }
@@ -77,7 +77,7 @@ fn note(lines: &mut Vec<Line>, subject: usize, work: &str, unit: &'static str, f
 }
 
 fn measure<S: Subject>(number: usize, keys: &[Key], shuffled: &[Key], lines: &mut Vec<Line>) {
-    let (subject, mut writer) = S::open(Order::Hashed);
+    let (subject, mut writer) = S::open(KeyOrder::Hashed);
     let mut time = |work: &str, order: &[Key], write: &mut dyn FnMut(&Key)| {
         let start = Instant::now();
         order.iter().for_each(write);
@@ -148,13 +148,13 @@ fn grown(what: &str) -> String {
 
 fn fill(what: &str) {
     match what {
-        "bare" => fill_one::<Bare>(Order::Hashed),
-        "set" => fill_one::<Ours>(Order::Hashed),
-        _ => fill_one::<Ours>(Order::Ordered),
+        "bare" => fill_one::<Bare>(KeyOrder::Hashed),
+        "set" => fill_one::<Ours>(KeyOrder::Hashed),
+        _ => fill_one::<Ours>(KeyOrder::Ordered),
     }
 }
 
-fn fill_one<S: Subject>(order: Order) {
+fn fill_one<S: Subject>(order: KeyOrder) {
     let before = resident();
     let (subject, mut writer) = S::open(order);
     (0..RECORDS as u64).for_each(|number| writer.write(&key(number)));

@@ -7,7 +7,7 @@ use tombolo_core::{
     Change, Dot, EntryRef, Epochs, Incarnation, Limits, Mark, Millis, OpRef, Stamp, Table,
     TableConfig,
 };
-use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 pub type Key = [u8; 16];
 
@@ -18,7 +18,7 @@ const PEER: Incarnation = Incarnation(0x0fed_cba9_8765_4321);
 pub trait Subject: Sync + Sized {
     type Writer: Writer + Send;
 
-    fn open(order: Order) -> (Self, Self::Writer);
+    fn open(order: KeyOrder) -> (Self, Self::Writer);
 
     /// Reads some bytes of the value of `key`.
     fn get(&self, key: &Key) -> u64;
@@ -81,7 +81,7 @@ pub struct BareWriter {
 impl Subject for Bare {
     type Writer = BareWriter;
 
-    fn open(_: Order) -> (Bare, BareWriter) {
+    fn open(_: KeyOrder) -> (Bare, BareWriter) {
         let map = Arc::new(Map::default());
         (Bare(Arc::clone(&map)), BareWriter { map, seq: 0 })
     }
@@ -114,8 +114,8 @@ pub struct OursWriter {
 impl Subject for Ours {
     type Writer = OursWriter;
 
-    fn open(order: Order) -> (Ours, OursWriter) {
-        let (store, reader) = Records::open(order, 0);
+    fn open(order: KeyOrder) -> (Ours, OursWriter) {
+        let (store, reader) = TableMemory::open(order, 0);
         let limits = Limits::default();
         let declaration = TableConfig::last_writer_wins();
         let mut table = Table::new(ME, store, limits, &declaration, Epochs::default());

@@ -14,11 +14,11 @@
 //! What the translation cannot express is counted in [`ExportLosses`]. The caller calls
 //! [`ExportReader::step`] until it returns false, and then reports these counts.
 
-use super::{Capture, Captured, Grain, Overrun, is_of_lease, lock};
-use crate::collections::Parts;
-use crate::kept::Kept;
-use crate::record::{Rare, Record};
-use crate::view::Shown;
+use super::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit, is_of_lease, lock};
+use crate::collections::RecordFilter;
+use crate::kept::OwnedRecord;
+use crate::record::{Indirect, Record};
+use crate::view::ViewResult;
 use std::ops::ControlFlow;
 use std::time::SystemTime;
 use tombolo_core::{ClientLease, EntryRef, LeaseId, Millis};
@@ -65,13 +65,13 @@ impl Lifespan {
 
 /// A record as readers saw it at the moment of the capture.
 struct VisibleRecord {
-    record: Kept,
+    record: OwnedRecord,
     lifespan: Lifespan,
 }
 
-/// Yields the keys of a capture for an export; from [`Capture::into_export`].
+/// Yields the keys of a capture for an export; from [`CowSnapshot::into_export`].
 pub struct ExportReader {
-    capture: Capture,
+    snapshot: CowSnapshot,
     /// The time of the table at the moment of the capture.
     now: Millis,
     offset: ClockOffset,
@@ -88,18 +88,18 @@ pub struct ExportReader {
     losses: ExportLosses,
 }
 
-impl Capture {
+impl CowSnapshot {
     /// Begins to read this capture for an export. `now` is the time of the table at the moment of
     /// the capture, and `offset` is the offset of that time. Nothing must have been read yet.
     pub fn into_export(self, now: Millis, offset: ClockOffset) -> ExportReader {
-        let bag = self.lens.objects();
-        let mut progress = lock(&self.progress);
-        debug_assert_eq!(progress.passed, 0, "an export reads all of its capture");
-        progress.reader_keeps_records = bag.is_some();
-        drop(progress);
+        let bag = self.settings.objects();
+        let mut state = lock(&self.state);
+        debug_assert_eq!(state.passed, 0, "an export reads all of its capture");
+        state.reader_keeps_records = bag.is_some();
+        drop(state);
         ExportReader {
-            hides: self.lens.owners().is_some(),
-            capture: self,
+            hides: self.settings.owners().is_some(),
+            snapshot: self,
             now,
             offset,
             bag,
@@ -111,28 +111,29 @@ impl Capture {
 }
 
 impl ExportReader {
-    /// Passes the next few keys to `see`, or none, each with its value and expiry. Returns false at
-    /// the end. One step of a bag sorts all its objects, so call this on a thread that may block.
+    /// Passes the next few keys to `visit`, or none, each with its value and expiry. Returns false
+    /// at the end. One step of a bag sorts all its objects, so call this on a thread that may
+    /// block.
     ///
     /// # Errors
     ///
-    /// [`Overrun`] if writers have replaced more than the capture may keep in memory.
+    /// [`SnapshotOverrun`] if writers have replaced more than the capture may keep in memory.
     pub fn step(
         &mut self,
-        mut see: impl FnMut(&[u8], ExportedValue<'_>, Option<SystemTime>),
-    ) -> Result<bool, Overrun> {
-        let Some(captured) = self.capture.next().transpose()? else {
-            return Ok(self.export_set(see));
+        mut visit: impl FnMut(&[u8], ExportedValue<'_>, Option<SystemTime>),
+    ) -> Result<bool, SnapshotOverrun> {
+        let Some(content) = self.snapshot.next().transpose()? else {
+            return Ok(self.export_set(visit));
         };
-        if self.capture.grain == Grain::Keys {
+        if self.snapshot.unit == SnapshotUnit::Keys {
             // A table with collections has no bags, owners or unresolved keys.
-            self.capture.show(captured, self.now, self.offset, |key, value| {
+            self.snapshot.for_each_value(content, self.now, self.offset, |key, value| {
                 let expires = value.clone().expires();
-                see(key, ExportedValue::Value(value), expires);
+                visit(key, ExportedValue::Value(value), expires);
             });
             return Ok(true);
         }
-        for record in records_of(captured) {
+        for record in records_of(content) {
             let Some(visible) = self.visible(&record) else { continue };
             if self.bag.is_some() {
                 self.objects.push(visible);
@@ -145,7 +146,7 @@ impl ExportReader {
             }
             let expires = deadline.map(|at| self.offset.shown(at));
             stored::value(Some(entry), None, self.now, self.offset, |value| {
-                see(record.key(), ExportedValue::Value(value), expires);
+                visit(record.key(), ExportedValue::Value(value), expires);
             });
         }
         Ok(true)
@@ -156,11 +157,11 @@ impl ExportReader {
         self.losses
     }
 
-    /// Passes the next key of a bag to `see`, after all objects were read. Returns false if no key
-    /// is left.
+    /// Passes the next key of a bag to `visit`, after all objects were read. Returns false if no
+    /// key is left.
     fn export_set(
         &mut self,
-        see: impl FnOnce(&[u8], ExportedValue<'_>, Option<SystemTime>),
+        visit: impl FnOnce(&[u8], ExportedValue<'_>, Option<SystemTime>),
     ) -> bool {
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.objects.sort_unstable_by(|one, other| other.record.key().cmp(one.record.key()));
@@ -174,7 +175,7 @@ impl ExportReader {
         let prefix = &last.record.key()[..last.record.key().len() - identity.len()];
         let start = self.objects.partition_point(|object| !object.record.key().starts_with(prefix));
         let objects = &self.objects[start..];
-        let members = objects.iter().rev().map(|VisibleRecord { record, .. }| {
+        let elements = objects.iter().rev().map(|VisibleRecord { record, .. }| {
             form.object(&record.key()[prefix.len()..], record.entry().value.unwrap_or_default())
         });
         let lifespans = objects.iter().map(|object| object.lifespan);
@@ -186,7 +187,7 @@ impl ExportReader {
             }
         }
         let expires = deadline.map(|at| self.offset.shown(at));
-        see(&key, ExportedValue::Set(&members.collect::<Vec<_>>()), expires);
+        visit(&key, ExportedValue::Set(&elements.collect::<Vec<_>>()), expires);
         self.objects.truncate(start);
         true
     }
@@ -195,14 +196,14 @@ impl ExportReader {
     fn visible(&mut self, record: &Record) -> Option<VisibleRecord> {
         let key = record.key();
         let now = self.now;
-        let look = self.capture.lens.look(|| now);
-        let shown = look.take(key, record).filter(|_| !is_of_lease(key))?;
-        let siblings = look.siblings(record);
-        let entries: Vec<EntryRef<'_>> = siblings.iter().map(Kept::entry).collect();
+        let context = self.snapshot.settings.context(|| now);
+        let shown = context.visible_record(key, record).filter(|_| !is_of_lease(key))?;
+        let siblings = context.siblings(record);
+        let entries: Vec<EntryRef<'_>> = siblings.iter().map(OwnedRecord::entry).collect();
         let is_shown = |entry: &&EntryRef<'_>| entry.value == shown.entry().value;
-        let function = self.capture.lens.function();
+        let function = self.snapshot.settings.function();
         if !entries.iter().all(|entry| is_shown(&entry))
-            && function.is_some_and(|view| view.view(key, &entries) == Shown::Unresolved)
+            && function.is_some_and(|view| view.view(key, &entries) == ViewResult::Unresolved)
         {
             self.losses.unresolved += 1;
         }
@@ -228,11 +229,11 @@ impl ExportReader {
     /// Returns the end of a lease's latest term. A lease that has ended since the capture began
     /// counts as ending at that moment.
     fn end_of_term(&self, lease: LeaseId) -> Millis {
-        let map = self.capture.records.map.pin();
-        let found = ClientLease::read(lease, &|key, see| {
+        let map = self.snapshot.records.map.pin();
+        let found = ClientLease::read(lease, &|key, visit| {
             let entry = map.entry(key);
             let string = entry.as_deref().and_then(Record::string);
-            string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
+            string.into_iter().flat_map(Record::versions).for_each(|it| visit(it.entry()));
         });
         found.map_or(self.now, |lease| lease.until)
     }
@@ -240,14 +241,15 @@ impl ExportReader {
 
 /// Returns the records in the content of a key. In a table without collections, a key may look like
 /// that of a collection's member. The store then packs it into a page, from which it is copied.
-fn records_of(captured: Captured) -> impl Iterator<Item = Record> {
+fn records_of(content: SnapshotKey) -> impl Iterator<Item = Record> {
     let mut packed = Vec::new();
-    if let Some(stored) = &captured.collection {
-        stored.walk(Parts::All, None, |key, events| {
-            let siblings = events.iter().map(|event| Record::new(key, event.entry())).collect();
-            packed.push(Record::rare(key, Rare::Siblings(siblings)));
+    if let Some(stored) = &content.collection {
+        stored.walk(RecordFilter::All, None, |key, versions| {
+            let siblings =
+                versions.iter().map(|version| Record::new(key, version.entry())).collect();
+            packed.push(Record::indirect(key, Indirect::Siblings(siblings)));
             ControlFlow::Continue(())
         });
     }
-    captured.record.into_iter().chain(packed)
+    content.record.into_iter().chain(packed)
 }

@@ -18,7 +18,7 @@
 use super::rows::Rows;
 use super::tree::Tree;
 use crate::heap::Compaction;
-use crate::page::{Kind, RowRef, Spot};
+use crate::page::{PageKind, RowRef, SortKey};
 use crate::visits::note_visits;
 use arc_swap::ArcSwapOption;
 use foldhash::fast::RandomState;
@@ -44,8 +44,8 @@ pub(crate) trait BagRecords: Send + Sync {
     /// Returns the owners whose records are shown, or `None` if the table hides none.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
-    /// Calls `see` with each committed entry of a record, hidden and expired ones too.
-    fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+    /// Calls `visit` with each committed entry of a record, hidden and expired ones too.
+    fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// Returns the value that the table's policy chooses among the visible entries of a record.
     fn chosen_value(&self, record: &[u8], now: Millis) -> Option<Vec<u8>>;
@@ -97,8 +97,8 @@ impl BagKey {
         name
     }
 
-    pub(super) fn spot<'n>(&self, name: &'n [u8]) -> Spot<'n> {
-        Spot { order: self.order, name }
+    pub(super) fn sort_key<'n>(&self, name: &'n [u8]) -> SortKey<'n> {
+        SortKey { order: self.order, name }
     }
 
     /// Returns the number and the identity in a row, or `None` if the row is of another key.
@@ -117,15 +117,15 @@ pub(super) fn deadline_of(row: RowRef<'_>) -> Millis {
 
 impl BagTrees {
     pub(super) fn by_deadline(&self) -> Rows<'_> {
-        Rows::in_tree(Kind::Index, &self.by_deadline)
+        Rows::in_tree(PageKind::Index, &self.by_deadline)
     }
 
     pub(super) fn by_hash(&self) -> Rows<'_> {
-        Rows::in_tree(Kind::Index, &self.by_hash)
+        Rows::in_tree(PageKind::Index, &self.by_hash)
     }
 
     pub(super) fn keys(&self) -> Rows<'_> {
-        Rows::in_tree(Kind::Index, &self.keys)
+        Rows::in_tree(PageKind::Index, &self.keys)
     }
 
     /// Returns the average memory that an object takes in the index, in bytes.
@@ -137,13 +137,13 @@ impl BagTrees {
     pub(super) fn end_of(&self, key: &BagKey) -> usize {
         // A prefix ends with a zero byte, and is the prefix of no other key.
         let behind = Bytes::joined(&key.prefix[..key.prefix.len() - 1], &[1]);
-        self.by_deadline().rank(key.spot(&behind))
+        self.by_deadline().rank(key.sort_key(&behind))
     }
 
     /// Returns the ranks in `by_deadline` of the objects of a key that are visible at `now`.
     pub(super) fn visible_ranks(&self, key: &BagKey, now: Millis) -> Range<usize> {
         let first = key.row_name(now.0.saturating_add(1), &[]);
-        self.by_deadline().rank(key.spot(&first))..self.end_of(key)
+        self.by_deadline().rank(key.sort_key(&first))..self.end_of(key)
     }
 
     /// Returns the latest deadline among the objects of a key, if it has any.
@@ -158,8 +158,8 @@ impl BagTrees {
         owner: Incarnation,
         first: &[u8],
     ) -> impl Iterator<Item = Bytes<'_>> + use<'_> {
-        let rows = Rows::in_tree(Kind::Index, &self.by_owner);
-        let start = rows.rank(Spot { order: owner.0, name: first });
+        let rows = Rows::in_tree(PageKind::Index, &self.by_owner);
+        let start = rows.rank(SortKey { order: owner.0, name: first });
         let all = rows.range(start..rows.len(), |row| (row.order(), row.name()));
         all.map_while(move |(order, record)| (order == owner.0).then_some(record))
     }
@@ -173,7 +173,7 @@ impl BagTrees {
         let stored = shown.filter(|it| !it.value.is_empty());
         let value = stored.map(|it| Bytes::joined(&[u8::from(it.has_conflict)], it.value));
         let value = value.unwrap_or_default();
-        let old = self.by_hash().get(key.spot(&hashed), |row| {
+        let old = self.by_hash().get(key.sort_key(&hashed), |row| {
             (deadline_of(row), *row.value().unwrap_or_default() == *value)
         });
         let deadline = shown.map(|it| it.deadline);
@@ -183,9 +183,9 @@ impl BagTrees {
         match deadline {
             Some(deadline) => {
                 let expires = Some(deadline).filter(|it| *it != Lifetime::NEVER);
-                self.by_hash.insert(key.spot(&hashed), expires, &value);
+                self.by_hash.insert(key.sort_key(&hashed), expires, &value);
             }
-            None => _ = self.by_hash.remove(key.spot(&hashed)),
+            None => _ = self.by_hash.remove(key.sort_key(&hashed)),
         }
         let old_deadline = old.map(|(deadline, _)| deadline);
         if old_deadline == deadline {
@@ -193,10 +193,10 @@ impl BagTrees {
         }
         let last_before = self.last_deadline(&key);
         if let Some(at) = old_deadline {
-            self.by_deadline.remove(key.spot(&key.row_name(at.0, identity)));
+            self.by_deadline.remove(key.sort_key(&key.row_name(at.0, identity)));
         }
         if let Some(at) = deadline {
-            self.by_deadline.insert(key.spot(&key.row_name(at.0, identity)), None, &[]);
+            self.by_deadline.insert(key.sort_key(&key.row_name(at.0, identity)), None, &[]);
         }
         // Only the object that expires last can shorten the life of its key.
         let may_shorten = old_deadline == last_before && deadline < last_before;
@@ -205,10 +205,10 @@ impl BagTrees {
             return;
         }
         if let Some(at) = last_before {
-            self.keys.remove(Spot { order: at.0, name: &name });
+            self.keys.remove(SortKey { order: at.0, name: &name });
         }
         if let Some(at) = last {
-            self.keys.insert(Spot { order: at.0, name: &name }, None, &[]);
+            self.keys.insert(SortKey { order: at.0, name: &name }, None, &[]);
         }
     }
 }
@@ -244,10 +244,10 @@ impl BagState {
     ) {
         let after = owners_in(entries);
         for owner in before.iter().filter(|owner| after.binary_search(owner).is_err()) {
-            self.trees.by_owner.remove(Spot { order: owner.0, name: record });
+            self.trees.by_owner.remove(SortKey { order: owner.0, name: record });
         }
         for owner in after.iter().filter(|owner| before.binary_search(owner).is_err()) {
-            self.trees.by_owner.insert(Spot { order: owner.0, name: record }, None, &[]);
+            self.trees.by_owner.insert(SortKey { order: owner.0, name: record }, None, &[]);
         }
         self.refresh(record, entries, visible);
     }
@@ -273,8 +273,8 @@ impl BagState {
     }
 
     /// Queues owners that were hidden or shown, and does the first step of indexing their records.
-    pub(crate) fn follow_owners(&mut self, turned: &[Incarnation], records: &dyn BagRecords) {
-        for owner in turned {
+    pub(crate) fn follow_owners(&mut self, toggled: &[Incarnation], records: &dyn BagRecords) {
+        for owner in toggled {
             if self.trees.records_of(*owner, &[]).next().is_some() {
                 self.queued.insert(*owner, Box::default());
             }
@@ -282,24 +282,24 @@ impl BagState {
         self.reindex(records, REINDEX_STEP);
     }
 
-    /// Indexes up to `most` records of the queued owners again. Returns the work that was done, in
+    /// Indexes up to `limit` records of the queued owners again. Returns the work that was done, in
     /// records.
-    fn reindex(&mut self, records: &dyn BagRecords, most: usize) -> usize {
+    fn reindex(&mut self, records: &dyn BagRecords, limit: usize) -> usize {
         if self.queued.is_empty() {
             return 0;
         }
         let visible = records.owners();
         let mut done = 0;
-        while done < most
+        while done < limit
             && let Some((owner, first)) = self.queued.pop_first()
         {
-            let rest = self.trees.records_of(owner, &first).take(most - done + 1);
+            let rest = self.trees.records_of(owner, &first).take(limit - done + 1);
             let mut names: Vec<Box<[u8]>> = rest.map(|record| Box::from(&*record)).collect();
-            if names.len() > most - done {
+            if names.len() > limit - done {
                 self.queued.extend(names.pop().map(|next| (owner, next)));
             }
             for record in &names {
-                self.refresh(record, &|see| records.entries(record, see), visible.as_deref());
+                self.refresh(record, &|visit| records.entries(record, visit), visible.as_deref());
             }
             done += names.len().max(1);
         }
@@ -307,8 +307,8 @@ impl BagState {
         done
     }
 
-    /// Does what [`Tree::compact`] describes, for one tree after the other. `place` is the number
-    /// of a tree and a rank in that tree.
+    /// Does what [`Tree::compact`] describes, for one tree after the other. `position` is the
+    /// number of a tree and a rank in that tree.
     pub(crate) fn compact(
         &mut self,
         (number, rank): (usize, usize),
@@ -326,7 +326,7 @@ pub(crate) struct BagChanges {
     /// The changed records, each with the owners that had a copy before the batch.
     records: IndexMap<Box<[u8]>, Vec<Incarnation>, RandomState>,
     /// The owners that the batch hides or shows.
-    turned: Vec<Incarnation>,
+    toggled: Vec<Incarnation>,
     /// For a large batch, the state of the index after its changes.
     prepared: Option<BagState>,
 }
@@ -338,8 +338,8 @@ impl BagChanges {
     }
 
     /// Notes that the batch hides or shows these owners.
-    pub(crate) fn note_owners(&mut self, turned: &[Incarnation]) {
-        self.turned.extend(turned);
+    pub(crate) fn note_owners(&mut self, toggled: &[Incarnation]) {
+        self.toggled.extend(toggled);
     }
 
     /// Applies the changes of a large batch to a copy of `index`, so that readers need not wait for
@@ -359,7 +359,12 @@ impl BagChanges {
         let mut state = index.state.lock().clone();
         let visible = records.owners();
         for (record, before) in mem::take(&mut self.records) {
-            state.update(&record, &before, &|see| store.entries(&record, see), visible.as_deref());
+            state.update(
+                &record,
+                &before,
+                &|visit| store.entries(&record, visit),
+                visible.as_deref(),
+            );
         }
         self.prepared = Some(state);
     }
@@ -370,10 +375,15 @@ impl BagChanges {
         let replaced = self.prepared.map(|prepared| mem::replace(state, prepared));
         let visible = records.owners();
         for (record, before) in &self.records {
-            state.update(record, before, &|see| records.entries(record, see), visible.as_deref());
+            state.update(
+                record,
+                before,
+                &|visit| records.entries(record, visit),
+                visible.as_deref(),
+            );
         }
-        if !self.turned.is_empty() {
-            state.follow_owners(&self.turned, records);
+        if !self.toggled.is_empty() {
+            state.follow_owners(&self.toggled, records);
         }
         replaced
     }
@@ -401,15 +411,15 @@ impl BagIndex {
         state
     }
 
-    /// Indexes up to `most` records of the queued owners again. Returns true if more are left.
-    pub(crate) fn reindex_step(&self, records: &dyn BagRecords, most: usize) -> bool {
+    /// Indexes up to `limit` records of the queued owners again. Returns true if more are left.
+    pub(crate) fn reindex_step(&self, records: &dyn BagRecords, limit: usize) -> bool {
         // Nothing is published while an owner is queued.
         let mut state = self.state.lock();
-        state.reindex(records, most.min(REINDEX_STEP));
+        state.reindex(records, limit.min(REINDEX_STEP));
         !state.queued.is_empty()
     }
 
-    /// Does what [`Records::bag`](tombolo_data::Records::bag) describes.
+    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
     pub(super) fn snapshot(
         &self,
         records: &dyn BagRecords,

@@ -5,8 +5,8 @@
 //! The module `bag_index` explains the trees.
 
 use super::bag_index::{BagIndex, BagKey, BagRecords, BagTrees, deadline_of};
-use crate::map::UNWALKED_BITS;
-use crate::page::{RowRef, Spot};
+use crate::map::CURSOR_SHIFT;
+use crate::page::{RowRef, SortKey};
 use std::borrow::Cow;
 use std::iter;
 use std::ops::Range;
@@ -29,7 +29,7 @@ pub(crate) struct BagView {
 }
 
 impl BagView {
-    /// Does what [`Records::bag`](tombolo_data::Records::bag) describes.
+    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
     pub(crate) fn of(
         index: &BagIndex,
         records: Arc<dyn BagRecords>,
@@ -41,7 +41,7 @@ impl BagView {
     /// Returns the ranks of the keys that have a visible object at `now`.
     fn visible_keys(&self, now: Millis) -> Range<usize> {
         let keys = self.trees.keys();
-        keys.rank(Spot { order: now.0.saturating_add(1), name: &[] })..keys.len()
+        keys.rank(SortKey { order: now.0.saturating_add(1), name: &[] })..keys.len()
     }
 }
 
@@ -67,20 +67,20 @@ impl BagSnapshot for BagView {
         }))
     }
 
-    fn records(&self, name: &[u8], now: Millis, see: &mut dyn FnMut(&[u8]) -> bool) {
+    fn records(&self, name: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool) {
         let key = BagKey::new(name);
         let ranks = self.trees.visible_ranks(&key, now);
         for (_, identity) in self.trees.by_deadline().range(ranks, |it| key.parse_row(it)).flatten()
         {
-            if !see(&Bytes::joined(key.prefix(), &identity)) {
+            if !visit(&Bytes::joined(key.prefix(), &identity)) {
                 return;
             }
         }
     }
 
-    fn records_of(&self, owner: Incarnation, prefix: &[u8], see: &mut dyn FnMut(&[u8]) -> bool) {
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool) {
         for record in self.trees.records_of(owner, prefix) {
-            if !record.starts_with(prefix) || !see(&record) {
+            if !record.starts_with(prefix) || !visit(&record) {
                 return;
             }
         }
@@ -94,29 +94,29 @@ impl BagSnapshot for BagView {
         self.visible_keys(now).len()
     }
 
-    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
+    fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>> {
         let ranks = self.visible_keys(now);
-        let rank = ranks.start + dice.checked_rem(ranks.len() as u64)? as usize;
+        let rank = ranks.start + random.checked_rem(ranks.len() as u64)? as usize;
         self.trees.keys().range(rank..rank + 1, |row| Box::from(&*row.name())).next()
     }
 
-    fn scan(&self, cursor: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64 {
+    fn scan(&self, cursor: u64, count: usize, now: Millis, visit: &mut dyn FnMut(&[u8])) -> u64 {
         let rows = self.trees.by_deadline();
-        let mut rest = rows.from(Spot { order: cursor, name: &[] });
+        let mut rest = rows.from(SortKey { order: cursor, name: &[] });
         let mut last = cursor;
         let mut visible = 0;
         let mut expired = 0;
-        while let Some((place, row_name)) = rest.member().map(|row| (row.order(), row.name())) {
+        while let Some((position, row_name)) = rest.element().map(|row| (row.order(), row.name())) {
             // No cursor could resume between two keys with the same cursor.
-            if (visible >= count || expired >= MAX_EXPIRED_KEYS) && place != last {
-                return place;
+            if (visible >= count || expired >= MAX_EXPIRED_KEYS) && position != last {
+                return position;
             }
-            last = place;
+            last = position;
             let (name, _) = composite::decode(&row_name).expect("a row begins with its key");
             let key = BagKey::new(&name);
             if self.trees.last_deadline(&key).is_some_and(|deadline| now < deadline) {
                 visible += 1;
-                see(&name);
+                visit(&name);
             } else {
                 expired += 1;
             }
@@ -139,7 +139,7 @@ struct BagObjects {
     now: Millis,
 }
 
-fn member_named(name: Bytes<'_>) -> Member<'_> {
+fn element_named(name: Bytes<'_>) -> Member<'_> {
     Member::placed(name, 0, Bytes::default(), None)
 }
 
@@ -151,10 +151,10 @@ impl BagObjects {
     }
 
     /// Returns the member for a row of the tree that is sorted by deadlines.
-    fn member_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
+    fn element_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
         let (_, identity) = self.key.parse_row(row).expect("the rank is one of this key");
         if self.form.0.is_none() {
-            return member_named(identity);
+            return element_named(identity);
         }
         self.find(&identity).expect("both trees have the same objects")
     }
@@ -162,23 +162,23 @@ impl BagObjects {
     /// Returns the member with this identity, if it is visible.
     fn find(&self, identity: &[u8]) -> Option<Member<'_>> {
         let name = self.key.row_name(xxh3_64(identity), identity);
-        self.trees.by_hash().get(self.key.spot(&name), |row| self.member_by_hash(row))?
+        self.trees.by_hash().get(self.key.sort_key(&name), |row| self.element_by_hash(row))?
     }
 
     /// Returns the member for a row of the tree that is sorted by hashes, if it is visible.
-    fn member_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
+    fn element_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
         let (_, identity) = self.key.parse_row(row).filter(|_| self.now < deadline_of(row))?;
         if self.form.0.is_none() {
-            return Some(member_named(identity));
+            return Some(element_named(identity));
         }
         let stored = row.value().unwrap_or_default();
         let Some(has_conflict) = stored.first().map(|flag| *flag != 0) else {
-            return Some(member_named(stored));
+            return Some(element_named(stored));
         };
         // The record may be gone since the snapshot. The member is listed all the same, because
         // the caller has counted it.
         let chosen = has_conflict.then(|| self.choice_of_policy(&identity)).flatten();
-        Some(member_named(chosen.unwrap_or_else(|| stored.skipped(1))))
+        Some(element_named(chosen.unwrap_or_else(|| stored.skipped(1))))
     }
 
     /// Returns the version of an object that the table's policy chooses among concurrent ones.
@@ -216,7 +216,7 @@ impl Collection for BagObjects {
 
     fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         let (record, _) = self.form.place(&self.name, name);
-        self.find(&record[self.key.prefix().len()..]).filter(|member| member.name() == name)
+        self.find(&record[self.key.prefix().len()..]).filter(|element| element.name() == name)
     }
 
     fn nth(&self, rank: usize) -> Option<Member<'_>> {
@@ -225,34 +225,34 @@ impl Collection for BagObjects {
 
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
         let rows = self.trees.by_deadline();
-        Box::new(rows.range(self.in_tree(ranks), move |row| self.member_by_deadline(row)))
+        Box::new(rows.range(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
     }
 
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
         let rows = self.trees.by_deadline();
-        Box::new(rows.range_back(self.in_tree(ranks), move |row| self.member_by_deadline(row)))
+        Box::new(rows.range_back(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
     }
 
-    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
         // A cursor that did not come from a scan may be too large.
-        let Some(first) = cursor.checked_mul(1 << UNWALKED_BITS) else { return 0 };
-        let mut rest = self.trees.by_hash().from(self.key.spot(&self.key.row_name(first, &[])));
+        let Some(first) = cursor.checked_mul(1 << CURSOR_SHIFT) else { return 0 };
+        let mut rest = self.trees.by_hash().from(self.key.sort_key(&self.key.row_name(first, &[])));
         let mut last = cursor;
         let mut visible = 0;
         let mut expired = 0;
-        while let Some(row) = rest.member()
+        while let Some(row) = rest.element()
             && let Some((hash, _)) = self.key.parse_row(row)
         {
-            let place = hash >> UNWALKED_BITS;
+            let position = hash >> CURSOR_SHIFT;
             // No cursor could resume between two objects with the same cursor.
-            if (visible >= count || expired >= MAX_EXPIRED_OBJECTS) && place != last {
-                return place;
+            if (visible >= count || expired >= MAX_EXPIRED_OBJECTS) && position != last {
+                return position;
             }
-            last = place;
-            match self.member_by_hash(row) {
-                Some(member) => {
+            last = position;
+            match self.element_by_hash(row) {
+                Some(element) => {
                     visible += 1;
-                    see(member);
+                    visit(element);
                 }
                 None => expired += 1,
             }

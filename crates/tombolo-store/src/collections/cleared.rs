@@ -1,7 +1,7 @@
 //! The clear markers of a table, and the records that they have left to be freed.
 
 use super::tree::Tree;
-use crate::page::{Kind, Page};
+use crate::page::{Page, PageKind};
 use crate::record::Record;
 use std::collections::{BTreeSet, VecDeque};
 use std::iter;
@@ -9,17 +9,17 @@ use tombolo_data::encoding::PartKey;
 
 /// The work that clear markers leave for later steps. Only the writer has it.
 #[derive(Default)]
-pub(crate) struct Cleared {
+pub(crate) struct RangeDeletes {
     /// The keys of the markers' records.
-    pub(crate) markers: BTreeSet<Box<[u8]>>,
+    pub(crate) tombstones: BTreeSet<Box<[u8]>>,
     /// The keys of records that may still hold a cleared event.
     left: VecDeque<Box<dyn Iterator<Item = Box<[u8]>> + Send>>,
 }
 
-impl Cleared {
+impl RangeDeletes {
     /// Adds all records in `tree`, of the collection `key`. The tree and its `index` are released
     /// as the records are taken.
-    pub(super) fn push_all(&mut self, key: &[u8], kind: Kind, tree: Tree, index: Tree) {
+    pub(super) fn push_all(&mut self, key: &[u8], kind: PageKind, tree: Tree, index: Tree) {
         let key: Box<[u8]> = key.into();
         let mut index = index.into_leaves();
         let records = move |leaf: Record| {

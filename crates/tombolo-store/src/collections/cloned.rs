@@ -4,10 +4,10 @@
 //! the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
 //! table's own collection never changes.
 
-use super::cleared::Cleared;
+use super::cleared::RangeDeletes;
 use super::collection::Collection;
 use super::open::OpenCollection;
-use crate::record::Gone;
+use crate::record::Removal;
 use std::any::Any;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{PartKey, Role};
@@ -40,9 +40,9 @@ impl KeyClone for ClonedCollection {
 
     fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>) {
         match (part.role, version) {
-            (Role::Cleared, Some(_)) => self.open.drop_members(part.key),
+            (Role::Cleared, Some(_)) => self.open.drop_elements(part.key),
             (Role::Cleared, None) => {}
-            _ => self.open.edit(part, &mut { Gone::ALL }, version, &mut Cleared::default()),
+            _ => self.open.edit(part, &mut { Removal::ALL }, version, &mut RangeDeletes::default()),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! A consistent snapshot of one collection.
 
-use super::cleared::Cleared;
-use super::large::Large;
-use super::members::Members;
+use super::cleared::RangeDeletes;
+use super::large::LargeCollection;
+use super::members::Elements;
 use super::rows::Rows;
-use super::shelf::{Shelf, State};
-use super::small::{self, Small, Unfit};
-use super::stored::{Slot, Stored};
-use crate::page::{Kind, for_type};
-use crate::record::{Gone, Record};
+use super::shelf::{Segment, SegmentState};
+use super::small::{self, NeedsLarge, SmallCollection};
+use super::stored::{LargeSlot, StoredCollection};
+use crate::page::{PageKind, for_type};
+use crate::record::{Record, Removal};
 use crate::uses::used_again;
 use std::sync::Arc;
 use std::{borrow::Cow, iter, ops::Range};
@@ -24,8 +24,8 @@ const OVERHEAD: usize = 24;
 pub struct Collection {
     /// The record in the map. For a large collection it only gives the key and the level of use.
     record: Record,
-    form: Form,
-    lifetime: Option<Lifetime>,
+    form: Representation,
+    ttl_record: Option<Lifetime>,
     /// True if the fields of a hash have all expired. The table keeps them until they are swept.
     lacks_hash: bool,
     /// The type that readers see, and the number of its shelf if there are shelves.
@@ -33,14 +33,14 @@ pub struct Collection {
 }
 
 #[derive(Clone)]
-enum Form {
+enum Representation {
     /// A small collection that is read where it lies. Its lifetime hides the first members.
     Packed {
         hidden: usize,
     },
     /// Any other small collection, which was put on shelves for this read.
-    Unpacked(Arc<Large>),
-    Large(Arc<Large>),
+    Unpacked(Arc<LargeCollection>),
+    Large(Arc<LargeCollection>),
 }
 
 impl Collection {
@@ -48,7 +48,7 @@ impl Collection {
     /// hidden ones, nor a lifetime.
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
-        let large = Slot::of(&record).map(|slot| slot.at(now));
+        let large = LargeSlot::of(&record).map(|slot| slot.at(now));
         let mut found = Collection::unsettled(record, large);
         found.settle(now);
         found.unless_bare()
@@ -56,12 +56,15 @@ impl Collection {
 
     /// The collection in `record` as it is before its deadline, or as the last reader has left it.
     pub(crate) fn unexpired(record: Record) -> Option<Collection> {
-        let large = Slot::of(&record).map(Slot::get);
-        Collection::of(record, large, |lifetime| lifetime.floor).unless_bare()
+        let large = LargeSlot::of(&record).map(LargeSlot::get);
+        Collection::of(record, large, |ttl_record| ttl_record.floor).unless_bare()
     }
 
     /// Does the same as [`Collection::at`] for a snapshot.
-    pub(crate) fn captured(Stored { record, large }: Stored, now: Millis) -> Option<Collection> {
+    pub(crate) fn captured(
+        StoredCollection { record, large }: StoredCollection,
+        now: Millis,
+    ) -> Option<Collection> {
         let mut found = Collection::unsettled(record?, large);
         found.settle(now);
         found.unless_bare()
@@ -70,29 +73,37 @@ impl Collection {
     /// Returns a collection that shows no members until it is [settled](Collection::settle).
     /// `large` is the content of the slot of `record`, if that has one.
     #[inline(always)]
-    pub(super) fn unsettled(record: Record, large: Option<Arc<Large>>) -> Collection {
-        let lifetime =
-            large.as_deref().map_or_else(|| Small::of(&record).lifetime(), Large::lifetime);
-        let form = large.map_or(Form::Packed { hidden: 0 }, Form::Large);
-        Collection { record, form, lifetime, lacks_hash: false, first: None }
+    pub(super) fn unsettled(record: Record, large: Option<Arc<LargeCollection>>) -> Collection {
+        let ttl_record = large
+            .as_deref()
+            .map_or_else(|| SmallCollection::of(&record).ttl_record(), LargeCollection::ttl_record);
+        let form = large.map_or(Representation::Packed { hidden: 0 }, Representation::Large);
+        Collection { record, form, ttl_record, lacks_hash: false, first: None }
     }
 
     /// Returns what [`Collection::unsettled`] was given.
     #[inline]
-    pub(super) fn into_parts(self) -> (Record, Option<Arc<Large>>) {
-        (self.record, if let Form::Large(large) = self.form { Some(large) } else { None })
+    pub(super) fn into_parts(self) -> (Record, Option<Arc<LargeCollection>>) {
+        (self.record, if let Representation::Large(large) = self.form { Some(large) } else { None })
     }
 
     /// Borrows what [`Collection::unsettled`] was given.
     #[inline]
-    pub(super) fn parts(&self) -> (&Record, Option<&Large>) {
-        (&self.record, if let Form::Large(large) = &self.form { Some(large) } else { None })
+    pub(super) fn parts(&self) -> (&Record, Option<&LargeCollection>) {
+        (
+            &self.record,
+            if let Representation::Large(large) = &self.form { Some(large) } else { None },
+        )
     }
 
     /// The content of a large collection, for changes. The collection must be settled afterwards.
     #[inline]
-    pub(super) fn large_mut(&mut self) -> Option<&mut Large> {
-        if let Form::Large(large) = &mut self.form { Some(Arc::make_mut(large)) } else { None }
+    pub(super) fn large_mut(&mut self) -> Option<&mut LargeCollection> {
+        if let Representation::Large(large) = &mut self.form {
+            Some(Arc::make_mut(large))
+        } else {
+            None
+        }
     }
 
     /// Removes the versions `gone` of the record `part`, and adds `new`, which is one at most. The
@@ -105,34 +116,35 @@ impl Collection {
     pub(super) fn edit(
         &mut self,
         part: PartKey<'_>,
-        gone: &mut Gone<'_>,
+        gone: &mut Removal<'_>,
         new: &[EntryRef<'_>],
-        cleared: &mut Cleared,
-    ) -> Result<bool, Unfit> {
+        range_deletes: &mut RangeDeletes,
+    ) -> Result<bool, NeedsLarge> {
         if let Some(large) = self.large_mut() {
-            large.replace(part, gone, new, cleared);
+            large.replace(part, gone, new, range_deletes);
         } else if small::edit_record(&mut self.record, part, gone, new)? {
             return Ok(true);
         }
         if part.role == Role::Lifetime {
-            self.read_lifetime();
+            self.reload_ttl_record();
         }
         Ok(false)
     }
 
     /// Follows a change of the TTL record.
     #[inline(never)]
-    pub(super) fn read_lifetime(&mut self) {
+    pub(super) fn reload_ttl_record(&mut self) {
         let (record, large) = self.parts();
-        self.lifetime = large.map_or_else(|| Small::of(record).lifetime(), Large::lifetime);
+        self.ttl_record = large
+            .map_or_else(|| SmallCollection::of(record).ttl_record(), LargeCollection::ttl_record);
     }
 
     /// Makes the collection show what it has at `now`.
     #[inline(always)]
     pub(super) fn settle(&mut self, now: Millis) {
-        if let Form::Packed { hidden: 0 } = self.form
+        if let Representation::Packed { hidden: 0 } = self.form
             && !self.lacks_hash
-            && let Some(of) = Small::of(&self.record).plain_members()
+            && let Some(of) = SmallCollection::of(&self.record).plain_elements()
         {
             self.first = Some((of, 0));
             return;
@@ -142,7 +154,7 @@ impl Collection {
 
     #[inline(never)]
     fn settle_any(&mut self, now: Millis) {
-        if let Form::Large(large) = &mut self.form
+        if let Representation::Large(large) = &mut self.form
             && !large.is_settled(now)
         {
             Arc::make_mut(large).settle(now);
@@ -155,20 +167,22 @@ impl Collection {
     #[inline]
     fn of(
         record: Record,
-        large: Option<Arc<Large>>,
+        large: Option<Arc<LargeCollection>>,
         now: impl Fn(Lifetime) -> Millis,
     ) -> Collection {
         let mut found = Collection::unsettled(record, large);
-        found.find_first(found.lifetime.map_or(Millis(0), now));
+        found.find_first(found.ttl_record.map_or(Millis(0), now));
         found
     }
 
     /// Finds the type that readers see. `now` is the time for a small collection.
     #[inline(always)]
     fn find_first(&mut self, now: Millis) {
-        if !matches!(self.form, Form::Large(_)) {
-            self.form = match Small::of(&self.record).hidden_prefix(self.lifetime.as_ref(), now) {
-                Some(hidden) => Form::Packed { hidden },
+        if !matches!(self.form, Representation::Large(_)) {
+            self.form = match SmallCollection::of(&self.record)
+                .hidden_prefix(self.ttl_record.as_ref(), now)
+            {
+                Some(hidden) => Representation::Packed { hidden },
                 None => self.unpacked(now),
             };
         }
@@ -177,16 +191,18 @@ impl Collection {
     }
 
     #[cold]
-    fn unpacked(&self, now: Millis) -> Form {
-        let mut large = Small::of(&self.record).to_large();
+    fn unpacked(&self, now: Millis) -> Representation {
+        let mut large = SmallCollection::of(&self.record).to_large();
         large.settle(now);
-        Form::Unpacked(Arc::new(large))
+        Representation::Unpacked(Arc::new(large))
     }
 
     #[inline(always)]
     fn hide_expired_hash(&mut self, now: Millis) {
         let may_have_hash = self.first.is_some_and(|(of, _)| match self.form {
-            Form::Packed { .. } => of == CollectionType::Hash && self.on((of, 0)).rows.may_expire(),
+            Representation::Packed { .. } => {
+                of == CollectionType::Hash && self.on((of, 0)).rows.may_expire()
+            }
             _ => of <= CollectionType::Hash,
         });
         if may_have_hash && self.has_expired_hash(now) {
@@ -208,57 +224,61 @@ impl Collection {
     /// Returns true if there are neither members, not even hidden ones, nor a lifetime.
     #[inline]
     pub(super) fn is_bare(&self) -> bool {
-        let has_members = |large: &Large| large.shelves().iter().any(|it| it.state != State::Spare);
-        self.first.is_none() && self.lifetime.is_none() && !self.large().is_none_or(has_members)
+        let has_elements = |large: &LargeCollection| {
+            large.segments().iter().any(|it| it.state != SegmentState::Internal)
+        };
+        self.first.is_none() && self.ttl_record.is_none() && !self.large().is_none_or(has_elements)
     }
 
     #[inline]
-    fn large(&self) -> Option<&Large> {
+    fn large(&self) -> Option<&LargeCollection> {
         match &self.form {
-            Form::Packed { .. } => None,
-            Form::Unpacked(large) | Form::Large(large) => Some(large),
+            Representation::Packed { .. } => None,
+            Representation::Unpacked(large) | Representation::Large(large) => Some(large),
         }
     }
 
     /// The members of the type `of` in the page, or on the shelf with the number `at`.
     #[inline(always)]
-    fn on(&self, (of, at): (CollectionType, usize)) -> Members<'_> {
+    fn on(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
         let (rows, summary) = match &self.form {
-            Form::Packed { hidden } => {
-                (Small::of(&self.record).rows_of(of).without_first(*hidden), None)
+            Representation::Packed { hidden } => {
+                (SmallCollection::of(&self.record).rows_of(of).without_first(*hidden), None)
             }
-            Form::Unpacked(large) | Form::Large(large) => {
-                let shelf = &large.shelves()[at];
-                (Rows::in_tree(Kind::Of(of), &shelf.tree), Some(&shelf.summary))
+            Representation::Unpacked(large) | Representation::Large(large) => {
+                let segment = &large.segments()[at];
+                (Rows::in_tree(PageKind::Of(of), &segment.tree), Some(&segment.summary))
             }
         };
-        Members { of, key: self.record.key(), rows, summary }
+        Elements { of, key: self.record.key(), rows, summary }
     }
 
     /// Number of the members of a packed collection that its lifetime hides.
     #[inline]
     fn hidden_in_page(&self) -> usize {
-        if let Form::Packed { hidden } = self.form { hidden } else { 0 }
+        if let Representation::Packed { hidden } = self.form { hidden } else { 0 }
     }
 
     /// Finds the first members that are not hidden, and whose type `is_wanted`.
     #[inline(always)]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
-            let small = Small::of(&self.record);
-            let of = small.members_of().filter(|of| is_wanted(*of))?;
+            let small = SmallCollection::of(&self.record);
+            let of = small.element_type().filter(|of| is_wanted(*of))?;
             let hidden = self.hidden_in_page();
             return (hidden == 0 || hidden < small.rows_of(of).len()).then_some((of, 0));
         };
-        large.shelves().iter().enumerate().find_map(|(at, shelf)| match (shelf.kind, shelf.state) {
-            (Kind::Of(of), State::Shown) if is_wanted(of) => Some((of, at)),
-            _ => None,
+        large.segments().iter().enumerate().find_map(|(at, segment)| {
+            match (segment.kind, segment.state) {
+                (PageKind::Of(of), SegmentState::Shown) if is_wanted(of) => Some((of, at)),
+                _ => None,
+            }
         })
     }
 
     /// The fields of a hash, even if they have all expired.
     #[inline]
-    fn hash(&self) -> Option<Members<'_>> {
+    fn hash(&self) -> Option<Elements<'_>> {
         let found = match self.first {
             Some((CollectionType::Hash, _)) => self.first,
             Some((of, _)) if of > CollectionType::Hash && !self.lacks_hash => None,
@@ -274,47 +294,56 @@ impl Collection {
 
     /// The members of the first type.
     #[inline(always)]
-    fn members(&self) -> Option<Members<'_>> {
+    fn elements(&self) -> Option<Elements<'_>> {
         Some(self.on(self.first?))
     }
 
-    /// Calls `look` with the members of the first type, which it gets as a [constant](for_type).
+    /// Calls `inspect` with the members of the first type, which it gets as a [constant](for_type).
     #[inline(always)]
-    fn with_members<'c, R>(&'c self, look: impl FnOnce(Members<'c>) -> Option<R>) -> Option<R> {
+    fn with_elements<'c, R>(
+        &'c self,
+        inspect: impl FnOnce(Elements<'c>) -> Option<R>,
+    ) -> Option<R> {
         let (of, at) = self.first?;
         for_type(
             of,
             #[inline(always)]
-            |of| look(self.on((of, at))),
+            |of| inspect(self.on((of, at))),
         )
     }
 
     /// The members that are not hidden, by type.
-    fn shown(&self) -> impl Iterator<Item = Members<'_>> {
+    fn shown(&self) -> impl Iterator<Item = Elements<'_>> {
         iter::successors(self.first, |(of, _)| self.after(Some(*of))).map(|found| self.on(found))
     }
 
     /// Returns true if the lifetime leaves a member, even one whose own expiry has passed.
-    pub(crate) fn has_members(&self) -> bool {
+    pub(crate) fn has_elements(&self) -> bool {
         self.find(|_| true).is_some()
     }
 
     /// Returns true if the lifetime hides a member.
-    pub(super) fn has_hidden_members(&self) -> bool {
+    pub(super) fn has_hidden_elements(&self) -> bool {
         self.hidden_in_page() > 0
-            || self.large().is_some_and(|large| large.in_state(State::Hidden).next().is_some())
+            || self
+                .large()
+                .is_some_and(|large| large.in_state(SegmentState::Hidden).next().is_some())
     }
 
     /// Describes the collection for a search for victims, and changes its level of use by `age`.
     pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
         let in_page = || {
-            Small::of(&self.record).members()?.all().map(|row| row.version().0.stamp.millis()).max()
+            SmallCollection::of(&self.record)
+                .elements()?
+                .all()
+                .map(|row| row.version().0.stamp.millis())
+                .max()
         };
         Sampled {
             key: self.record.key(),
             usage: self.record.change_usage(age),
-            written: self.large().map(Large::newest).or_else(in_page).unwrap_or_default(),
-            expires: self.lifetime.and_then(Lifetime::expires),
+            written: self.large().map(LargeCollection::newest).or_else(in_page).unwrap_or_default(),
+            expires: self.ttl_record.and_then(Lifetime::expires),
             bytes: data::Collection::bytes(self),
         }
     }
@@ -326,12 +355,12 @@ impl data::Collection for Collection {
     }
 
     fn lifetime(&self) -> Option<Lifetime> {
-        self.lifetime
+        self.ttl_record
     }
 
     fn oldest(&self) -> Option<Millis> {
-        let in_page = || Small::of(&self.record).written().map(|[oldest, _]| oldest);
-        self.large().map_or_else(in_page, Large::oldest)
+        let in_page = || SmallCollection::of(&self.record).written().map(|[oldest, _]| oldest);
+        self.large().map_or_else(in_page, LargeCollection::oldest)
     }
 
     fn of(&self) -> Option<CollectionType> {
@@ -343,7 +372,7 @@ impl data::Collection for Collection {
     }
 
     fn count(&self) -> usize {
-        self.members().map_or(0, Members::len)
+        self.elements().map_or(0, Elements::len)
     }
 
     fn expired(&self, now: Millis) -> usize {
@@ -352,30 +381,30 @@ impl data::Collection for Collection {
     }
 
     fn last_position(&self) -> u64 {
-        self.with_members(
+        self.with_elements(
             #[inline(always)]
-            |members| Some(members.last_position()),
+            |elements| Some(elements.last_position()),
         )
         .unwrap_or(0)
     }
 
     fn get(&self, name: &[u8]) -> Option<Member<'_>> {
-        self.with_members(
+        self.with_elements(
             #[inline(always)]
-            |members| members.get(name),
+            |elements| elements.get(name),
         )
     }
 
     fn rank(&self, name: &[u8]) -> Option<usize> {
-        self.members()?.rank(name)
+        self.elements()?.rank(name)
     }
 
     fn count_before(&self, score: f64, name: &[u8]) -> usize {
-        self.members().map_or(0, |members| members.count_before(score, name))
+        self.elements().map_or(0, |elements| elements.count_before(score, name))
     }
 
     fn count_below(&self, name: &[u8]) -> usize {
-        self.members().map_or(0, |members| members.count_below(name))
+        self.elements().map_or(0, |elements| elements.count_below(name))
     }
 
     fn filed(
@@ -384,124 +413,132 @@ impl data::Collection for Collection {
         from: &[u8],
         to: &[u8],
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
-        let Some(members) = self.members() else { return (0, Box::new(iter::empty())) };
-        members.filed(number, from, to)
+        let Some(elements) = self.elements() else { return (0, Box::new(iter::empty())) };
+        elements.filed(number, from, to)
     }
 
     fn extents(&self) -> Cow<'_, Extents> {
-        self.members().map(Members::extents).unwrap_or_default()
+        self.elements().map(Elements::extents).unwrap_or_default()
     }
 
     fn nth(&self, rank: usize) -> Option<Member<'_>> {
-        self.with_members(
+        self.with_elements(
             #[inline(always)]
-            |members| members.nth(rank),
+            |elements| elements.nth(rank),
         )
     }
 
-    fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool) {
+    fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool) {
         let Some((CollectionType::List, at)) = self.first else { return };
         let elements = self.on((CollectionType::List, at)).rows;
         elements.each(
             ranks,
             #[inline(always)]
-            |row| see(row.plain_value().unwrap_or_default()),
+            |row| visit(row.plain_value().unwrap_or_default()),
         );
     }
 
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
-        let Some(members) = self.members() else { return Box::new(iter::empty()) };
-        members.range(ranks)
+        let Some(elements) = self.elements() else { return Box::new(iter::empty()) };
+        elements.range(ranks)
     }
 
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
-        let Some(members) = self.members() else { return Box::new(iter::empty()) };
-        members.range_back(ranks)
+        let Some(elements) = self.elements() else { return Box::new(iter::empty()) };
+        elements.range_back(ranks)
     }
 
-    fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
-        self.members().map_or(0, |members| members.scan(cursor, count, see))
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+        self.elements().map_or(0, |elements| elements.scan(cursor, count, visit))
     }
 
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>> {
-        self.members()?.base(name)
+        self.elements()?.base(name)
     }
 
     fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
         let hash = self.hash().filter(|hash| hash.expired(now) > 0);
-        hash.and_then(|it| it.summed(name, |it| it.remnants(now).cloned().collect()))
+        hash.and_then(|it| it.with_shards(name, |it| it.remnants(now).cloned().collect()))
             .unwrap_or_default()
     }
 
     fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
-        let members = self.members().filter(|members| members.rows.may_expire());
-        members
-            .and_then(|it| it.summed(name, |it| it.lapsed(now).cloned().collect()))
+        let elements = self.elements().filter(|elements| elements.rows.may_expire());
+        elements
+            .and_then(|it| it.with_shards(name, |it| it.lapsed(now).cloned().collect()))
             .unwrap_or_default()
     }
 
     fn has_sums(&self) -> bool {
-        self.members().is_some_and(Members::has_sums)
+        self.elements().is_some_and(Elements::has_sums)
     }
 
     fn may_have_sums(&self) -> bool {
         use CollectionType::{Hash, SortedSet};
         let may_have = matches!(self.first, Some((Hash | SortedSet, _)));
-        self.lacks_hash || may_have && self.members().is_some_and(Members::may_have_sums)
+        self.lacks_hash || may_have && self.elements().is_some_and(Elements::may_have_sums)
     }
 
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
-        self.members()?.sums(name, see)
+    fn sums<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
+        self.elements()?.sums(name, visit)
     }
 
     fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
-        Box::new(self.shown().flat_map(|members| members.rows.parts(members.key)))
+        Box::new(self.shown().flat_map(|elements| elements.rows.parts(elements.key)))
     }
 
     fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
         let key = self.record.key();
-        let has_remains = |large: &Large| {
-            large.shelves().iter().any(|shelf| matches!(shelf.state, State::Hidden | State::Reset))
+        let has_remains = |large: &LargeCollection| {
+            large
+                .segments()
+                .iter()
+                .any(|segment| matches!(segment.state, SegmentState::Hidden | SegmentState::Reset))
         };
         match &self.form {
             // Every removal of a member asks, and an empty iterator needs no allocation.
-            Form::Packed { hidden: 0 } => Box::new(iter::empty()),
-            Form::Large(large) if !has_remains(large) => Box::new(iter::empty()),
-            Form::Packed { hidden } => {
-                let small = Small::of(&self.record);
-                let rows = small.members_of().map(|of| small.rows_of(of));
+            Representation::Packed { hidden: 0 } => Box::new(iter::empty()),
+            Representation::Large(large) if !has_remains(large) => Box::new(iter::empty()),
+            Representation::Packed { hidden } => {
+                let small = SmallCollection::of(&self.record);
+                let rows = small.element_type().map(|of| small.rows_of(of));
                 let ranks = rank % hidden..*hidden;
                 Box::new(rows.into_iter().flat_map(move |rows| rows.parts_in(key, ranks.clone())))
             }
-            Form::Unpacked(large) | Form::Large(large) => {
-                let shelves = || large.in_state(State::Hidden).chain(large.in_state(State::Reset));
-                let mut rank = rank % shelves().map(|it| it.rows().len()).sum::<usize>().max(1);
-                Box::new(shelves().flat_map(move |shelf| {
-                    let skipped = rank.min(shelf.rows().len());
+            Representation::Unpacked(large) | Representation::Large(large) => {
+                let segments = || {
+                    large.in_state(SegmentState::Hidden).chain(large.in_state(SegmentState::Reset))
+                };
+                let mut rank = rank % segments().map(|it| it.rows().len()).sum::<usize>().max(1);
+                Box::new(segments().flat_map(move |segment| {
+                    let skipped = rank.min(segment.rows().len());
                     rank -= skipped;
-                    shelf.rows().parts_in(key, skipped..usize::MAX)
+                    segment.rows().parts_in(key, skipped..usize::MAX)
                 }))
             }
         }
     }
 
     fn tally(&self) -> Option<&Tally> {
-        if let Form::Large(large) = &self.form { Some(large.tally()) } else { None }
+        if let Representation::Large(large) = &self.form { Some(large.tally()) } else { None }
     }
 
     fn fingerprint(&self) -> u64 {
-        self.shown().map(Members::fingerprint).fold(0, u64::wrapping_add)
+        self.shown().map(Elements::fingerprint).fold(0, u64::wrapping_add)
     }
 
     fn bytes(&self) -> usize {
-        let shelves = if let Form::Large(large) = &self.form { large.bytes() } else { 0 };
-        OVERHEAD + self.record.length() + shelves
+        let segments =
+            if let Representation::Large(large) = &self.form { large.bytes() } else { 0 };
+        OVERHEAD + self.record.length() + segments
     }
 
     fn leftover_bytes(&self) -> usize {
-        let Form::Large(large) = &self.form else { return self.record.length() };
-        let is_other = |shelf: &&Shelf| shelf.kind != Kind::Lifetime && shelf.state != State::Reset;
-        let others: usize = large.shelves().iter().filter(is_other).map(Shelf::bytes).sum();
+        let Representation::Large(large) = &self.form else { return self.record.length() };
+        let is_other = |segment: &&Segment| {
+            segment.kind != PageKind::TtlRecord && segment.state != SegmentState::Reset
+        };
+        let others: usize = large.segments().iter().filter(is_other).map(Segment::bytes).sum();
         self.record.key().len() + large.bytes() - others
     }
 

@@ -3,7 +3,7 @@
 use super::rows::Rows;
 use super::tree::Tree;
 use crate::heap::Compaction;
-use crate::page::{Kind, Spot};
+use crate::page::{PageKind, SortKey};
 use std::collections::BTreeSet;
 use tombolo_core::Millis;
 use tombolo_data::Due;
@@ -20,12 +20,12 @@ impl Deadlines {
     /// Changes the deadline of a collection.
     pub(super) fn change(&mut self, key: &[u8], before: Option<Millis>, after: Option<Millis>) {
         self.noted.remove(key);
-        let spot = |deadline: Millis| Spot { order: deadline.0, name: key };
-        if let Some(spot) = before.map(spot) {
-            self.keys.remove(spot);
+        let sort_key = |deadline: Millis| SortKey { order: deadline.0, name: key };
+        if let Some(sort_key) = before.map(sort_key) {
+            self.keys.remove(sort_key);
         }
-        if let Some(spot) = after.map(spot) {
-            self.keys.insert(spot, None, &[]);
+        if let Some(sort_key) = after.map(sort_key) {
+            self.keys.insert(sort_key, None, &[]);
         }
     }
 
@@ -37,14 +37,14 @@ impl Deadlines {
         self.noted.insert(key.into());
     }
 
-    /// Does what [`Records::due`](tombolo_data::Records::due) describes.
-    pub(super) fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due> {
-        let rows = Rows::in_tree(Kind::Index, &self.keys);
-        let first = after.map_or(0, |(at, name)| rows.rank(Spot { order: at.0, name }));
+    /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
+    pub(super) fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+        let rows = Rows::in_tree(PageKind::Index, &self.keys);
+        let first = after.map_or(0, |(at, name)| rows.rank(SortKey { order: at.0, name }));
         let later =
             rows.range(first..rows.len(), |row| (Millis(row.order()), (*row.name()).into()));
         let later = later.skip_while(|due| Some(due) == after);
-        later.take_while(|(deadline, _)| *deadline <= now).take(most).collect()
+        later.take_while(|(deadline, _)| *deadline <= now).take(limit).collect()
     }
 
     /// Does what [`Tree::compact`] describes.

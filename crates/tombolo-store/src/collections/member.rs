@@ -2,7 +2,7 @@
 //!
 //! Most members are one row, which is read as it is. A member that was incremented has a row for
 //! each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
-//! and B, the field `f` has three rows, and readers see 12. [`Summed`] adds such rows up.
+//! and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such rows up.
 
 use crate::page::RowRef;
 use std::slice;
@@ -12,9 +12,9 @@ use tombolo_data::{Member, Part};
 
 /// Returns the member that begins with `row`.
 #[inline(always)]
-pub(super) fn member<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
+pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
     if has_increments(row) {
-        return summed_member(of, &{ row });
+        return element_with_shards(of, &{ row });
     }
     let Some(stored) = row.plain_value() else {
         return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
@@ -24,29 +24,29 @@ pub(super) fn member<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
 }
 
 #[inline(never)]
-fn summed_member<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
+fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
     if let Some((position, value)) = lone_shard(of, row) {
         return Member::placed(row.name(), position, value, row.expires());
     }
-    with_increments(*row, &[], |summed| {
-        let (position, value) = summed.shown(of);
-        Member::placed(row.name(), position, value, summed.newest().entry().expires)
+    with_increments(*row, &[], |records| {
+        let (position, value) = records.shown(of);
+        Member::placed(row.name(), position, value, records.newest().entry().expires)
     })
 }
 
-/// Does the same as [`Summed::shown`], if the member consists of one counter shard.
+/// Does the same as [`ElementRecords::shown`], if the member consists of one counter shard.
 #[inline]
 fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
-    let position = row.sum_position().filter(|_| row.is_alone())?;
+    let position = row.shard_position().filter(|_| row.is_alone())?;
     let value = Sum::total_in(row.value().as_deref()).added_to_member(of, None);
     Some((if of.has_positions() { position } else { 0 }, value))
 }
 
 /// Returns the position of the member with increments that begins with `row`.
 pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
-    match row.sum_position().filter(|_| row.is_alone()) {
+    match row.shard_position().filter(|_| row.is_alone()) {
         Some(position) => position,
-        None => with_increments(row, &[], |summed| summed.shown(of).0),
+        None => with_increments(row, &[], |records| records.shown(of).0),
     }
 }
 
@@ -56,45 +56,45 @@ pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
 
-/// Calls `look` with the entry that the member shows which begins with `row`.
+/// Calls `inspect` with the entry that the member shows which begins with `row`.
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
     row: RowRef<'_>,
-    look: impl FnOnce(&EntryRef<'_>) -> R,
+    inspect: impl FnOnce(&EntryRef<'_>) -> R,
 ) -> R {
     if !has_increments(row) {
-        return row.with_entry(look);
+        return row.with_entry(inspect);
     }
     if let Some((position, value)) = lone_shard(of, &row) {
-        return look(&EntryRef { value: Some(&of.stored(position, &value)), ..row.version().0 });
+        return inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..row.version().0 });
     }
-    with_increments(row, &[], |summed| {
-        let (position, value) = summed.shown(of);
-        look(&EntryRef { value: Some(&of.stored(position, &value)), ..summed.newest().entry() })
+    with_increments(row, &[], |records| {
+        let (position, value) = records.shown(of);
+        inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..records.newest().entry() })
     })
 }
 
-/// Calls `look` with the records of the member that begins with `row`, in the collection `key`.
+/// Calls `inspect` with the records of the member that begins with `row`, in the collection `key`.
 pub(super) fn with_increments<'a, R>(
     row: RowRef<'a>,
     key: &'a [u8],
-    look: impl FnOnce(Summed<'_, 'a>) -> R,
+    inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
 ) -> R {
     if row.is_alone() {
-        return look(Summed(slice::from_ref(&row.part(key))));
+        return inspect(ElementRecords(slice::from_ref(&row.part(key))));
     }
     let mut parts: Vec<_> = row.rows().map(|row| row.part(key)).collect();
     parts.sort_by_key(|part| (!part.role().is_sum(), part.entry().original()));
-    look(Summed(&parts))
+    inspect(ElementRecords(&parts))
 }
 
 /// The records of one member: its sums, the oldest first, and then the value that was set. The last
 /// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
 #[derive(Clone, Copy)]
-pub(super) struct Summed<'s, 'a>(&'s [Part<'a>]);
+pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
 
-impl<'s, 'a> Summed<'s, 'a> {
+impl<'s, 'a> ElementRecords<'s, 'a> {
     /// The record that was written last.
     fn newest(self) -> &'s Part<'a> {
         self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
@@ -138,9 +138,9 @@ impl<'s, 'a> Summed<'s, 'a> {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
         let mut total = None;
-        for sum in self.sums() {
-            position = position.min(Sum::position(sum.key().name));
-            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(sum.entry().value));
+        for shard in self.sums() {
+            position = position.min(Sum::position(shard.key().name));
+            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
         }
         // Beside the sums of an earlier field, a value such as `007` stays as it was written.
         let set = || Bytes::copied(base.unwrap_or_default());

@@ -1,37 +1,37 @@
 //! The members of one type that readers see, in their order.
 //!
-//! [`Members`] answers the reads of commands. A large collection has a [`Summary`] for questions
-//! about all members, such as the order of a sorted set by score. A small collection has none, and
-//! answers them by a pass over its one page.
+//! [`Elements`] answers the reads of commands. A large collection has a [`SegmentSummary`] for
+//! questions about all members, such as the order of a sorted set by score. A small collection has
+//! none, and answers them by a pass over its one page.
 
-use super::member::{self, has_increments, member, order_of_score, score_of_order, share};
-use super::member::{Summed, with_increments};
+use super::member::{self, element, has_increments, order_of_score, score_of_order, share};
+use super::member::{ElementRecords, with_increments};
 use super::rows::Rows;
-use super::shelf::Summary;
-use crate::map::UNWALKED_BITS;
-use crate::page::{Kind, Page, RowRef, Spot, for_type};
+use super::shelf::SegmentSummary;
+use crate::map::CURSOR_SHIFT;
+use crate::page::{Page, PageKind, RowRef, SortKey, for_type};
 use std::borrow::Cow;
 use std::ops::Range;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
 use tombolo_data::{Member, Part};
 
-type Listed<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
+type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
 
 /// The members of one type under one key.
 #[derive(Clone, Copy)]
-pub(super) struct Members<'a> {
+pub(super) struct Elements<'a> {
     pub(super) of: CollectionType,
     pub(super) key: &'a [u8],
     pub(super) rows: Rows<'a>,
     /// `None` for the one page of a small collection, which a pass over it sums up quickly.
-    pub(super) summary: Option<&'a Summary>,
+    pub(super) summary: Option<&'a SegmentSummary>,
 }
 
 /// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
 #[inline(always)]
 fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
-    let entry = index.row_as(Kind::Index, rank);
+    let entry = index.row_as(PageKind::Index, rank);
     let score = match entry.plain_value() {
         Some(odd @ [_, ..]) => odd.into(),
         _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
@@ -41,20 +41,20 @@ fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
 
 /// Returns the member with this rank in a `page` of the type `of`.
 #[inline(never)]
-fn member_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
+fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
     for_type(
         of,
         #[inline(always)]
-        |of| member(of, page.row_as(Kind::Of(of), rank)),
+        |of| element(of, page.row_as(PageKind::Of(of), rank)),
     )
 }
 
 /// The sort key of a member in score order.
-fn by_score<'m>(member: &'m Member<'_>) -> (u64, &'m [u8]) {
-    (order_of_score(member.score()), member.name())
+fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
+    (order_of_score(element.score()), element.name())
 }
 
-impl<'a> Members<'a> {
+impl<'a> Elements<'a> {
     /// Number of members. Individually expired fields count until they are swept.
     #[inline]
     pub(super) fn len(self) -> usize {
@@ -62,11 +62,11 @@ impl<'a> Members<'a> {
     }
 
     fn index(self) -> Option<Rows<'a>> {
-        self.summary.map(|summary| Rows::in_tree(Kind::Index, &summary.index))
+        self.summary.map(|summary| Rows::in_tree(PageKind::Index, &summary.index))
     }
 
     fn all(self) -> impl Iterator<Item = Member<'a>> {
-        self.rows.places(0..usize::MAX, move |page, rank| member_in(self.of, page, rank))
+        self.rows.map_ranks(0..usize::MAX, move |page, rank| element_in(self.of, page, rank))
     }
 
     /// Number of fields whose own expiry has passed at `now`.
@@ -77,7 +77,7 @@ impl<'a> Members<'a> {
         }
         match self.index() {
             Some(index) if index.len() == 0 => 0,
-            Some(index) => index.rank(Spot { order: now.0.saturating_add(1), name: &[] }),
+            Some(index) => index.rank(SortKey { order: now.0.saturating_add(1), name: &[] }),
             None if !self.rows.may_expire() => 0,
             None => self.all().filter(|field| !field.is_visible(now)).count(),
         }
@@ -113,13 +113,13 @@ impl<'a> Members<'a> {
     #[inline(always)]
     pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
         self.rows.get(
-            self.rows.kind.spot(name),
+            self.rows.kind.sort_key(name),
             #[inline(always)]
-            |row| member(self.of, row),
+            |row| element(self.of, row),
         )
     }
 
-    /// Does [`Members::get`] for a caller that does not have the type as a constant.
+    /// Does [`Elements::get`] for a caller that does not have the type as a constant.
     #[inline(never)]
     fn any(self, name: &[u8]) -> Option<Member<'a>> {
         self.get(name)
@@ -138,26 +138,26 @@ impl<'a> Members<'a> {
     pub(super) fn count_before(self, score: f64, name: &[u8]) -> usize {
         let order = order_of_score(score);
         match self.index() {
-            Some(index) => index.rank(Spot { order, name }),
-            None => self.all().filter(|member| by_score(member) < (order, name)).count(),
+            Some(index) => index.rank(SortKey { order, name }),
+            None => self.all().filter(|element| by_score(element) < (order, name)).count(),
         }
     }
 
     /// Number of the records of a stream whose names sort before `name`.
     pub(super) fn count_below(self, name: &[u8]) -> usize {
-        self.rows.rank(self.rows.kind.spot(name))
+        self.rows.rank(self.rows.kind.sort_key(name))
     }
 
     /// The records of a stream that are filed under `number`, from the name `from` to just before
     /// `to`, with their count.
-    pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, Listed<'a>) {
+    pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
             let is_filed = |it: &Member<'_>| stream_filing(it.name(), it.value()) == Some(number);
             let found: Vec<_> = between.filter(is_filed).collect();
             return (found.len(), Box::new(found.into_iter()));
         };
-        let [first, end] = [from, to].map(|name| index.rank(Spot { order: number, name }));
+        let [first, end] = [from, to].map(|name| index.rank(SortKey { order: number, name }));
         let found = index.range(first..end, move |entry| self.any(&entry.name())).flatten();
         (end.saturating_sub(first), Box::new(found))
     }
@@ -183,29 +183,33 @@ impl<'a> Members<'a> {
             (of, _) => Some(self.rows.nth(
                 rank,
                 #[inline(always)]
-                |row| member(of, row),
+                |row| element(of, row),
             )),
         }
     }
 
     /// The members with these ranks, in their order.
     #[inline]
-    pub(super) fn range(self, ranks: Range<usize>) -> Listed<'a> {
+    pub(super) fn range(self, ranks: Range<usize>) -> ElementIter<'a> {
         match (self.of, self.index()) {
-            (CollectionType::SortedSet, Some(index)) => Box::new(index.places(ranks, scored)),
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.map_ranks(ranks, scored)),
             (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks)),
-            (of, _) => Box::new(self.rows.places(ranks, move |page, at| member_in(of, page, at))),
+            (of, _) => {
+                Box::new(self.rows.map_ranks(ranks, move |page, at| element_in(of, page, at)))
+            }
         }
     }
 
     /// The members with these ranks, from the last to the first.
     #[inline]
-    pub(super) fn range_back(self, ranks: Range<usize>) -> Listed<'a> {
+    pub(super) fn range_back(self, ranks: Range<usize>) -> ElementIter<'a> {
         match (self.of, self.index()) {
-            (CollectionType::SortedSet, Some(index)) => Box::new(index.places_back(ranks, scored)),
+            (CollectionType::SortedSet, Some(index)) => {
+                Box::new(index.map_ranks_back(ranks, scored))
+            }
             (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks).rev()),
             (of, _) => {
-                Box::new(self.rows.places_back(ranks, move |page, at| member_in(of, page, at)))
+                Box::new(self.rows.map_ranks_back(ranks, move |page, at| element_in(of, page, at)))
             }
         }
     }
@@ -213,7 +217,7 @@ impl<'a> Members<'a> {
     /// The members of a small sorted set with these ranks.
     fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
         let page = self.rows.page_at(&mut 0);
-        let order = |rank| order_of_score(member_in(self.of, &page, rank).score());
+        let order = |rank| order_of_score(element_in(self.of, &page, rank).score());
         let mut all = Vec::with_capacity(page.len());
         all.extend((0..page.len()).map(|rank| (order(rank), rank)));
         // Names are read only among equal scores.
@@ -222,31 +226,31 @@ impl<'a> Members<'a> {
             one.0.cmp(&other.0).then_with(|| name(one.1).cmp(&name(other.1)))
         });
         let chosen = all.into_iter().take(ranks.end).skip(ranks.start);
-        chosen.map(move |(_, at)| member_in(self.of, &page, at))
+        chosen.map(move |(_, at)| element_in(self.of, &page, at))
     }
 
-    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
+    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `visit`, and
     /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
     /// Those of a small collection, a list or a stream are passed in one call.
-    pub(super) fn scan(self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
+    pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
         // A cursor that did not come from a scan may be too large. A small collection honours it
         // too: the scan may have begun when it was large, or on another node.
-        let first = cursor.checked_mul(1 << UNWALKED_BITS);
+        let first = cursor.checked_mul(1 << CURSOR_SHIFT);
         let Some(order) = first.filter(|_| cursor == 0 || self.rows.kind.is_hashed()) else {
             return 0;
         };
-        let mut rest = self.rows.from(Spot { order, name: &[] });
+        let mut rest = self.rows.from(SortKey { order, name: &[] });
         let mut last = cursor;
         let mut left = if self.summary.is_some() { count } else { usize::MAX };
-        while let Some(row) = rest.member() {
-            let place = row.order() >> UNWALKED_BITS;
+        while let Some(row) = rest.element() {
+            let position = row.order() >> CURSOR_SHIFT;
             // No cursor could resume between two members with the same one.
-            if left == 0 && place != last {
-                return place;
+            if left == 0 && position != last {
+                return position;
             }
-            last = place;
+            last = position;
             left = left.saturating_sub(1);
-            see(member(self.of, row));
+            visit(element(self.of, row));
             rest.advance();
         }
         0
@@ -256,7 +260,8 @@ impl<'a> Members<'a> {
     pub(super) fn has_sums(self) -> bool {
         let may_have = matches!(self.of, CollectionType::Hash | CollectionType::SortedSet);
         let in_page = || may_have && self.rows.all(has_increments).any(|it| it);
-        self.of == CollectionType::Counter || self.summary.map_or_else(in_page, |it| it.summed > 0)
+        self.of == CollectionType::Counter
+            || self.summary.map_or_else(in_page, |it| it.with_shards > 0)
     }
 
     /// Returns false if it is known without a search that no member has increments.
@@ -266,39 +271,41 @@ impl<'a> Members<'a> {
             (CollectionType::Hash | CollectionType::SortedSet, None) => {
                 self.rows.may_have_increments()
             }
-            (_, summary) => summary.is_some_and(|summary| summary.summed > 0),
+            (_, summary) => summary.is_some_and(|summary| summary.with_shards > 0),
         }
     }
 
-    /// Calls `look` with the records of the member `name`, if it has increments.
+    /// Calls `inspect` with the records of the member `name`, if it has increments.
     #[inline]
-    pub(super) fn summed<R>(
+    pub(super) fn with_shards<R>(
         self,
         name: &[u8],
-        look: impl FnOnce(Summed<'_, 'a>) -> R,
+        inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
     ) -> Option<R> {
-        let look =
-            |row: RowRef<'a>| has_increments(row).then(|| with_increments(row, self.key, look));
-        self.may_have_sums().then(|| self.rows.get(self.rows.kind.spot(name), look))??
+        let inspect =
+            |row: RowRef<'a>| has_increments(row).then(|| with_increments(row, self.key, inspect));
+        self.may_have_sums().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
     }
 
     /// Does what [`Collection::sums`](tombolo_data::Collection::sums) describes.
     #[inline]
-    pub(super) fn sums(self, name: &[u8], see: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
+    pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
-            return self.summed(name, |summed| {
-                summed.sums().for_each(see);
-                summed.base(self.of).map(|(_, value)| Bytes::copied(value))
+            return self.with_shards(name, |records| {
+                records.sums().for_each(visit);
+                records.base(self.of).map(|(_, value)| Bytes::copied(value))
             })?;
         }
         if self.len() == 1 {
-            see(&self
-                .rows
-                .page_at(&mut 0)
-                .row_as(Kind::Of(CollectionType::Counter), 0)
-                .part(self.key));
+            visit(
+                &self
+                    .rows
+                    .page_at(&mut 0)
+                    .row_as(PageKind::Of(CollectionType::Counter), 0)
+                    .part(self.key),
+            );
         } else {
-            self.sorted_shards().iter().for_each(see);
+            self.sorted_shards().iter().for_each(visit);
         }
         None
     }
@@ -321,9 +328,9 @@ impl<'a> Members<'a> {
             true => with_increments(row, &[], |it| {
                 it.base(self.of).map(|(_, value)| Bytes::copied(value))
             }),
-            false => Some(member(self.of, row).into_value()),
+            false => Some(element(self.of, row).into_value()),
         };
-        self.rows.get(self.rows.kind.spot(name), base)?
+        self.rows.get(self.rows.kind.sort_key(name), base)?
     }
 
     /// A hash of the members, which is the same however they lie in pages. A fold of sums leaves it
@@ -332,15 +339,15 @@ impl<'a> Members<'a> {
         if self.of == CollectionType::Counter {
             let mut total = Total::default();
             let mut newest = None;
-            self.sums(&[], &mut |sum| {
-                total = total + Sum::total_in(sum.entry().value);
-                newest = Some(sum.version());
+            self.sums(&[], &mut |shard| {
+                total = total + Sum::total_in(shard.entry().value);
+                newest = Some(shard.version());
             });
             let Total { exact, part } = total;
             let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
             value.extend(&exact.fraction.to_be_bytes());
-            let whole = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
-            return whole.map_or(0, |whole| share(self.of, &[], &whole));
+            let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
+            return combined.map_or(0, |combined| share(self.of, &[], &combined));
         }
         self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
             let of_row =

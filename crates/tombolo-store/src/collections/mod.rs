@@ -3,7 +3,7 @@
 //! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`), and stored as a
 //! row of a page. The collection of a key is part of the key's entry in the table's map. Readers
 //! get a collection as a consistent snapshot, and can keep it for as long as they like
-//! (`docs/internals/decisions/members-are-rows-of-pages.md`).
+//! (`docs/internals/decisions/elements-are-rows-of-pages.md`).
 
 mod bag_index;
 mod bag_view;
@@ -26,19 +26,21 @@ mod tree;
 
 pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
 pub(crate) use bag_view::BagView;
-pub(crate) use cleared::Cleared;
+pub(crate) use cleared::RangeDeletes;
 pub(crate) use cloned::ClonedCollection;
 pub use collection::Collection;
-pub(crate) use large::Bounds;
-pub(crate) use open::{Closed, OpenCollection};
+pub(crate) use large::UndoBounds;
+pub(crate) use open::{ClosedCollection, OpenCollection};
 pub(crate) use prebuilt::build_pages;
-pub use stored::Parts;
-pub(crate) use stored::{PageOffer, Slot, Standing, Stored, events, growth};
+pub use stored::RecordFilter;
+pub(crate) use stored::{
+    CollectionStats, LargeSlot, PageOffer, StoredCollection, growth, versions,
+};
 pub(crate) use transfer::{IncomingPage, OutgoingPage, rebase_page};
 
 use crate::heap::Compaction;
 use crate::map::Map;
-use crate::record::{Gone, Record};
+use crate::record::{Record, Removal};
 use crate::walk;
 use deadlines::Deadlines;
 use parking_lot::RwLock;
@@ -89,15 +91,15 @@ impl Collections {
     pub(crate) fn account(
         &self,
         key: &[u8],
-        standings: [Option<Standing>; 2],
+        stats_change: [Option<CollectionStats>; 2],
         [had_string, has_string]: [bool; 2],
     ) {
-        let [existed, exists] = standings.map(|standing| usize::from(standing.is_some()));
+        let [existed, exists] = stats_change.map(|stats| usize::from(stats.is_some()));
         if existed != exists {
             let items = self.items.load(Ordering::Relaxed);
             self.items.store(items + exists - existed, Ordering::Release);
         }
-        let [before, after] = standings.map(Option::unwrap_or_default);
+        let [before, after] = stats_change.map(Option::unwrap_or_default);
         // A counter that was set has a string too, and is one key with it.
         let counted = !had_string && self.counts(key, before);
         if before.deadline != after.deadline {
@@ -108,9 +110,9 @@ impl Collections {
     }
 
     /// Returns true if a collection with this standing is a key, unless it has a string.
-    fn counts(&self, key: &[u8], standing: Standing) -> bool {
-        let is_noted = || standing.deadline.is_some() && self.deadlines.read().is_noted(key);
-        standing.shows && (standing.is_late || !is_noted())
+    fn counts(&self, key: &[u8], stats: CollectionStats) -> bool {
+        let is_noted = || stats.deadline.is_some() && self.deadlines.read().is_noted(key);
+        stats.shows && (stats.is_late || !is_noted())
     }
 
     /// Keeps readers from skipping their lookups until [`Collections::end_commit`]. The commit can
@@ -128,26 +130,26 @@ impl Collections {
     /// Stops counting the collection `key`, if it has expired at `now`. Returns its deadline, only
     /// once. Only the writer calls this.
     ///
-    /// `standing` and `has_string` describe the key as the table counts it. `current` returns the
+    /// `stats` and `has_string` describe the key as the table counts it. `current` returns the
     /// collection at `now`.
     pub(crate) fn note_expiry(
         &self,
         key: &[u8],
-        standing: Standing,
+        stats: CollectionStats,
         has_string: bool,
         now: Millis,
         current: impl FnOnce() -> Option<Collection>,
     ) -> Option<Millis> {
-        let deadline = standing.deadline.filter(|deadline| *deadline <= now)?;
+        let deadline = stats.deadline.filter(|deadline| *deadline <= now)?;
         if self.deadlines.read().is_noted(key) {
             return None;
         }
         // An open batch may have overwritten the members that were shown until the deadline.
-        let had_members = standing.shows && !standing.is_late;
-        if !had_members && !current()?.has_hidden_members() {
+        let had_elements = stats.shows && !stats.is_late;
+        if !had_elements && !current()?.has_hidden_elements() {
             return None;
         }
-        let counts = || !has_string && self.counts(key, standing);
+        let counts = || !has_string && self.counts(key, stats);
         let counted = counts();
         self.deadlines.write().note(key);
         adjust(&self.shown, counted.into(), counts().into());
@@ -166,13 +168,14 @@ impl Collections {
     /// A copy of the record `part`, whose key is `key`. Omits events that a clear marker removed.
     pub(crate) fn record(&self, key: &[u8], part: PartKey<'_>) -> Option<Record> {
         let found = self.item(part.key)?;
-        let large = Slot::of(&found).map(Slot::get);
+        let large = LargeSlot::of(&found).map(LargeSlot::get);
         let mut record = None;
-        events(&found, part, &mut |event| {
-            if large.as_ref().is_some_and(|large| large.is_cleared(part, &event)) {
+        versions(&found, part, &mut |version| {
+            if large.as_ref().is_some_and(|large| large.is_cleared(part, &version)) {
                 return;
             }
-            record = Record::replaced(key, record.as_ref(), &mut Gone::These(&[]), Some(event));
+            record =
+                Record::replaced(key, record.as_ref(), &mut Removal::These(&[]), Some(version));
         });
         record
     }
@@ -191,11 +194,11 @@ impl Collections {
     }
 
     /// Continues a scan of the collections from `cursor` (0 starts one). Passes about `count` of
-    /// them to `see`, which may have expired. Returns the next cursor, 0 at the end. The cursor is
-    /// also valid on another node.
+    /// them to `visit`, which may have expired. Returns the next cursor, 0 at the end. The cursor
+    /// is also valid on another node.
     ///
     /// Among very many strings a call passes fewer collections, or none, so that it is never long.
-    pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(&Collection)) -> u64 {
+    pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(&Collection)) -> u64 {
         if self.is_empty() {
             return 0;
         }
@@ -204,14 +207,14 @@ impl Collections {
             found.extend(self.map.collection_in(entry));
             found.len() >= count
         });
-        // Call `see` without the pin, because it may take long.
-        found.into_iter().filter_map(Collection::unexpired).for_each(|found| see(&found));
+        // Call `visit` without the pin, because it may take long.
+        found.into_iter().filter_map(Collection::unexpired).for_each(|found| visit(&found));
         next
     }
 
-    /// Does what [`Records::due`](tombolo_data::Records::due) describes.
-    pub(crate) fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due> {
-        self.deadlines.read().due(after, now, most)
+    /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
+    pub(crate) fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+        self.deadlines.read().due(after, now, limit)
     }
 
     /// Moves some pages of the deadlines that `compaction` names, from the key with `rank` on.
@@ -223,10 +226,10 @@ impl Collections {
 
 /// Returns true if the lifetime of the collection in `record` hides a member at `now`, or will at
 /// its deadline.
-pub(crate) fn hides_members(record: &Record, now: Millis) -> bool {
+pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
     let Some(found) = Collection::at(record.clone(), now) else { return false };
     let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
-    found.has_hidden_members() || is_ahead && found.has_members()
+    found.has_hidden_elements() || is_ahead && found.has_elements()
 }
 
 /// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic

@@ -2,20 +2,20 @@
 //!
 //! Opening takes the collection away from readers: a small one is [lent](Record::lend) by the map,
 //! and a large one is [taken](Slot::take) out of its slot. Readers of that key wait until
-//! [`Closed::release`]. In between, an edit changes only the bytes of its row.
+//! [`ClosedCollection::release`]. In between, an edit changes only the bytes of its row.
 //!
 //! A reader that got its snapshot earlier shares the memory. The first edit then copies what is
 //! shared, so that snapshots never change. A [clone](OpenCollection::open_clone) works in the same
 //! way: the map keeps the old collection like such a snapshot, and no reader waits.
 
-use super::cleared::Cleared;
+use super::cleared::RangeDeletes;
 use super::collection::Collection;
-use super::large::{Bounds, Large};
-use super::small::{self, Small};
-use super::stored::{Changed, Slot, Standing, standing};
+use super::large::{LargeCollection, UndoBounds};
+use super::small::{self, SmallCollection};
+use super::stored::{CollectionStats, LargeEditResult, LargeSlot, stats_of_large};
 use super::transfer::{IncomingPage, parts_of};
-use crate::page::Address;
-use crate::record::{Gone, Record};
+use crate::page::RecordAddress;
+use crate::record::{Record, Removal};
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageRecords};
 use tombolo_data::Collection as _;
@@ -30,16 +30,16 @@ pub(crate) struct OpenCollection {
     /// know about the collection: its type, its lifetime, or the members that it hides.
     is_settled: bool,
     /// The standing that the table has counted. `None` if the key had no collection.
-    counted: Option<Standing>,
+    counted: Option<CollectionStats>,
     is_edited: bool,
     /// True if the map does not have the slot: it is that of a clone, or the collection was small.
     has_new_slot: bool,
 }
 
 /// A collection after its last edit, which readers do not see yet.
-pub(crate) struct Closed {
+pub(crate) struct ClosedCollection {
     /// The standing before and after the edits. `None` stands for a key without a collection.
-    pub(crate) standings: [Option<Standing>; 2],
+    pub(crate) stats_change: [Option<CollectionStats>; 2],
     /// `Some` if the map must get another record, or must lose the one that it has.
     pub(crate) replacement: Option<Option<Record>>,
     /// Bytes of replaced pages that a reader or a capture keeps.
@@ -50,7 +50,7 @@ pub(crate) struct Closed {
 
 enum Loan {
     Small(Record),
-    Large(Record, Arc<Large>, Standing),
+    Large(Record, Arc<LargeCollection>, CollectionStats),
 }
 
 impl OpenCollection {
@@ -58,7 +58,7 @@ impl OpenCollection {
     #[inline]
     pub(crate) fn open(&mut self, entry: &Record) {
         debug_assert!(self.is_absent() && entry.is_collection());
-        let Some(slot) = Slot::of(entry) else {
+        let Some(slot) = LargeSlot::of(entry) else {
             return self.open_small(entry.lend().unwrap_or_else(|| entry.clone()));
         };
         let (large, counted) = slot.take();
@@ -69,7 +69,7 @@ impl OpenCollection {
     #[inline(always)]
     fn open_small(&mut self, record: Record) {
         let small = self.collection.insert(Collection::unsettled(record, None));
-        self.counted = Some(Standing::with_lifetime(small.parts().0, small.lifetime()));
+        self.counted = Some(CollectionStats::with_ttl_record(small.parts().0, small.lifetime()));
     }
 
     /// Opens a reader's snapshot. The result is never closed, and the table never sees its edits.
@@ -83,20 +83,20 @@ impl OpenCollection {
     }
 
     /// Drops all members of a [detached](OpenCollection::detached) collection, whose key is `key`.
-    pub(super) fn drop_members(&mut self, key: &[u8]) {
+    pub(super) fn drop_elements(&mut self, key: &[u8]) {
         self.is_settled = false;
         match self.large_mut() {
-            Some(large) => large.drop_members(),
-            None => self.enlarge(key).drop_members(),
+            Some(large) => large.drop_elements(),
+            None => self.enlarge(key).drop_elements(),
         }
     }
 
     /// Does [`OpenCollection::open`] for a clone of the collection, which takes constant time.
     pub(crate) fn open_clone(&mut self, entry: &Record) {
-        if Slot::of(entry).is_none() {
+        if LargeSlot::of(entry).is_none() {
             return self.open_small(entry.clone());
         }
-        self.open(&Slot::copy(entry.key(), Some(entry)));
+        self.open(&LargeSlot::copy(entry.key(), Some(entry)));
         self.has_new_slot = true;
     }
 
@@ -105,15 +105,17 @@ impl OpenCollection {
     pub(crate) fn snapshot(&self) -> Option<Record> {
         let (record, large) = self.parts()?;
         let Some(large) = large else {
-            return (!Small::of(record).is_empty()).then(|| record.copy_of_collection(None));
+            return (!SmallCollection::of(record).is_empty())
+                .then(|| record.copy_of_collection(None));
         };
-        let copy = Slot::copy(record.key(), Some(record));
-        Slot::of(&copy)?.put_back(Arc::new(large.clone()), standing(record.key(), large));
+        let copy = LargeSlot::copy(record.key(), Some(record));
+        LargeSlot::of(&copy)?
+            .put_back(Arc::new(large.clone()), stats_of_large(record.key(), large));
         Some(copy)
     }
 
     /// Returns the standing from before the edits. `None` if the key had no collection.
-    pub(crate) fn counted(&self) -> Option<Standing> {
+    pub(crate) fn counted(&self) -> Option<CollectionStats> {
         self.counted
     }
 
@@ -138,17 +140,17 @@ impl OpenCollection {
             collection.settle(now);
         }
         let has_rows = |(record, large): (&Record, Option<_>)| {
-            large.is_some() || !Small::of(record).is_empty()
+            large.is_some() || !SmallCollection::of(record).is_empty()
         };
         Some(&*collection).filter(|it| it.of().is_some() || !it.is_bare() && has_rows(it.parts()))
     }
 
     #[inline]
-    fn parts(&self) -> Option<(&Record, Option<&Large>)> {
+    fn parts(&self) -> Option<(&Record, Option<&LargeCollection>)> {
         self.collection.as_ref().map(Collection::parts)
     }
 
-    fn large_mut(&mut self) -> Option<&mut Large> {
+    fn large_mut(&mut self) -> Option<&mut LargeCollection> {
         self.collection.as_mut()?.large_mut()
     }
 
@@ -157,24 +159,26 @@ impl OpenCollection {
         self.parts().and_then(|(_, large)| large).is_some_and(|it| it.is_cleared(part, version))
     }
 
-    /// Passes the versions of the record `part` to `see`.
-    pub(crate) fn versions(&self, part: PartKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        let address = Address::of(part);
+    /// Passes the versions of the record `part` to `visit`.
+    pub(crate) fn versions(&self, part: PartKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        let address = RecordAddress::of(part);
         match self.parts() {
-            Some((_, Some(large))) => large.events(&address, see),
-            Some((record, None)) => Small::of(record).rows(address.kind).events(&address, see),
+            Some((_, Some(large))) => large.versions(&address, visit),
+            Some((record, None)) => {
+                SmallCollection::of(record).rows(address.kind).versions(&address, visit)
+            }
             None => {}
         }
     }
 
     /// Returns the bounds before an edit that adds `new`. A small collection has none.
     #[inline]
-    pub(crate) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Option<Bounds> {
+    pub(crate) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Option<UndoBounds> {
         Some(self.parts()?.1?.bounds(new))
     }
 
     /// Restores the bounds from before an edit that was just undone.
-    pub(crate) fn restore(&mut self, bounds: Bounds) {
+    pub(crate) fn restore(&mut self, bounds: UndoBounds) {
         self.large_mut().into_iter().for_each(|large| large.restore(bounds));
     }
 
@@ -185,10 +189,10 @@ impl OpenCollection {
     /// back would make it ten times as large, and its second run could be refused for that memory.
     pub(crate) fn restore_small(&mut self) {
         let Some((record, Some(large))) = self.parts() else { return };
-        let Some(small) = Small::of_few_members(record.key(), large) else {
-            return self.large_mut().into_iter().for_each(Large::recount);
+        let Some(small) = SmallCollection::of_few_elements(record.key(), large) else {
+            return self.large_mut().into_iter().for_each(LargeCollection::recount);
         };
-        small.continue_use(record);
+        small.inherit_usage(record);
         self.collection = Some(Collection::unsettled(small, None));
         self.is_settled = false;
     }
@@ -198,13 +202,13 @@ impl OpenCollection {
     pub(crate) fn edit(
         &mut self,
         part: PartKey<'_>,
-        gone: &mut Gone<'_>,
+        gone: &mut Removal<'_>,
         new: Option<EntryRef<'_>>,
-        cleared: &mut Cleared,
+        range_deletes: &mut RangeDeletes,
     ) {
         self.is_edited = true;
         let edited = match (&mut self.collection, &new) {
-            (Some(collection), _) => collection.edit(part, gone, new.as_slice(), cleared),
+            (Some(collection), _) => collection.edit(part, gone, new.as_slice(), range_deletes),
             (None, Some(new)) => small::create(part, new)
                 .map(|record| self.collection = Some(Collection::unsettled(record, None)))
                 .map(|()| false),
@@ -212,8 +216,8 @@ impl OpenCollection {
         };
         self.is_settled &= matches!(edited, Ok(true));
         if edited.is_err() {
-            self.enlarge(part.key).replace(part, gone, new.as_slice(), cleared);
-            self.collection.iter_mut().for_each(Collection::read_lifetime);
+            self.enlarge(part.key).replace(part, gone, new.as_slice(), range_deletes);
+            self.collection.iter_mut().for_each(Collection::reload_ttl_record);
         }
     }
 
@@ -243,10 +247,10 @@ impl OpenCollection {
 
     /// Replaces the small collection by an equal large one, and takes that out.
     #[cold]
-    fn enlarge(&mut self, key: &[u8]) -> &mut Large {
+    fn enlarge(&mut self, key: &[u8]) -> &mut LargeCollection {
         self.has_new_slot = true;
-        let record = Slot::copy(key, self.parts().map(|(record, _)| record));
-        let (large, _) = Slot::of(&record).expect("the copy is large").take();
+        let record = LargeSlot::copy(key, self.parts().map(|(record, _)| record));
+        let (large, _) = LargeSlot::of(&record).expect("the copy is large").take();
         self.collection = Some(Collection::unsettled(record, Some(large)));
         self.large_mut().expect("the collection is large")
     }
@@ -260,16 +264,16 @@ impl OpenCollection {
         let (record, large) = collection.parts();
         let before = self.counted?;
         let after = match large {
-            None if record.is_busy() && !Small::of(record).is_empty() => {
-                Standing::with_lifetime(record, collection.lifetime())
+            None if record.is_busy() && !SmallCollection::of(record).is_empty() => {
+                CollectionStats::with_ttl_record(record, collection.lifetime())
             }
             Some(large) if !self.has_new_slot && !large.has_copied() => {
-                Small::of_large(record.key(), large).err()?;
-                standing(record.key(), large)
+                SmallCollection::of_large(record.key(), large).err()?;
+                stats_of_large(record.key(), large)
             }
             _ => return None,
         };
-        if after != (Standing { bytes: after.bytes, ..before }) {
+        if after != (CollectionStats { bytes: after.bytes, ..before }) {
             return None;
         }
         self.counted = Some(after);
@@ -279,16 +283,22 @@ impl OpenCollection {
 
     /// Ends the edits.
     #[inline]
-    pub(crate) fn close(&mut self) -> Closed {
+    pub(crate) fn close(&mut self) -> ClosedCollection {
         let before = self.counted;
-        let lifetime = self.collection.as_ref().and_then(Collection::lifetime);
-        let mut closed =
-            Closed { standings: [before, None], replacement: None, copied: 0, loan: None };
+        let ttl_record = self.collection.as_ref().and_then(Collection::lifetime);
+        let mut closed = ClosedCollection {
+            stats_change: [before, None],
+            replacement: None,
+            copied: 0,
+            loan: None,
+        };
         match self.collection.take().map(Collection::into_parts) {
             None => closed.replacement = Some(None),
-            Some((small, None)) if Small::of(&small).is_empty() => closed.replacement = Some(None),
+            Some((small, None)) if SmallCollection::of(&small).is_empty() => {
+                closed.replacement = Some(None)
+            }
             Some((small, None)) => {
-                closed.standings[1] = Some(Standing::with_lifetime(&small, lifetime));
+                closed.stats_change[1] = Some(CollectionStats::with_ttl_record(&small, ttl_record));
                 match small.is_busy() {
                     true => closed.loan = Some(Loan::Small(small)),
                     false => closed.replacement = Some(Some(small)),
@@ -296,9 +306,10 @@ impl OpenCollection {
             }
             Some((record, Some(mut large))) => {
                 let mut counted = before.unwrap_or_default();
-                let Changed { shrunk, copied } = Changed::of(&record, &mut large, &mut counted);
-                closed.standings[1] = match &shrunk {
-                    Some(small) => small.as_ref().map(Standing::of_record),
+                let LargeEditResult { shrunk, copied } =
+                    LargeEditResult::of(&record, &mut large, &mut counted);
+                closed.stats_change[1] = match &shrunk {
+                    Some(small) => small.as_ref().map(CollectionStats::of_record),
                     None => Some(counted),
                 };
                 closed.replacement = shrunk.or(self.has_new_slot.then(|| Some(record.clone())));
@@ -320,14 +331,14 @@ impl OpenCollection {
         };
         match large.zip(self.counted) {
             Some((large, counted)) => Loan::Large(record, large, counted).end(),
-            None if record.is_busy() => record.give_back(),
+            None if record.is_busy() => record.end_loan(),
             None => {}
         }
     }
 }
 
-impl Closed {
-    /// Returns true if readers wait for [`Closed::release`].
+impl ClosedCollection {
+    /// Returns true if readers wait for [`ClosedCollection::release`].
     #[inline]
     pub(crate) fn is_lent(&self) -> bool {
         self.loan.is_some()
@@ -361,9 +372,9 @@ impl Loan {
     #[inline]
     fn end(self) {
         match self {
-            Loan::Small(lent) => lent.give_back(),
+            Loan::Small(lent) => lent.end_loan(),
             Loan::Large(record, large, counted) => {
-                Slot::of(&record).expect("the record is large").put_back(large, counted);
+                LargeSlot::of(&record).expect("the record is large").put_back(large, counted);
             }
         }
     }

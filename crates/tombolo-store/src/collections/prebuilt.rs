@@ -8,7 +8,7 @@
 use super::page_bytes::PageBytes;
 use super::transfer::OutgoingPage;
 use super::tree::leaf_limit;
-use crate::page::{Address, Builder, Change, Kind};
+use crate::page::{PageBuilder, PageKind, RecordAddress, RecordChange};
 use std::slice;
 use tombolo_core::{ChunkPage, Dot, EntryRef, Stamp, StoredPage};
 use tombolo_data::NewRows;
@@ -16,25 +16,25 @@ use tombolo_data::encoding::PartKey;
 
 /// Packs `rows` into full leaves.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
-    let NewRows { key, of, origin, mark, members } = rows;
-    let finish = |builder: Builder| {
-        let (anchor, members) = builder.into_bytes();
-        let pages = PageBytes { anchor, of, lifetimes: &[], members: &members };
-        let members_of_large = Some(pages.members().len());
-        OutgoingPage { key, pages, members_of_large }.to_chunk_page()
+    let NewRows { key, of, origin, mark, members: elements } = rows;
+    let finish = |builder: PageBuilder| {
+        let (anchor, elements) = builder.into_bytes();
+        let pages = PageBytes { anchor, of, ttl_records: &[], elements: &elements };
+        let elements_of_large = Some(pages.elements().len());
+        OutgoingPage { key, pages, elements_of_large }.to_chunk_page()
     };
-    let limit = leaf_limit(Kind::Of(of));
+    let limit = leaf_limit(PageKind::Of(of));
     let mut pages = Vec::new();
-    let mut open: Option<Builder> = None;
-    for ((name, value), number) in members.zip(0..) {
-        let address = Address::of(PartKey::member(of, key, name));
-        debug_assert_eq!(address.spot.order, of.page_order(name), "the members are in order");
+    let mut open: Option<PageBuilder> = None;
+    for ((name, value), number) in elements.zip(0..) {
+        let address = RecordAddress::of(PartKey::member(of, key, name));
+        debug_assert_eq!(address.sort_key.order, of.page_order(name), "the members are in order");
         let dot = Dot { origin, seq: number };
         let version =
             EntryRef { dot, stamp: Stamp(number), mark, expires: None, value: Some(value) };
-        let change = Change::new(&address, slice::from_ref(&version));
+        let change = RecordChange::new(&address, slice::from_ref(&version));
         if !open.as_mut().is_some_and(|page| page.try_push(&change, limit)) {
-            pages.extend(open.replace(Builder::beginning_with(&change, limit)).map(finish));
+            pages.extend(open.replace(PageBuilder::beginning_with(&change, limit)).map(finish));
         }
     }
     pages.extend(open.map(finish));

@@ -1,24 +1,26 @@
 //! Shelves: the rows of a large collection that have the same kind and the same state.
 //!
-//! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`Summary`], so that no read has
-//! to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the tree, which
-//! is sorted by the hashes of names, and moves `m` in the summary's index, which is sorted by
-//! score.
+//! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`SegmentSummary`], so that no
+//! read has to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the
+//! tree, which is sorted by the hashes of names, and moves `m` in the summary's index, which is
+//! sorted by score.
 //!
-//! Invariant: the summary counts exactly the members in the tree. [`Shelf::put`] takes the old
-//! member out of the summary, and then adds the new one. [`Shelf::adopt`] adds an entire page.
+//! Invariant: the summary counts exactly the members in the tree. [`Segment::put`] takes the old
+//! member out of the summary, and then adds the new one. [`Segment::adopt`] adds an entire page.
 
 use super::member::{self, has_increments, index_order, score_of_order, share};
 use super::page_bytes::PageBytes;
 use super::rows::Rows;
 use super::tree::Tree;
-use crate::page::{Address, Anchor, Change, Kind, Old, Page, RowRef, Spot};
+use crate::page::{
+    Anchor, OldElement, Page, PageKind, RecordAddress, RecordChange, RowRef, SortKey,
+};
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents};
 
 /// The meaning of a shelf's rows for readers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum State {
+pub(super) enum SegmentState {
     /// Members that readers see. Each record has one row.
     Shown,
     /// Members of an earlier collection that expired. They return if it turns out that another
@@ -28,21 +30,21 @@ pub(super) enum State {
     Reset,
     /// Events that only the core reads: lifetimes, markers, tombstones, events that a marker has
     /// removed, and siblings. Another shelf has a derived row for siblings.
-    Spare,
+    Internal,
 }
 
 #[derive(Clone)]
-pub(super) struct Shelf {
-    pub(super) kind: Kind,
-    pub(super) state: State,
+pub(super) struct Segment {
+    pub(super) kind: PageKind,
+    pub(super) state: SegmentState,
     pub(super) tree: Tree,
     /// Kept while the members are shown or hidden.
-    pub(super) summary: Summary,
+    pub(super) summary: SegmentSummary,
 }
 
 /// The facts about the members of a shelf that would take a pass over all of them.
 #[derive(Clone, Default)]
-pub(super) struct Summary {
+pub(super) struct SegmentSummary {
     /// The members that have an [`index_order`].
     pub(super) index: Tree,
     /// The runs of a stream's entries.
@@ -50,19 +52,19 @@ pub(super) struct Summary {
     /// The sum of the members' shares.
     pub(super) fingerprint: u64,
     /// Number of members that have increments.
-    pub(super) summed: usize,
+    pub(super) with_shards: usize,
 }
 
 /// The entry of a member in the index. It shows a sorted set's member without a further search.
 #[derive(PartialEq)]
-struct Indexed {
+struct IndexEntry {
     order: u64,
     expires: Option<Millis>,
     /// The value, if it does not follow from the order, as with a score of -0.
     odd: Option<Bytes<'static>>,
 }
 
-impl Summary {
+impl SegmentSummary {
     /// Adds a member or takes it away, except for the index. Returns its entry there.
     #[inline(never)]
     fn count(
@@ -71,7 +73,7 @@ impl Summary {
         name: &[u8],
         entry: &EntryRef<'_>,
         is_added: bool,
-    ) -> Option<Indexed> {
+    ) -> Option<IndexEntry> {
         let share = share(of, name, entry);
         let value = entry.value.unwrap_or_default();
         let signed = if is_added { share } else { share.wrapping_neg() };
@@ -84,39 +86,45 @@ impl Summary {
         let order = index_order(of, name, entry)?;
         let is_scored = of == CollectionType::SortedSet;
         let odd = (is_scored && *value != score_of_order(order)).then(|| Bytes::copied(value));
-        Some(Indexed { order, expires: entry.expires.filter(|_| is_scored), odd })
+        Some(IndexEntry { order, expires: entry.expires.filter(|_| is_scored), odd })
     }
 
-    /// Does the same as [`Summary::count`] for the member that begins with `row`.
+    /// Does the same as [`SegmentSummary::count`] for the member that begins with `row`.
     fn count_row(
         &mut self,
         of: CollectionType,
         row: RowRef<'_>,
         is_added: bool,
-    ) -> Option<Indexed> {
-        let summed = usize::from(has_increments(row));
-        self.summed = if is_added { self.summed + summed } else { self.summed - summed };
+    ) -> Option<IndexEntry> {
+        let with_shards = usize::from(has_increments(row));
+        self.with_shards =
+            if is_added { self.with_shards + with_shards } else { self.with_shards - with_shards };
         member::shown(of, row, |entry| self.count(of, &row.name(), entry, is_added))
     }
 
-    /// Takes away a `member` that may have several rows, if the shelf has members of the type `of`.
-    /// Passes the versions of the record at `address` to `see`.
+    /// Takes away a `element` that may have several rows, if the shelf has members of the type
+    /// `of`. Passes the versions of the record at `address` to `visit`.
     #[inline(never)]
     fn remove_rows(
         &mut self,
         of: Option<CollectionType>,
-        address: &Address<'_>,
-        member: &RowRef<'_>,
-        see: &mut dyn FnMut(&EntryRef<'_>),
-    ) -> Option<Indexed> {
-        member.each_of(address, |row| row.with_entry(&mut *see));
-        self.count_row(of?, *member, false)
+        address: &RecordAddress<'_>,
+        element: &RowRef<'_>,
+        visit: &mut dyn FnMut(&EntryRef<'_>),
+    ) -> Option<IndexEntry> {
+        element.each_of(address, |row| row.with_entry(&mut *visit));
+        self.count_row(of?, *element, false)
     }
 
-    /// Adds the member at `spot`, which may have several rows, or none.
+    /// Adds the member at `sort_key`, which may have several rows, or none.
     #[inline(never)]
-    fn add_rows(&mut self, of: CollectionType, rows: Rows<'_>, spot: Spot<'_>) -> Option<Indexed> {
-        rows.get(spot, |member| self.count_row(of, member, true)).flatten()
+    fn add_rows(
+        &mut self,
+        of: CollectionType,
+        rows: Rows<'_>,
+        sort_key: SortKey<'_>,
+    ) -> Option<IndexEntry> {
+        rows.get(sort_key, |element| self.count_row(of, element, true)).flatten()
     }
 
     /// Adds all members of `page`. Returns what [`Tree::put`] does.
@@ -125,46 +133,57 @@ impl Summary {
             None => 0,
             indexed => self.reindex(&row.name(), None, indexed),
         };
-        page.members().map(add).sum()
+        page.elements().map(add).sum()
     }
 
     /// Moves a member in the index. Returns what [`Tree::put`] does.
     #[inline(never)]
-    fn reindex(&mut self, name: &[u8], before: Option<Indexed>, after: Option<Indexed>) -> usize {
+    fn reindex(
+        &mut self,
+        name: &[u8],
+        before: Option<IndexEntry>,
+        after: Option<IndexEntry>,
+    ) -> usize {
         if before == after {
             return 0;
         }
         let mut copied = 0;
-        if let Some(Indexed { order, .. }) = before {
-            copied += self.index.remove(Spot { order, name });
+        if let Some(IndexEntry { order, .. }) = before {
+            copied += self.index.remove(SortKey { order, name });
         }
-        if let Some(Indexed { order, expires, odd }) = &after {
-            let spot = Spot { order: *order, name };
-            copied += self.index.insert(spot, *expires, odd.as_deref().unwrap_or_default());
+        if let Some(IndexEntry { order, expires, odd }) = &after {
+            let sort_key = SortKey { order: *order, name };
+            copied += self.index.insert(sort_key, *expires, odd.as_deref().unwrap_or_default());
         }
         copied
     }
 }
 
-impl Shelf {
-    pub(super) fn new(kind: Kind, state: State) -> Shelf {
-        Shelf { kind, state, tree: Tree::default(), summary: Summary::default() }
+impl Segment {
+    pub(super) fn new(kind: PageKind, state: SegmentState) -> Segment {
+        Segment { kind, state, tree: Tree::default(), summary: SegmentSummary::default() }
     }
 
     /// Returns the shelf that has the one page `bytes`.
-    pub(super) fn of_page(kind: Kind, state: State, anchor: &Anchor, bytes: &[u8]) -> Shelf {
-        let mut shelf = Shelf { tree: Tree::of_page(anchor, bytes), ..Shelf::new(kind, state) };
-        if let Some(of) = shelf.members_of() {
-            shelf.summary.add_page(of, Page::new(kind, anchor, bytes));
+    pub(super) fn of_page(
+        kind: PageKind,
+        state: SegmentState,
+        anchor: &Anchor,
+        bytes: &[u8],
+    ) -> Segment {
+        let mut segment =
+            Segment { tree: Tree::of_page(anchor, bytes), ..Segment::new(kind, state) };
+        if let Some(of) = segment.element_type() {
+            segment.summary.add_page(of, Page::new(kind, anchor, bytes));
         }
-        shelf
+        segment
     }
 
     /// The type of the members, if they are shown or hidden.
     #[inline]
-    pub(super) fn members_of(&self) -> Option<CollectionType> {
+    pub(super) fn element_type(&self) -> Option<CollectionType> {
         match (self.kind, self.state) {
-            (Kind::Of(of), State::Shown | State::Hidden) => Some(of),
+            (PageKind::Of(of), SegmentState::Shown | SegmentState::Hidden) => Some(of),
             _ => None,
         }
     }
@@ -176,55 +195,55 @@ impl Shelf {
 
     /// Memory of the shelf, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Shelf>() + self.tree.bytes() + self.summary.index.bytes()
+        size_of::<Segment>() + self.tree.bytes() + self.summary.index.bytes()
     }
 
     /// Returns true if the shelf has a row of the record at `address`.
-    pub(super) fn has(&self, address: &Address<'_>) -> bool {
-        let has = |member: RowRef<'_>| member.rows().any(|row| row.is_of(address));
-        self.rows().get(address.spot, has) == Some(true)
+    pub(super) fn has(&self, address: &RecordAddress<'_>) -> bool {
+        let has = |element: RowRef<'_>| element.rows().any(|row| row.is_of(address));
+        self.rows().get(address.sort_key, has) == Some(true)
     }
 
     /// Adds the page of members in `pages`. The shelf must have a [gap](Rows::has_gap_for) for the
     /// page. Returns what [`Tree::adopt`] does.
     pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
-        let copied = self.tree.adopt(self.kind, &pages.anchor, pages.members)?;
-        Some(copied + self.summary.add_page(pages.of, pages.members()))
+        let copied = self.tree.adopt(self.kind, &pages.anchor, pages.elements)?;
+        Some(copied + self.summary.add_page(pages.of, pages.elements()))
     }
 
-    /// Replaces the rows of the record at `address` by those of `events`, and passes the versions
-    /// that it had to `see`. Returns what [`Tree::put`] does.
+    /// Replaces the rows of the record at `address` by those of `versions`, and passes the versions
+    /// that it had to `visit`. Returns what [`Tree::put`] does.
     pub(super) fn put(
         &mut self,
-        address: &Address<'_>,
-        events: &[EntryRef<'_>],
+        address: &RecordAddress<'_>,
+        versions: &[EntryRef<'_>],
         is_derived: bool,
-        see: &mut dyn FnMut(&EntryRef<'_>),
+        visit: &mut dyn FnMut(&EntryRef<'_>),
     ) -> usize {
-        let of = self.members_of();
-        let name = address.spot.name;
-        let Shelf { tree, summary, .. } = self;
+        let of = self.element_type();
+        let name = address.sort_key.name;
+        let Segment { tree, summary, .. } = self;
         let mut before = None;
-        let mut is_summed = address.is_increments;
-        let remove = &mut |old: Old<'_>| {
+        let mut has_shards = address.is_increments;
+        let remove = &mut |old: OldElement<'_>| {
             before = match old {
-                Old::Version(version) => {
-                    see(version);
+                OldElement::Version(version) => {
+                    visit(version);
                     of.and_then(|of| summary.count(of, name, version, false))
                 }
-                Old::Rows(member) => {
-                    is_summed |= has_increments(*member);
-                    summary.remove_rows(of, address, member, see)
+                OldElement::Rows(element) => {
+                    has_shards |= has_increments(*element);
+                    summary.remove_rows(of, address, element, visit)
                 }
             };
             true
         };
-        let copied = tree.put(&Change { address, versions: events, is_derived }, Some(remove));
+        let copied = tree.put(&RecordChange { address, versions, is_derived }, Some(remove));
         let Some(of) = of else { return copied };
-        debug_assert!(events.len() <= 1, "readers see one row of a record");
-        let after = match is_summed {
-            true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.spot),
-            false => events.first().and_then(|event| summary.count(of, name, event, true)),
+        debug_assert!(versions.len() <= 1, "readers see one row of a record");
+        let after = match has_shards {
+            true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.sort_key),
+            false => versions.first().and_then(|version| summary.count(of, name, version, true)),
         };
         if before.is_none() && after.is_none() {
             return copied;

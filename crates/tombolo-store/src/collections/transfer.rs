@@ -12,10 +12,10 @@
 //! | TTL record | | the page of the TTL record |
 //! | members | | the page of the members |
 
-use super::large::is_member;
+use super::large::is_element;
 use super::page_bytes::PageBytes;
 use super::small::TYPES;
-use crate::page::{Anchor, Kind, Page};
+use crate::page::{Anchor, Page, PageKind};
 use tombolo_core::{ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords};
 use tombolo_core::{Stamp, StoredPage};
 use tombolo_data::encoding::PartKey;
@@ -31,18 +31,18 @@ pub(crate) struct OutgoingPage<'a> {
     pub(super) key: &'a [u8],
     pub(super) pages: PageBytes<'a>,
     /// The number of members of a large collection. `None` if `pages` are a small collection.
-    pub(super) members_of_large: Option<usize>,
+    pub(super) elements_of_large: Option<usize>,
 }
 
 impl OutgoingPage<'_> {
     /// Returns true if a receiver accepts a page of this size.
     pub(super) fn is_within_limits(&self) -> bool {
-        self.key.len() <= MAX_KEY_BYTES && self.pages.members.len() <= MAX_PAGE_BYTES
+        self.key.len() <= MAX_KEY_BYTES && self.pages.elements.len() <= MAX_PAGE_BYTES
     }
 
     /// Number of members in the page.
     pub(crate) fn len(&self) -> usize {
-        self.pages.members().len()
+        self.pages.elements().len()
     }
 }
 
@@ -52,11 +52,11 @@ impl StoredPage for OutgoingPage<'_> {
     }
 
     fn is_entire_key(&self) -> bool {
-        self.members_of_large.is_none()
+        self.elements_of_large.is_none()
     }
 
     fn elements_of_key(&self) -> usize {
-        self.members_of_large.unwrap_or_else(|| self.len())
+        self.elements_of_large.unwrap_or_else(|| self.len())
     }
 
     fn ttl_record(&self) -> Box<[u8]> {
@@ -64,21 +64,21 @@ impl StoredPage for OutgoingPage<'_> {
     }
 
     fn all_dots(&self, holds: &mut dyn FnMut(Dot) -> bool) -> bool {
-        [self.pages.lifetimes(), self.pages.members()]
+        [self.pages.ttl_records(), self.pages.elements()]
             .iter()
             .all(|page| page.all().all(|row| holds(row.version().0.dot)))
     }
 
     fn to_chunk_page(&self) -> ChunkPage {
-        let PageBytes { anchor, of, lifetimes, members } = self.pages;
+        let PageBytes { anchor, of, ttl_records, elements } = self.pages;
         let numbers = encode_anchor(anchor);
-        let head = [of as u8, u8::try_from(lifetimes.len()).expect("the head has this length")];
-        let records = self.pages.lifetimes().rows() + self.pages.members().rows();
+        let head = [of as u8, u8::try_from(ttl_records.len()).expect("the head has this length")];
+        let records = self.pages.ttl_records().rows() + self.pages.elements().rows();
         ChunkPage {
             key: self.key.into(),
             records: u16::try_from(records).expect("the page is within the limits"),
             is_entire_key: self.is_entire_key(),
-            bytes: [numbers.as_flattened(), &head, lifetimes, members].concat().into(),
+            bytes: [numbers.as_flattened(), &head, ttl_records, elements].concat().into(),
         }
     }
 }
@@ -107,19 +107,19 @@ fn split(page: &ChunkPage) -> Option<PageBytes<'_>> {
         <[_; 3]>::try_from(numbers.as_chunks().0).ok()?.map(u64::from_le_bytes);
     let anchor = Anchor { origin: Incarnation(origin), seq, stamp: Stamp(stamp) };
     let ([of, length], rest) = rest.split_first_chunk()?;
-    let (lifetimes, members) = rest.split_at_checked(usize::from(*length))?;
-    Some(PageBytes { anchor, of: *TYPES.get(usize::from(*of))?, lifetimes, members })
+    let (ttl_records, elements) = rest.split_at_checked(usize::from(*length))?;
+    Some(PageBytes { anchor, of: *TYPES.get(usize::from(*of))?, ttl_records, elements })
 }
 
 impl<'a> IncomingPage<'a> {
     /// Validates the structure of `page`.
     pub(crate) fn checked(page: &'a ChunkPage) -> Result<IncomingPage<'a>, MalformedPage> {
-        let PageBytes { anchor, of, lifetimes, members } = split(page).ok_or(MalformedPage)?;
+        let PageBytes { anchor, of, ttl_records, elements } = split(page).ok_or(MalformedPage)?;
         let rows_in = |kind, bytes| Page::check(kind, &anchor, bytes).ok_or(MalformedPage);
         let is_valid = page.key.len() <= MAX_KEY_BYTES
-            && (1..=MAX_PAGE_BYTES).contains(&members.len())
-            && (page.is_entire_key || lifetimes.is_empty())
-            && rows_in(Kind::Lifetime, lifetimes)? + rows_in(Kind::Of(of), members)?
+            && (1..=MAX_PAGE_BYTES).contains(&elements.len())
+            && (page.is_entire_key || ttl_records.is_empty())
+            && rows_in(PageKind::TtlRecord, ttl_records)? + rows_in(PageKind::Of(of), elements)?
                 == usize::from(page.records);
         if is_valid { Ok(IncomingPage::already_checked(page)) } else { Err(MalformedPage) }
     }
@@ -137,7 +137,7 @@ impl<'a> IncomingPage<'a> {
         // The encoded keys of all records with the same role begin with the same bytes.
         let mut prefix = Vec::new();
         let mut prefix_role = None;
-        for row in self.pages.lifetimes().all().chain(self.pages.members().all()) {
+        for row in self.pages.ttl_records().all().chain(self.pages.elements().all()) {
             let part = row.part(self.key);
             if prefix_role.replace(part.role()) != Some(part.role()) {
                 PartKey { name: &[], ..part.key() }.encode(&mut prefix);
@@ -159,12 +159,12 @@ impl<'a> IncomingPage<'a> {
     }
 
     fn is_valid_for(&self, records: &PageRecords) -> bool {
-        let lifetimes = self.pages.lifetimes();
+        let ttl_records = self.pages.ttl_records();
         let mut parts = parts_of(records);
-        lifetimes.rows() <= 1
-            && lifetimes.is_editable(&mut parts)
-            && self.pages.members().is_editable(&mut parts)
-            && parts_of(records).all(|(part, entry)| is_member(part.role, entry.value))
+        ttl_records.rows() <= 1
+            && ttl_records.is_editable(&mut parts)
+            && self.pages.elements().is_editable(&mut parts)
+            && parts_of(records).all(|(part, entry)| is_element(part.role, entry.value))
     }
 }
 

@@ -17,10 +17,12 @@
 mod shared;
 
 use crate::heap::Compaction;
-use crate::page::{self, Address, Anchor, Builder, Change, Full, Kind, Page, Placement};
-use crate::page::{RowRef, See, Spot, members_in};
+use crate::page::{
+    self, Anchor, Page, PageBuilder, PageFull, PageKind, PagePlacement, RecordAddress, RecordChange,
+};
+use crate::page::{OnOldElement, RowRef, SortKey, elements_in};
 use crate::record::Record;
-use shared::Shared;
+use shared::CowArc;
 use std::{iter, mem};
 use tombolo_core::Millis;
 use tombolo_data::encoding::Bytes;
@@ -31,17 +33,17 @@ use tombolo_data::encoding::Bytes;
 /// Members in the order of their hashes leave a third of that unused on average, and the overhead
 /// of a leaf counts for more. They also need the fewest steps to be found in a large leaf.
 #[inline]
-pub(super) fn leaf_limit(kind: Kind) -> usize {
+pub(super) fn leaf_limit(kind: PageKind) -> usize {
     (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
 }
 
 /// Largest number of children of a node.
-const CHILDREN: usize = 32;
+const MAX_CHILDREN: usize = 32;
 
 /// Bytes that a leaf takes beside its page: its place in the parent, and the rest of its block.
-const OVERHEAD: usize = size_of::<Child>() + 108;
+const LEAF_OVERHEAD: usize = size_of::<Child>() + 108;
 
-/// Members in the order of their [`Spot`]. Every operation on one takes logarithmic time.
+/// Members in the order of their [`SortKey`]. Every operation on one takes logarithmic time.
 #[derive(Clone, Default)]
 pub(super) struct Tree {
     root: Option<Node>,
@@ -52,53 +54,57 @@ pub(super) struct Tree {
 #[derive(Clone)]
 enum Node {
     Leaf(Record),
-    Inner(Shared<Vec<Child>>),
+    Inner(CowArc<Vec<Child>>),
 }
 
 #[derive(Clone)]
 struct Child {
     /// The lower bound of the members below. That of a node's first child means nothing.
-    low: Bound,
+    low: LowerBound,
     len: usize,
     node: Node,
 }
 
 #[derive(Clone, Default)]
-struct Bound {
+struct LowerBound {
     order: u64,
     name: Bytes<'static>,
 }
 
-impl Bound {
-    /// Returns the lowest bound above `member`, or nearly so. `next` follows that member.
-    fn above(member: &RowRef<'_>, next: u64) -> Bound {
-        match member.order() {
-            order if order < next => Bound { order: order + 1, name: Bytes::default() },
-            order => Bound { order, name: Bytes::joined(&member.name(), &[0]) },
+impl LowerBound {
+    /// Returns the lowest bound above `element`, or nearly so. `next` follows that member.
+    fn above(element: &RowRef<'_>, next: u64) -> LowerBound {
+        match element.order() {
+            order if order < next => LowerBound { order: order + 1, name: Bytes::default() },
+            order => LowerBound { order, name: Bytes::joined(&element.name(), &[0]) },
         }
     }
 
-    /// Returns the highest bound up to `member`, or nearly so. `previous` precedes that member.
-    fn at(member: &RowRef<'_>, previous: u64) -> Bound {
-        let order = member.order();
-        Bound {
+    /// Returns the highest bound up to `element`, or nearly so. `previous` precedes that member.
+    fn at(element: &RowRef<'_>, previous: u64) -> LowerBound {
+        let order = element.order();
+        LowerBound {
             order,
             name: Bytes::copied(
-                &member.name()[..if previous < order { 0 } else { member.name().len() }],
+                &element.name()[..if previous < order { 0 } else { element.name().len() }],
             ),
         }
     }
 
     #[inline(always)]
-    fn admits(&self, spot: &Spot<'_>) -> bool {
-        if self.order == spot.order { *self.name <= *spot.name } else { self.order < spot.order }
+    fn admits(&self, sort_key: &SortKey<'_>) -> bool {
+        if self.order == sort_key.order {
+            *self.name <= *sort_key.name
+        } else {
+            self.order < sort_key.order
+        }
     }
 }
 
 /// One change of a tree on its way down and up again.
-struct Put<'p, 'f> {
-    change: &'p Change<'p>,
-    see: See<'p, 'f>,
+struct TreeEdit<'p, 'f> {
+    change: &'p RecordChange<'p>,
+    visit: OnOldElement<'p, 'f>,
     /// The bytes of the tree before the change.
     tree_bytes: usize,
     /// False if the leaf was only split, so that the change must begin again.
@@ -120,7 +126,7 @@ impl Tree {
     }
 
     fn of_leaf(leaf: Record) -> Tree {
-        Tree { len: members_in(leaf.value()), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
+        Tree { len: elements_in(leaf.value()), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
     }
 
     /// Number of members.
@@ -144,17 +150,21 @@ impl Tree {
         if let Node::Leaf(leaf) = self.root.as_ref()? { Some(leaf) } else { None }
     }
 
-    /// The leaf in which the member at `spot` is or would be. Calls `pass` with the number of the
-    /// members in each subtree before it.
+    /// The leaf in which the member at `sort_key` is or would be. Calls `pass` with the number of
+    /// the members in each subtree before it.
     #[inline]
-    pub(super) fn leaf_for(&self, spot: Spot<'_>, mut pass: impl FnMut(usize)) -> Option<&Record> {
+    pub(super) fn leaf_for(
+        &self,
+        sort_key: SortKey<'_>,
+        mut pass: impl FnMut(usize),
+    ) -> Option<&Record> {
         let mut node = self.root.as_ref()?;
         loop {
             let children = match node {
                 Node::Leaf(leaf) => return Some(leaf),
                 Node::Inner(children) => children,
             };
-            let at = child_of(children, &spot);
+            let at = child_of(children, &sort_key);
             children[..at].iter().for_each(|child| pass(child.len));
             node = &children[at].node;
         }
@@ -179,24 +189,28 @@ impl Tree {
     /// Adds an entry to an index, or replaces it. Returns what [`Tree::put`] does.
     pub(super) fn insert(
         &mut self,
-        spot: Spot<'_>,
+        sort_key: SortKey<'_>,
         expires: Option<Millis>,
         value: &[u8],
     ) -> usize {
-        let entry = &[Change::index_entry(expires, value)];
-        self.put(&Change::new(&Address::in_index(spot), entry), None)
+        let entry = &[RecordChange::index_entry(expires, value)];
+        self.put(&RecordChange::new(&RecordAddress::in_index(sort_key), entry), None)
     }
 
     /// Removes an entry from an index, if it is there. Returns what [`Tree::put`] does.
-    pub(super) fn remove(&mut self, spot: Spot<'_>) -> usize {
-        self.put(&Change::new(&Address::in_index(spot), &[]), None)
+    pub(super) fn remove(&mut self, sort_key: SortKey<'_>) -> usize {
+        self.put(&RecordChange::new(&RecordAddress::in_index(sort_key), &[]), None)
     }
 
-    /// Gives a record its new versions. Before that it calls `see` with the record's member, if the
-    /// tree has it, as [`page::edit`] does. Returns the bytes that stay allocated because a clone
-    /// has them.
+    /// Gives a record its new versions. Before that it calls `visit` with the record's member, if
+    /// the tree has it, as [`page::edit`] does. Returns the bytes that stay allocated because a
+    /// clone has them.
     #[inline(never)]
-    pub(super) fn put(&mut self, change: &Change<'_>, mut see: See<'_, '_>) -> usize {
+    pub(super) fn put(
+        &mut self,
+        change: &RecordChange<'_>,
+        mut visit: OnOldElement<'_, '_>,
+    ) -> usize {
         let Some(root) = &mut self.root else {
             if !change.versions.is_empty() {
                 *self = Tree::of_leaf(change.to_leaf());
@@ -204,9 +218,9 @@ impl Tree {
             return 0;
         };
         let tree_bytes = self.bytes;
-        let mut put = Put {
+        let mut put = TreeEdit {
             change,
-            see: see.as_deref_mut(),
+            visit: visit.as_deref_mut(),
             tree_bytes,
             is_done: true,
             len: 0,
@@ -215,14 +229,14 @@ impl Tree {
             split: None,
         };
         put.below(root);
-        let Put { is_done, len, bytes, copied, split, .. } = put;
+        let TreeEdit { is_done, len, bytes, copied, split, .. } = put;
         self.len = self.len.wrapping_add(len);
         self.bytes = self.bytes.wrapping_add(bytes);
         let is_thin = matches!(root, Node::Inner(children) if children.len() == 1);
         if is_thin || self.len == 0 || split.is_some() {
             self.change_root(split);
         }
-        if is_done { copied } else { copied + self.put(change, see) }
+        if is_done { copied } else { copied + self.put(change, visit) }
     }
 
     /// Adds the page `bytes` as a leaf. The tree must have no member in the range of that page.
@@ -230,10 +244,11 @@ impl Tree {
     ///
     /// Returns `None`, and changes nothing, if the bound between two leaves lies within the page's
     /// range.
-    pub(super) fn adopt(&mut self, kind: Kind, anchor: &Anchor, bytes: &[u8]) -> Option<usize> {
+    pub(super) fn adopt(&mut self, kind: PageKind, anchor: &Anchor, bytes: &[u8]) -> Option<usize> {
         let page = Page::new(kind, anchor, bytes);
         let [first, last] = [0, page.len() - 1].map(|rank| {
-            page.row(rank).with_spot(|spot| self.leaf_for(spot, |_| ()).map(std::ptr::from_ref))
+            page.row(rank)
+                .with_sort_key(|sort_key| self.leaf_for(sort_key, |_| ()).map(std::ptr::from_ref))
         });
         if first != last {
             return None;
@@ -244,7 +259,7 @@ impl Tree {
         };
         let leaf = Some(Record::leaf(*anchor, &[bytes]));
         let mut insertion = LeafInsertion { kind, page, leaf, bytes: 0, copied: 0 };
-        let split = page.row(0).with_spot(|spot| insertion.below(root, &spot));
+        let split = page.row(0).with_sort_key(|sort_key| insertion.below(root, &sort_key));
         self.bytes = self.bytes.wrapping_add(insertion.bytes);
         self.change_root(split);
         if insertion.leaf.is_some() {
@@ -262,8 +277,8 @@ impl Tree {
             return *self = Tree::default();
         };
         if let Some(second) = split {
-            let first = Child::new(Bound::default(), root.clone());
-            *root = Node::Inner(Shared::new(vec![first, *second]));
+            let first = Child::new(LowerBound::default(), root.clone());
+            *root = Node::Inner(CowArc::new(vec![first, *second]));
         }
         while let Node::Inner(children) = root
             && let [only] = &children[..]
@@ -279,9 +294,9 @@ impl Tree {
         mut rank: usize,
         compaction: &mut Compaction,
     ) -> Option<usize> {
-        for _ in 0..CHILDREN {
+        for _ in 0..MAX_CHILDREN {
             let (leaf, within) = self.leaf_at(rank)?;
-            let next = rank - within + members_in(leaf.value());
+            let next = rank - within + elements_in(leaf.value());
             if let Some(copy) = leaf.moved(compaction) {
                 let mut node = self.root.as_mut()?;
                 let mut len = self.len;
@@ -315,36 +330,36 @@ impl Tree {
 
 #[inline]
 fn size(leaf: &Record) -> usize {
-    OVERHEAD + leaf.value().len()
+    LEAF_OVERHEAD + leaf.value().len()
 }
 
 impl Child {
-    fn new(low: Bound, node: Node) -> Child {
+    fn new(low: LowerBound, node: Node) -> Child {
         let len = match &node {
-            Node::Leaf(leaf) => members_in(leaf.value()),
+            Node::Leaf(leaf) => elements_in(leaf.value()),
             Node::Inner(children) => children.iter().map(|child| child.len).sum(),
         };
         Child { low, len, node }
     }
 
     /// The share of its limit that the node fills, in quarters.
-    fn quarters(&self, kind: Kind) -> usize {
+    fn quarters(&self, kind: PageKind) -> usize {
         match &self.node {
             Node::Leaf(leaf) => 4 * leaf.value().len() / leaf_limit(kind),
-            Node::Inner(children) => 4 * children.len() / CHILDREN,
+            Node::Inner(children) => 4 * children.len() / MAX_CHILDREN,
         }
     }
 }
 
-/// Index of the child whose range contains `spot`.
+/// Index of the child whose range contains `sort_key`.
 #[inline(always)]
-fn child_of(children: &[Child], spot: &Spot<'_>) -> usize {
-    if spot.order == 0 {
-        return child_by_name(children, spot);
+fn child_of(children: &[Child], sort_key: &SortKey<'_>) -> usize {
+    if sort_key.order == 0 {
+        return child_by_name(children, sort_key);
     }
     // Names matter only if a bound has the order of the spot.
-    let at = child_by_order(children, spot.order);
-    if children[at].low.order == spot.order { child_by_name(children, spot) } else { at }
+    let at = child_by_order(children, sort_key.order);
+    if children[at].low.order == sort_key.order { child_by_name(children, sort_key) } else { at }
 }
 
 /// Index of the last child whose lower bound has at most this `order`, or else 0.
@@ -376,22 +391,22 @@ fn child_by_order(children: &[Child], order: u64) -> usize {
 }
 
 #[inline(never)]
-fn child_by_name(children: &[Child], spot: &Spot<'_>) -> usize {
+fn child_by_name(children: &[Child], sort_key: &SortKey<'_>) -> usize {
     // Invariant: the child `low` admits the spot, and those from `high` on do not.
     let mut low = 0;
     let mut high = children.len();
     // Lists and streams have no order beside their names, and change at their ends.
-    if spot.order == 0 && high > 1 {
-        if !children[1].low.admits(spot) {
+    if sort_key.order == 0 && high > 1 {
+        if !children[1].low.admits(sort_key) {
             return 0;
         }
-        if children[high - 1].low.admits(spot) {
+        if children[high - 1].low.admits(sort_key) {
             return high - 1;
         }
     }
     while high - low > 1 {
         let middle = (low + high) / 2;
-        if children[middle].low.admits(spot) {
+        if children[middle].low.admits(sort_key) {
             low = middle;
         } else {
             high = middle;
@@ -418,7 +433,7 @@ fn child_at(children: &[Child], len: usize, rank: &mut usize) -> usize {
     at
 }
 
-impl Put<'_, '_> {
+impl TreeEdit<'_, '_> {
     #[inline]
     fn below(&mut self, node: &mut Node) {
         match node {
@@ -429,8 +444,8 @@ impl Put<'_, '_> {
 
     #[inline(never)]
     fn in_inner(&mut self, children: &mut Vec<Child>) {
-        let Address { kind, spot, .. } = self.change.address;
-        let at = child_of(children, spot);
+        let RecordAddress { kind, sort_key, .. } = self.change.address;
+        let at = child_of(children, sort_key);
         let child = &mut children[at];
         self.below(&mut child.node);
         child.len = child.len.wrapping_add(self.len);
@@ -457,11 +472,11 @@ impl Put<'_, '_> {
     fn in_leaf(&mut self, leaf: &mut Record) {
         let kind = self.change.address.kind;
         let length = leaf.value().len();
-        let len = members_in(leaf.value());
+        let len = elements_in(leaf.value());
         let was_shared = leaf.is_shared();
         // The leaves at the ends of a long queue keep their whole blocks while they fill or drain.
         let share = if kind.is_queue() { self.tree_bytes / 8 } else { 0 };
-        let place = Placement {
+        let placement = PagePlacement {
             bytes: 0..length,
             limit: leaf_limit(kind),
             is_leaf: true,
@@ -469,19 +484,21 @@ impl Put<'_, '_> {
             step: Record::LEAF_STEP,
             step_at_ends: 1 << share.clamp(Record::LEAF_STEP, Record::MAX_STEP).ilog2(),
         };
-        if let Err(Full(found)) = page::edit(leaf, &place, self.change, self.see.as_deref_mut()) {
-            return self.make_room(leaf, found);
+        if let Err(PageFull(found)) =
+            page::edit(leaf, &placement, self.change, self.visit.as_deref_mut())
+        {
+            return self.split_leaf(leaf, found);
         }
         if was_shared && !leaf.is_shared() {
-            self.copied = OVERHEAD + length;
+            self.copied = LEAF_OVERHEAD + length;
         }
-        self.len = members_in(leaf.value()).wrapping_sub(len);
+        self.len = elements_in(leaf.value()).wrapping_sub(len);
         self.bytes = leaf.value().len().wrapping_sub(length);
     }
 
     /// Follows a change for which `leaf` is too full. The change's member was `found` there.
     #[cold]
-    fn make_room(&mut self, leaf: &mut Record, found: Result<usize, usize>) {
+    fn split_leaf(&mut self, leaf: &mut Record, found: Result<usize, usize>) {
         let kind = self.change.address.kind;
         let page = Page::of(kind, leaf);
         let rank = match found {
@@ -489,10 +506,11 @@ impl Put<'_, '_> {
             Ok(rank) | Err(rank) => rank,
         };
         // A long member would not fit into either half.
-        let is_long = self.change.least_length() > leaf_limit(kind) / 2;
+        let is_long = self.change.min_length() > leaf_limit(kind) / 2;
         let cut = if is_long { rank } else { page.middle() }.clamp(1, page.len() - 1);
-        let low = Bound::at(&page.row(cut), page.row(cut - 1).order());
-        let [left, right] = [0..cut, cut..page.len()].map(|ranks| Builder::part_of(&page, ranks));
+        let low = LowerBound::at(&page.row(cut), page.row(cut - 1).order());
+        let [left, right] =
+            [0..cut, cut..page.len()].map(|ranks| PageBuilder::part_of(&page, ranks));
         self.copied = if leaf.is_shared() { size(leaf) } else { 0 };
         self.bytes = (size(&left) + size(&right)).wrapping_sub(size(leaf));
         self.split = Some(Box::new(Child::new(low, Node::Leaf(right))));
@@ -505,14 +523,14 @@ impl Put<'_, '_> {
     /// So a list that grows at one end leaves full leaves behind. The new leaf gets the whole gap,
     /// so that members which arrive in the opposite order fill it too.
     fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
-        let Address { kind, spot, .. } = self.change.address;
+        let RecordAddress { kind, sort_key, .. } = self.change.address;
         let mut new = self.change.to_leaf();
         self.len = 1;
         self.bytes = size(&new);
         let page = Page::of(*kind, leaf);
         let low = match is_last {
-            true => Bound::above(&page.row(page.len() - 1), spot.order),
-            false => Bound::at(&page.row(0), spot.order),
+            true => LowerBound::above(&page.row(page.len() - 1), sort_key.order),
+            false => LowerBound::at(&page.row(0), sort_key.order),
         };
         if !is_last {
             mem::swap(leaf, &mut new);
@@ -537,7 +555,7 @@ impl Put<'_, '_> {
                 let kept = [&*one, &other].into_iter().filter(|leaf| leaf.is_shared());
                 self.copied += kept.map(size).sum::<usize>();
                 let pages = [&*one, &other].map(|leaf| Page::of(kind, leaf));
-                let mut both = Builder::like(&pages[0]);
+                let mut both = PageBuilder::like(&pages[0]);
                 pages.iter().for_each(|page| both.extend(page, 0..page.len()));
                 let both = both.into_leaf();
                 self.bytes =
@@ -556,27 +574,27 @@ impl Put<'_, '_> {
 
 /// A new leaf on its way down a tree.
 struct LeafInsertion<'p> {
-    kind: Kind,
+    kind: PageKind,
     page: Page<'p>,
     /// The record of `page`. It is left here if the insertion has only split an old leaf around the
     /// page's range, and must begin again.
     leaf: Option<Record>,
     /// The change of the tree's bytes, wrapping.
     bytes: usize,
-    /// See [`Put::copied`].
+    /// See [`TreeEdit::copied`].
     copied: usize,
 }
 
 impl LeafInsertion<'_> {
-    /// Adds the leaf, whose first member has this `spot`, below or beside `node`. Returns the new
-    /// node that follows `node`.
-    fn below(&mut self, node: &mut Node, spot: &Spot<'_>) -> Option<Box<Child>> {
+    /// Adds the leaf, whose first member has this `sort_key`, below or beside `node`. Returns the
+    /// new node that follows `node`.
+    fn below(&mut self, node: &mut Node, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
         let children = match node {
-            Node::Leaf(old) => return Some(Box::new(self.beside(old, spot))),
+            Node::Leaf(old) => return Some(Box::new(self.beside(old, sort_key))),
             Node::Inner(children) => children.make_mut(),
         };
-        let at = child_of(children, spot);
-        let split = self.below(&mut children[at].node, spot);
+        let at = child_of(children, sort_key);
+        let split = self.below(&mut children[at].node, sort_key);
         children[at].len += if self.leaf.is_none() { self.page.len() } else { 0 };
         let split = split?;
         children[at].len -= split.len;
@@ -585,16 +603,17 @@ impl LeafInsertion<'_> {
 
     /// Makes two leaves of `old` and the new leaf, or of the two halves of `old`. Leaves the first
     /// in the place of `old`, and returns the second.
-    fn beside(&mut self, old: &mut Record, spot: &Spot<'_>) -> Child {
+    fn beside(&mut self, old: &mut Record, sort_key: &SortKey<'_>) -> Child {
         let page = Page::of(self.kind, old);
-        let rank = page.rank(*spot);
+        let rank = page.rank(*sort_key);
         // The new leaf gets the rest of the gap, because the next page probably follows it.
         let low = match rank == page.len() {
-            true => Bound::above(&page.row(rank - 1), spot.order),
-            false => Bound::at(&page.row(rank), self.page.row(self.page.len() - 1).order()),
+            true => LowerBound::above(&page.row(rank - 1), sort_key.order),
+            false => LowerBound::at(&page.row(rank), self.page.row(self.page.len() - 1).order()),
         };
         if rank > 0 && rank < page.len() {
-            let [left, right] = [0..rank, rank..page.len()].map(|it| Builder::part_of(&page, it));
+            let [left, right] =
+                [0..rank, rank..page.len()].map(|it| PageBuilder::part_of(&page, it));
             self.copied = if old.is_shared() { size(old) } else { 0 };
             self.bytes = (size(&left) + size(&right)).wrapping_sub(size(old));
             *old = left;
@@ -616,7 +635,7 @@ fn insert_child(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<
     // Most trees have few leaves, and a `Vec` would double its room.
     children.reserve_exact(1);
     children.insert(at, new);
-    if children.len() <= CHILDREN {
+    if children.len() <= MAX_CHILDREN {
         return None;
     }
     // A tree that grows at one end leaves full nodes behind.
@@ -627,7 +646,7 @@ fn insert_child(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<
     };
     let right = children.split_off(cut);
     children.shrink_to_fit();
-    Some(Box::new(Child::new(right[0].low.clone(), Node::Inner(Shared::new(right)))))
+    Some(Box::new(Child::new(right[0].low.clone(), Node::Inner(CowArc::new(right)))))
 }
 
 #[cfg(test)]

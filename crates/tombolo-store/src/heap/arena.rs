@@ -3,7 +3,7 @@
 //! Like the system's allocator, `dlmalloc` merges adjacent free blocks, and needs 8 bytes per
 //! block.
 
-use super::pages::{self, HUGE, PAGE};
+use super::pages::{self, HUGE_PAGE, PAGE};
 use dlmalloc::{Allocator, Dlmalloc};
 use std::alloc::Layout;
 use std::cell::Cell;
@@ -67,7 +67,7 @@ unsafe impl Allocator for Mapping {
 impl Arena {
     /// Maps an arena of at least `size` bytes. `None` if the system has no memory.
     pub(super) fn new(size: usize) -> Option<Arena> {
-        let size = size.next_multiple_of(HUGE);
+        let size = size.next_multiple_of(HUGE_PAGE);
         let start = pages::map_huge(size)?.as_ptr();
         let mapping = Mapping { start, size, is_taken: Cell::new(false) };
         let blocks = Box::new(Dlmalloc::new_with_allocator(mapping));
@@ -91,7 +91,7 @@ impl Arena {
     pub(super) fn alloc(&mut self, layout: Layout) -> Option<NonNull<u8>> {
         // SAFETY: The alignment of a layout is a power of two.
         let block = NonNull::new(unsafe { self.blocks.malloc(layout.size(), layout.align()) })?;
-        let size = super::usage::gross(layout);
+        let size = super::usage::gross_size(layout);
         self.used += size;
         self.touched = self.touched.max(block.addr().get() - self.addresses.start + size);
         Some(block)
@@ -103,7 +103,7 @@ impl Arena {
     ///
     /// This arena must have allocated the block with this layout, and it must not be used any more.
     pub(super) unsafe fn dealloc(&mut self, block: *mut u8, layout: Layout) {
-        self.used -= super::usage::gross(layout);
+        self.used -= super::usage::gross_size(layout);
         // SAFETY: Guaranteed by the caller.
         unsafe { self.blocks.free(block, layout.size(), layout.align()) }
     }

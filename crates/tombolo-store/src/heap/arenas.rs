@@ -6,7 +6,7 @@
 //! the system with its last block.
 
 use super::arena::Arena;
-use super::pages::{self, HUGE};
+use super::pages::{self, HUGE_PAGE};
 use super::usage::allocated_records;
 use parking_lot::Mutex;
 use std::alloc::Layout;
@@ -15,20 +15,20 @@ use std::ptr::{NonNull, null_mut};
 use std::task::Waker;
 
 /// The heap grows, and is compacted, in parts of this fraction of its size.
-const PARTS: usize = 32;
+const HEAP_FRACTION: usize = 32;
 
 /// Bytes of gaps that are not worth a compaction.
-const FEW: usize = 3 << 20;
+const MIN_GAP_BYTES: usize = 3 << 20;
 
 /// The fraction of the heap that may be gaps while memory is short. It is above the sixteenth that
 /// can be left at the end of a full arena, or compactions would never end.
-const TIGHT: usize = 15;
+const GAP_DIVISOR_UNDER_PRESSURE: usize = 15;
 
 /// The fraction by which gaps may exceed the room before writers must wait for a compaction.
-const OVERFLOW: usize = 14;
+const OVERFLOW_DIVISOR: usize = 14;
 
 /// The fraction of the heap that may be gaps at other times.
-const LOOSE: usize = 3;
+const GAP_DIVISOR: usize = 3;
 
 /// Number of size classes, one for each doubling of a block's size.
 const CLASSES: usize = 20;
@@ -48,7 +48,7 @@ pub(super) struct Heap {
     /// The arenas that are being emptied, sorted by address.
     closed: Vec<Arena>,
     /// The arena that is opened next. Its first page is touched in advance.
-    spare: Option<Arena>,
+    next_arena: Option<Arena>,
     /// Sum of [`Arena::touched`] over the open arenas.
     touched: usize,
     /// Sum of [`Arena::used`] over the open arenas.
@@ -56,9 +56,9 @@ pub(super) struct Heap {
     /// Number of blocks in all arenas.
     blocks: usize,
     /// Bytes of records and gaps from which on memory is short.
-    room: usize,
+    limit: usize,
     /// Number of times that arenas were closed.
-    round: u64,
+    generation: u64,
     /// True from the closing of arenas until a compaction has walked the tables.
     is_due: bool,
     /// Tasks that wait for the next round.
@@ -75,7 +75,7 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     let mut heap = HEAP.lock();
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
     let emptied = unsafe { heap.dealloc(block, layout) };
-    let waiting = heap.review();
+    let waiting = heap.close_if_sparse();
     // Unmap without the lock, because the system call can take a while.
     drop(heap);
     drop(emptied);
@@ -83,10 +83,10 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
 }
 
 /// Sets the bytes of records and gaps from which on the heap tolerates few gaps.
-pub fn set_room(bytes: usize) {
+pub fn set_heap_limit(bytes: usize) {
     let mut heap = HEAP.lock();
-    heap.room = bytes;
-    let waiting = heap.review();
+    heap.limit = bytes;
+    let waiting = heap.close_if_sparse();
     drop(heap);
     waiting.into_iter().for_each(Waker::wake);
 }
@@ -98,12 +98,12 @@ impl Heap {
             by_address: Vec::new(),
             first_fit: [0; CLASSES],
             closed: Vec::new(),
-            spare: None,
+            next_arena: None,
             touched: 0,
             used: 0,
             blocks: 0,
-            room: usize::MAX,
-            round: 0,
+            limit: usize::MAX,
+            generation: 0,
             is_due: false,
             waiting: Vec::new(),
         }
@@ -116,8 +116,9 @@ impl Heap {
             if index == self.open.len() {
                 // Twice the size leaves room for the allocator's headers and for the alignment.
                 let size = 2 * layout.size();
-                let spare = self.spare.take_if(|spare| spare.addresses().len() >= size);
-                self.open.push(spare.or_else(|| Arena::new(size.max(self.part())))?);
+                let next_arena =
+                    self.next_arena.take_if(|next_arena| next_arena.addresses().len() >= size);
+                self.open.push(next_arena.or_else(|| Arena::new(size.max(self.growth_step())))?);
                 self.index();
             }
             if let Some(block) = self.alloc_in(index, layout) {
@@ -132,9 +133,9 @@ impl Heap {
         let touched = arena.touched();
         let block = arena.alloc(layout)?;
         self.blocks += 1;
-        self.used += super::usage::gross(layout);
+        self.used += super::usage::gross_size(layout);
         self.touched += arena.touched() - touched;
-        if arena.touched().div_ceil(HUGE) > touched.div_ceil(HUGE) {
+        if arena.touched().div_ceil(HUGE_PAGE) > touched.div_ceil(HUGE_PAGE) {
             self.touch_ahead(index);
         }
         Some(block)
@@ -143,12 +144,14 @@ impl Heap {
     /// Has the page touched that follows those in use of an arena.
     fn touch_ahead(&mut self, index: usize) {
         let addresses = self.open[index].addresses();
-        let next = addresses.start + self.open[index].touched().next_multiple_of(HUGE);
+        let next = addresses.start + self.open[index].touched().next_multiple_of(HUGE_PAGE);
         if addresses.contains(&next) {
             pages::touch_ahead(next);
-        } else if self.spare.is_none() {
-            self.spare = Arena::new(self.part());
-            self.spare.iter().for_each(|spare| pages::touch_ahead(spare.addresses().start));
+        } else if self.next_arena.is_none() {
+            self.next_arena = Arena::new(self.growth_step());
+            self.next_arena
+                .iter()
+                .for_each(|next_arena| pages::touch_ahead(next_arena.addresses().start));
         }
     }
 
@@ -160,7 +163,7 @@ impl Heap {
         if let Some(index) = open.filter(|at| self.open[*at].addresses().contains(&block.addr())) {
             // SAFETY: The block lies in this arena. The caller guarantees the rest.
             unsafe { self.open[index].dealloc(block, layout) };
-            self.used -= super::usage::gross(layout);
+            self.used -= super::usage::gross_size(layout);
             self.first_fit.iter_mut().for_each(|first| *first = index.min(*first));
             return None;
         }
@@ -171,8 +174,8 @@ impl Heap {
     }
 
     /// Returns the size of a new arena.
-    pub(super) fn part(&self) -> usize {
-        (self.touched / PARTS / HUGE).max(1) * HUGE
+    pub(super) fn growth_step(&self) -> usize {
+        (self.touched / HEAP_FRACTION / HUGE_PAGE).max(1) * HUGE_PAGE
     }
 
     fn index(&mut self) {
@@ -182,15 +185,16 @@ impl Heap {
 
     /// Closes the sparsest arenas if the gaps are too many. Returns the tasks to wake then.
     #[inline]
-    fn review(&mut self) -> Vec<Waker> {
+    fn close_if_sparse(&mut self) -> Vec<Waker> {
         let gaps = self.touched - self.used;
-        let is_short = || self.footprint() > self.room;
-        let is_sparse = gaps > self.touched / LOOSE || gaps > self.touched / TIGHT && is_short();
-        if gaps <= FEW || !is_sparse || self.is_due {
+        let is_under_pressure = || self.footprint() > self.limit;
+        let is_sparse = gaps > self.touched / GAP_DIVISOR
+            || gaps > self.touched / GAP_DIVISOR_UNDER_PRESSURE && is_under_pressure();
+        if gaps <= MIN_GAP_BYTES || !is_sparse || self.is_due {
             return Vec::new();
         }
         self.close_sparsest();
-        self.round += 1;
+        self.generation += 1;
         self.is_due = true;
         std::mem::take(&mut self.waiting)
     }
@@ -200,13 +204,15 @@ impl Heap {
     #[cold]
     fn close_sparsest(&mut self) {
         let mut sparsest: Vec<&Arena> = self.open.iter().collect();
-        sparsest.retain(|arena| arena.touched() - arena.used() >= arena.touched() / TIGHT);
+        sparsest.retain(|arena| {
+            arena.touched() - arena.used() >= arena.touched() / GAP_DIVISOR_UNDER_PRESSURE
+        });
         sparsest.sort_by_key(|arena| arena.used() / (arena.touched() / 1_024).max(1));
         let mut moved = 0;
         let mut chosen = Vec::new();
         for arena in sparsest {
             moved += arena.used();
-            if moved > self.touched / PARTS && !chosen.is_empty() {
+            if moved > self.touched / HEAP_FRACTION && !chosen.is_empty() {
                 break;
             }
             chosen.push(arena.addresses());
@@ -221,27 +227,29 @@ impl Heap {
         self.index();
     }
 
-    /// Returns the number of the round if it is later than `seen`. Otherwise wakes `task` at the
-    /// next one.
-    pub(super) fn round_after(&mut self, seen: u64, task: &Waker) -> Option<u64> {
-        if self.round == seen && !self.waiting.iter().any(|known| known.will_wake(task)) {
+    /// Returns the number of the round if it is later than `known_generation`. Otherwise wakes
+    /// `task` at the next one.
+    pub(super) fn generation_after(&mut self, known_generation: u64, task: &Waker) -> Option<u64> {
+        if self.generation == known_generation
+            && !self.waiting.iter().any(|known| known.will_wake(task))
+        {
             self.waiting.push(task.clone());
         }
-        Some(self.round).filter(|round| *round > seen)
+        Some(self.generation).filter(|generation| *generation > known_generation)
     }
 
     /// Ends a round, after a compaction has walked the tables. Returns the empty arenas, and the
     /// tasks to wake if another round follows.
-    pub(super) fn end_round(&mut self, round: u64) -> (Vec<Arena>, Vec<Waker>) {
+    pub(super) fn end_generation(&mut self, generation: u64) -> (Vec<Arena>, Vec<Waker>) {
         // Each node of a process walks its own tables, and another was faster.
-        if round != self.round {
+        if generation != self.generation {
             return Default::default();
         }
         let emptied = self.closed.extract_if(.., |arena| arena.used() == 0).collect();
         // Readers, and the caches of other threads, may hold a few blocks for long.
         self.closed.iter_mut().for_each(Arena::discard_gaps);
         self.is_due = false;
-        (emptied, self.review())
+        (emptied, self.close_if_sparse())
     }
 
     /// Returns the addresses of the closed arenas, sorted.
@@ -256,8 +264,9 @@ impl Heap {
 
     /// Returns true if gaps make the heap exceed its room by much.
     pub(super) fn overflows(&self) -> bool {
-        let excess = self.footprint().saturating_sub(self.room);
-        excess > self.room / OVERFLOW && self.touched - self.used > allocated_records() / OVERFLOW
+        let excess = self.footprint().saturating_sub(self.limit);
+        excess > self.limit / OVERFLOW_DIVISOR
+            && self.touched - self.used > allocated_records() / OVERFLOW_DIVISOR
     }
 
     pub(super) fn blocks(&self) -> usize {
@@ -315,10 +324,10 @@ mod tests {
         let blocks = fill(&mut heap, 40 * MIB);
         let sparse = blocks[20_000].addr().get();
         free(&mut heap, blocks, |at| at % 10 == 0 || (19_900..20_000).contains(&at));
-        heap.review();
+        heap.close_if_sparse();
         assert!(heap.closed().is_empty());
-        heap.room = 0;
-        heap.review();
+        heap.limit = 0;
+        heap.close_if_sparse();
         assert!(matches!(&heap.closed()[..], [only] if only.contains(&sparse)));
         let is_closed = |heap: &Heap, at: usize| heap.closed()[0].contains(&at);
         assert!(fill(&mut heap, 8 * MIB).iter().all(|it| !is_closed(&heap, it.addr().get())));
@@ -332,8 +341,8 @@ mod tests {
         let blocks = fill(&mut heap, 64 * MIB);
         assert!(resident() > before + 60 * MIB);
         let kept = free(&mut heap, blocks, |at| at % 1_000 > 0);
-        heap.review();
-        heap.end_round(1);
+        heap.close_if_sparse();
+        heap.end_generation(1);
         let after = resident();
         assert!(after < before + 12 * MIB, "{before} {after}");
         let allows_huge_pages = flags(kept[9].addr().get()).contains(" hg");

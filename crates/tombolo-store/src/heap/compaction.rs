@@ -17,7 +17,7 @@ pub(crate) fn is_compacting() -> bool {
 
 /// A compaction under way. Pass it to `ConcurrentStore::compact` of every table, and drop it.
 pub struct Compaction {
-    round: u64,
+    generation: u64,
     /// The addresses of the closed arenas, sorted.
     closed: Vec<Range<usize>>,
     /// Size of the heap at the beginning, in bytes.
@@ -25,25 +25,25 @@ pub struct Compaction {
     /// Number of blocks at the beginning.
     blocks: usize,
     /// Number of blocks that were examined.
-    seen: usize,
+    examined: usize,
 }
 
 impl Compaction {
-    /// Waits until the heap needs a compaction. `round` is 0 at first, and belongs to this
+    /// Waits until the heap needs a compaction. `generation` is 0 at first, and belongs to this
     /// function.
-    pub async fn next(round: &mut u64) -> Compaction {
-        let closed = |task: &Waker| HEAP.lock().round_after(*round, task);
-        *round =
+    pub async fn next(generation: &mut u64) -> Compaction {
+        let closed = |task: &Waker| HEAP.lock().generation_after(*generation, task);
+        *generation =
             poll_fn(|context| closed(context.waker()).map_or(Poll::Pending, Poll::Ready)).await;
         RUNNING.fetch_add(1, Relaxed);
         let heap = HEAP.lock();
         let closed = heap.closed();
         Compaction {
-            round: *round,
+            generation: *generation,
             closed,
             footprint: heap.footprint(),
             blocks: heap.blocks(),
-            seen: 0,
+            examined: 0,
         }
     }
 
@@ -53,14 +53,14 @@ impl Compaction {
         let heap = HEAP.lock();
         let grown = heap.footprint().saturating_sub(self.footprint);
         // A compaction gains about a part, so writers may add half of one meanwhile.
-        let allowed = heap.part() / 2;
+        let allowed = heap.growth_step() / 2;
         heap.overflows()
-            || grown as u128 * self.blocks as u128 > allowed as u128 * self.seen as u128
+            || grown as u128 * self.blocks as u128 > allowed as u128 * self.examined as u128
     }
 
     /// Examines a block. Returns true if it must be replaced by a copy.
     pub(crate) fn moves<T>(&mut self, block: *const T) -> bool {
-        self.seen += 1;
+        self.examined += 1;
         let index = self.closed.partition_point(|arena| arena.end <= block.addr());
         self.closed.get(index).is_some_and(|arena| arena.contains(&block.addr()))
     }
@@ -69,7 +69,7 @@ impl Compaction {
 impl Drop for Compaction {
     fn drop(&mut self) {
         RUNNING.fetch_sub(1, Relaxed);
-        let (emptied, waiting) = HEAP.lock().end_round(self.round);
+        let (emptied, waiting) = HEAP.lock().end_generation(self.generation);
         drop(emptied);
         waiting.into_iter().for_each(Waker::wake);
     }

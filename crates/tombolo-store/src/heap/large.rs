@@ -81,7 +81,7 @@ fn map(size: usize) -> *mut u8 {
 #[cfg(test)]
 mod tests {
     use crate::heap::pages::tests::{MEASURING, MIB, resident};
-    use crate::heap::{give_large, take_large};
+    use crate::heap::{allocate_large, free_large};
     use std::alloc::Layout;
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
             let before = resident();
             let count = 64 * MIB / length;
             let layout = Layout::from_size_align(length, 8).expect("a block fits into memory");
-            let blocks: Vec<_> = (0..count).map(|_| take_large(layout)).collect();
+            let blocks: Vec<_> = (0..count).map(|_| allocate_large(layout)).collect();
             for block in &blocks {
                 // SAFETY: The block has so many bytes.
                 unsafe { block.write_bytes(7, length) };
@@ -101,12 +101,12 @@ mod tests {
             // The last one stays, which must not keep the others' pages.
             for block in &blocks[..count - 1] {
                 // SAFETY: It was taken so, and is given back once.
-                unsafe { give_large(*block, layout) };
+                unsafe { free_large(*block, layout) };
             }
             let left = resident().saturating_sub(before);
             assert!(left < length + 8 * MIB, "{length}: {left}");
             // SAFETY: As above.
-            unsafe { give_large(blocks[count - 1], layout) };
+            unsafe { free_large(blocks[count - 1], layout) };
         }
     }
 }

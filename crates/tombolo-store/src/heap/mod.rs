@@ -29,7 +29,7 @@ mod plain;
 use {plain as arenas, plain as compaction, plain as large, plain as pages};
 mod usage;
 
-pub use arenas::set_room;
+pub use arenas::set_heap_limit;
 pub use compaction::Compaction;
 pub(crate) use compaction::is_compacting;
 pub use pages::trim_elsewhere;
@@ -43,18 +43,18 @@ use std::ptr::{NonNull, slice_from_raw_parts_mut};
 use std::slice;
 
 /// Allocates a block of uninitialised memory. Aborts the process if there is none, like `Box`.
-pub(crate) fn take(layout: Layout) -> NonNull<u8> {
+pub(crate) fn allocate(layout: Layout) -> NonNull<u8> {
     counted(layout, arenas::alloc)
 }
 
-/// Allocates a block for a large record, as [`take`] does for others.
-pub(crate) fn take_large(layout: Layout) -> NonNull<u8> {
+/// Allocates a block for a large record, as [`allocate`] does for others.
+pub(crate) fn allocate_large(layout: Layout) -> NonNull<u8> {
     counted(layout, large::alloc)
 }
 
 fn counted(layout: Layout, alloc: unsafe fn(Layout) -> *mut u8) -> NonNull<u8> {
     assert!(layout.size() > 0, "a block has at least one byte");
-    usage::count_taken(layout);
+    usage::count_allocated(layout);
     // SAFETY: The layout is not empty.
     NonNull::new(unsafe { alloc(layout) }).unwrap_or_else(|| handle_alloc_error(layout))
 }
@@ -63,11 +63,12 @@ fn counted(layout: Layout, alloc: unsafe fn(Layout) -> *mut u8) -> NonNull<u8> {
 ///
 /// # Safety
 ///
-/// The block must have been allocated by [`take`] with this layout, and must not be used any more.
-pub(crate) unsafe fn give(block: NonNull<u8>, layout: Layout) {
-    usage::count_given(layout);
-    // SAFETY: The caller guarantees that `take` allocated the block with this layout, and that the
-    // block is no longer used.
+/// The block must have been allocated by [`allocate`] with this layout, and must not be used any
+/// more.
+pub(crate) unsafe fn free(block: NonNull<u8>, layout: Layout) {
+    usage::count_freed(layout);
+    // SAFETY: The caller guarantees that `allocate` allocated the block with this layout, and that
+    // the block is no longer used.
     unsafe { arenas::dealloc(block.as_ptr(), layout) };
 }
 
@@ -75,11 +76,11 @@ pub(crate) unsafe fn give(block: NonNull<u8>, layout: Layout) {
 ///
 /// # Safety
 ///
-/// The block must have been allocated by [`take_large`] with this layout, and must not be used any
-/// more.
-pub(crate) unsafe fn give_large(block: NonNull<u8>, layout: Layout) {
-    usage::count_given(layout);
-    // SAFETY: The caller guarantees that `take_large` allocated the block with this layout, and
+/// The block must have been allocated by [`allocate_large`] with this layout, and must not be used
+/// any more.
+pub(crate) unsafe fn free_large(block: NonNull<u8>, layout: Layout) {
+    usage::count_freed(layout);
+    // SAFETY: The caller guarantees that `allocate_large` allocated the block with this layout, and
     // that the block is no longer used.
     unsafe { large::dealloc(block.as_ptr(), layout) };
 }
@@ -99,7 +100,7 @@ impl<T> HeapSlice<T> {
     /// Creates a slice of `length` items, which must be at least one. If `make` panics, the memory
     /// leaks.
     pub(crate) fn new(length: usize, make: impl Fn() -> T) -> HeapSlice<T> {
-        let first = take(layout_of::<T>(length)).cast::<T>();
+        let first = allocate(layout_of::<T>(length)).cast::<T>();
         for index in 0..length {
             // SAFETY: The block has room for `length` items.
             unsafe { first.add(index).write(make()) };
@@ -128,7 +129,7 @@ impl<T> Drop for HeapSlice<T> {
         // layout.
         unsafe {
             slice_from_raw_parts_mut(self.first.as_ptr(), self.length).drop_in_place();
-            give(self.first.cast(), layout_of::<T>(self.length));
+            free(self.first.cast(), layout_of::<T>(self.length));
         }
     }
 }

@@ -13,33 +13,35 @@ use std::thread;
 pub(super) const PAGE: usize = 4096;
 
 /// Size of a huge page. On the few platforms with larger ones, the heap gets ordinary pages.
-pub(super) const HUGE: usize = 2 * 1024 * 1024;
+pub(super) const HUGE_PAGE: usize = 2 * 1024 * 1024;
 
 /// Address of the huge page to touch next. Locked while the page is touched, so that it stays
 /// mapped.
-static AHEAD: Mutex<Option<usize>> = Mutex::new(None);
+static NEXT_PAGE: Mutex<Option<usize>> = Mutex::new(None);
 
 /// Notified when there is a page to touch.
-static ASKED: Condvar = Condvar::new();
+static PAGE_REQUESTED: Condvar = Condvar::new();
 
 /// Has the huge page at this address touched soon, by another thread.
 pub(super) fn touch_ahead(page: usize) {
     static STARTED: Once = Once::new();
     // If the thread cannot be started, allocations work, but may have to wait for the system.
     STARTED.call_once(|| _ = thread::Builder::new().name("tombolo-pages".to_owned()).spawn(touch));
-    *AHEAD.lock() = Some(page);
-    ASKED.notify_one();
+    *NEXT_PAGE.lock() = Some(page);
+    PAGE_REQUESTED.notify_one();
 }
 
 fn touch() {
-    let mut ahead = AHEAD.lock();
+    let mut ahead = NEXT_PAGE.lock();
     loop {
         if let Some(page) = ahead.take() {
             // SAFETY: The advice changes no content. A kernel that does not know it (before Linux
             // 5.14) returns an error, and the page is touched at its first use.
-            unsafe { libc::madvise(without_provenance_mut(page), HUGE, libc::MADV_POPULATE_WRITE) };
+            unsafe {
+                libc::madvise(without_provenance_mut(page), HUGE_PAGE, libc::MADV_POPULATE_WRITE)
+            };
         }
-        ASKED.wait(&mut ahead);
+        PAGE_REQUESTED.wait(&mut ahead);
     }
 }
 
@@ -56,11 +58,11 @@ pub(super) fn map(size: usize) -> Option<NonNull<u8>> {
 pub(super) fn map_huge(size: usize) -> Option<NonNull<u8>> {
     // Map one extra huge page for alignment, because a mapping can begin anywhere between two
     // boundaries.
-    let start = map(size + HUGE)?.as_ptr();
-    let before = start.align_offset(HUGE);
+    let start = map(size + HUGE_PAGE)?.as_ptr();
+    let before = start.align_offset(HUGE_PAGE);
     let begin = start.wrapping_add(before);
     unmap(start, before);
-    unmap(begin.wrapping_add(size), HUGE - before);
+    unmap(begin.wrapping_add(size), HUGE_PAGE - before);
     // SAFETY: The advice concerns pages of this mapping only. A system without huge pages refuses
     // it, and the memory consists of small pages.
     unsafe { libc::madvise(begin.cast(), size, libc::MADV_HUGEPAGE) };
@@ -79,7 +81,7 @@ pub(super) fn refuse_huge(start: *mut u8, size: usize) {
 /// charges for it.
 pub(super) fn split_huge(start: *mut u8, size: usize) {
     refuse_huge(start, size);
-    for page in (0..size).step_by(HUGE) {
+    for page in (0..size).step_by(HUGE_PAGE) {
         // SAFETY: The advice changes no content. To follow it for a part of a huge page, Linux
         // splits that page at once.
         unsafe { libc::madvise(start.wrapping_add(page).cast(), PAGE, libc::MADV_COLD) };
@@ -103,7 +105,7 @@ pub(super) fn unmap(start: *mut u8, size: usize) -> bool {
 
 /// Returns a mapping of [`map_huge`] to the system.
 pub(super) fn unmap_huge(start: *mut u8, size: usize) {
-    AHEAD.lock().take_if(|page| (start.addr()..start.addr() + size).contains(page));
+    NEXT_PAGE.lock().take_if(|page| (start.addr()..start.addr() + size).contains(page));
     unmap(start, size);
 }
 
@@ -133,7 +135,7 @@ pub(super) fn tune_elsewhere(arenas: i32, mapped_from: i32) {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::{HUGE, PAGE, map_huge, split_huge, touch_ahead, unmap_huge};
+    use super::{HUGE_PAGE, PAGE, map_huge, split_huge, touch_ahead, unmap_huge};
     use parking_lot::Mutex;
     use std::fs;
     use std::time::{Duration, Instant};
@@ -172,31 +174,31 @@ pub(super) mod tests {
 
     #[test]
     fn no_huge_page_is_left_after_a_split() {
-        let start = map_huge(4 * HUGE).expect("the system has memory").as_ptr();
+        let start = map_huge(4 * HUGE_PAGE).expect("the system has memory").as_ptr();
         // SAFETY: The pages are mapped.
-        unsafe { start.write_bytes(7, 4 * HUGE) };
-        split_huge(start, 4 * HUGE);
+        unsafe { start.write_bytes(7, 4 * HUGE_PAGE) };
+        split_huge(start, 4 * HUGE_PAGE);
         assert!(property(start.addr(), "AnonHugePages:").ends_with(" 0 kB"));
-        unmap_huge(start, 4 * HUGE);
+        unmap_huge(start, 4 * HUGE_PAGE);
     }
 
     #[test]
     fn a_page_is_touched_in_advance() {
-        let page = map_huge(HUGE).expect("the system has memory").as_ptr();
+        let page = map_huge(HUGE_PAGE).expect("the system has memory").as_ptr();
         let is_resident = || {
-            let mut pages = [0; HUGE / PAGE];
+            let mut pages = [0; HUGE_PAGE / PAGE];
             // SAFETY: The page is mapped, and the array has a byte for each ordinary page in it.
-            unsafe { libc::mincore(page.cast(), HUGE, pages.as_mut_ptr()) };
+            unsafe { libc::mincore(page.cast(), HUGE_PAGE, pages.as_mut_ptr()) };
             pages[0] & 1 == 1
         };
         assert!(!is_resident());
-        let patience = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !is_resident() {
-            assert!(Instant::now() < patience, "the page is not touched");
+            assert!(Instant::now() < deadline, "the page is not touched");
             // Ask again, because other tests ask for other pages.
             touch_ahead(page.addr());
             std::thread::sleep(Duration::from_millis(1));
         }
-        unmap_huge(page, HUGE);
+        unmap_huge(page, HUGE_PAGE);
     }
 }

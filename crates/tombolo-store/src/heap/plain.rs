@@ -16,7 +16,7 @@ pub fn trim_elsewhere() {}
 pub(super) fn tune_elsewhere(_arenas: i32, _mapped_from: i32) {}
 
 /// Does nothing: the system's allocator does not tell where it has gaps.
-pub fn set_room(_bytes: usize) {}
+pub fn set_heap_limit(_bytes: usize) {}
 
 pub(crate) fn is_compacting() -> bool {
     false
@@ -27,7 +27,7 @@ pub struct Compaction(std::convert::Infallible);
 
 impl Compaction {
     /// Waits for ever.
-    pub async fn next(_round: &mut u64) -> Compaction {
+    pub async fn next(_generation: &mut u64) -> Compaction {
         std::future::pending().await
     }
 

@@ -5,11 +5,11 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 /// Bytes of records and of the arrays that point to them.
-static RECORDS: AtomicUsize = AtomicUsize::new(0);
+static RECORD_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Counters of the bytes that [`CountedSystem`] has allocated. With a single counter, every
 /// allocation would wait for the cache line that another thread has just written.
-static REST: [Counter; COUNTERS] = [const { Counter(AtomicUsize::new(0)) }; COUNTERS];
+static OTHER_BYTES: [Counter; COUNTERS] = [const { Counter(AtomicUsize::new(0)) }; COUNTERS];
 
 const COUNTERS: usize = 16;
 
@@ -20,26 +20,27 @@ struct Counter(AtomicUsize);
 thread_local! {
     /// Index of this thread's counter. The variable has no destructor, because the allocator is
     /// still called after destructors have run.
-    static MINE: Cell<usize> = const { Cell::new(usize::MAX) };
+    static COUNTER_INDEX: Cell<usize> = const { Cell::new(usize::MAX) };
 
     /// Bytes that this thread has allocated, less those that it has freed. The count wraps around.
-    static NET: Cell<usize> = const { Cell::new(0) };
+    static NET_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Returns the number of allocated bytes of all tables' records.
 #[inline]
 pub fn allocated_records() -> usize {
-    RECORDS.load(Relaxed)
+    RECORD_BYTES.load(Relaxed)
 }
 
 /// Returns the number of bytes that the rest of the program has allocated, if [`CountedSystem`] is
 /// its allocator. The counters are written by all threads all the time. So reading them is too slow
 /// for every write.
 pub fn allocated_elsewhere() -> usize {
-    let sum = REST.iter().fold(0usize, |sum, each| sum.wrapping_add(each.0.load(Relaxed)));
+    let total =
+        OTHER_BYTES.iter().fold(0usize, |total, each| total.wrapping_add(each.0.load(Relaxed)));
     // The counters are read one by one, so the sum may include a free without its allocation, and
     // be negative.
-    usize::try_from(sum.cast_signed()).unwrap_or(0)
+    usize::try_from(total.cast_signed()).unwrap_or(0)
 }
 
 /// Returns the number of bytes that the process has in memory beyond all that is allocated: gaps in
@@ -60,20 +61,20 @@ fn anonymous() -> Option<usize> {
 /// Returns the number of bytes that this thread has allocated through [`CountedSystem`], less those
 /// that it has freed. Only the wrapping difference of two readings has a meaning.
 pub fn allocated_by_thread() -> usize {
-    NET.get()
+    NET_BYTES.get()
 }
 
-pub(super) fn count_taken(layout: Layout) {
-    RECORDS.fetch_add(gross(layout), Relaxed);
+pub(super) fn count_allocated(layout: Layout) {
+    RECORD_BYTES.fetch_add(gross_size(layout), Relaxed);
 }
 
-pub(super) fn count_given(layout: Layout) {
-    RECORDS.fetch_sub(gross(layout), Relaxed);
+pub(super) fn count_freed(layout: Layout) {
+    RECORD_BYTES.fetch_sub(gross_size(layout), Relaxed);
 }
 
 /// Bytes that a block takes in the heap. Both allocators put 8 bytes before a block, and round
 /// blocks up to multiples of 16.
-pub(super) fn gross(layout: Layout) -> usize {
+pub(super) fn gross_size(layout: Layout) -> usize {
     (layout.size() + 8).next_multiple_of(16)
 }
 
@@ -81,11 +82,11 @@ pub(super) fn gross(layout: Layout) -> usize {
 #[inline]
 fn count(bytes: usize) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
-    if MINE.get() == usize::MAX {
-        MINE.set(NEXT.fetch_add(1, Relaxed) % COUNTERS);
+    if COUNTER_INDEX.get() == usize::MAX {
+        COUNTER_INDEX.set(NEXT.fetch_add(1, Relaxed) % COUNTERS);
     }
-    NET.set(NET.get().wrapping_add(bytes));
-    REST[MINE.get()].0.fetch_add(bytes, Relaxed);
+    NET_BYTES.set(NET_BYTES.get().wrapping_add(bytes));
+    OTHER_BYTES[COUNTER_INDEX.get()].0.fetch_add(bytes, Relaxed);
 }
 
 /// A global allocator that wraps the system allocator, and counts the allocated bytes.
@@ -113,19 +114,19 @@ impl CountedSystem {
 // SAFETY: Every call is passed on to the system's allocator as it is.
 unsafe impl GlobalAlloc for CountedSystem {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(gross(layout));
+        count(gross_size(layout));
         // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        count(gross(layout));
+        count(gross_size(layout));
         // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        count(gross(layout).wrapping_neg());
+        count(gross_size(layout).wrapping_neg());
         // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.dealloc(block, layout) }
     }
@@ -133,7 +134,7 @@ unsafe impl GlobalAlloc for CountedSystem {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: The size was checked by the caller; the alignment is that of a layout.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
-        count(gross(new).wrapping_sub(gross(layout)));
+        count(gross_size(new).wrapping_sub(gross_size(layout)));
         // SAFETY: The caller keeps the contract of `GlobalAlloc`.
         unsafe { System.realloc(block, layout, size) }
     }

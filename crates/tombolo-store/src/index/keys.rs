@@ -9,122 +9,124 @@ use std::cmp::Ordering;
 /// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of this, which matches
 /// glibc's block sizes. With such coarse steps, the block that an insert frees has the size that
 /// another insert needs.
-const STEP: usize = 64;
+const SIZE_STEP: usize = 64;
 
 /// A set of keys that owns its memory.
-pub(super) struct Keys {
+pub(super) struct KeyBlock {
     /// The end offsets of the suffixes, then the common prefix, then the suffixes.
     block: Box<[u8]>,
     /// Length of the common prefix. A `u32`, because this struct is most of the size of a leaf.
     prefix: u32,
     count: u16,
-    width: Width,
+    width: OffsetWidth,
 }
 
 /// Encoding of the end offsets of the suffixes.
 #[derive(Clone, Copy)]
-enum Width {
+enum OffsetWidth {
     /// All suffixes have the same length, which is stored once, in four bytes. Keys are often
     /// numbers or digests, for which separate ends would take more space than anything else in the
     /// index.
-    Alike,
+    Uniform,
     Two,
     Four,
 }
 
-impl Width {
+impl OffsetWidth {
     /// Number of bytes that `count` end offsets take.
     fn of(self, count: usize) -> usize {
         match self {
-            Width::Alike => 4 * count.min(1),
-            Width::Two => 2 * count,
-            Width::Four => 4 * count,
+            OffsetWidth::Uniform => 4 * count.min(1),
+            OffsetWidth::Two => 2 * count,
+            OffsetWidth::Four => 4 * count,
         }
     }
 }
 
 /// A borrowed range of sorted keys. Taking a part of it does not touch the keys' memory.
 #[derive(Clone, Copy)]
-pub(crate) struct Run<'a> {
+pub(crate) struct KeyRun<'a> {
     prefix: &'a [u8],
     /// The bytes of the suffixes. The slice may also contain suffixes of keys outside the run.
     suffixes: &'a [u8],
     /// Offset of the first suffix.
     start: usize,
-    ends: Ends<'a>,
+    ends: EndOffsets<'a>,
 }
 
 /// The end offset of each suffix.
 #[derive(Clone, Copy)]
-enum Ends<'a> {
-    Alike { length: usize, count: usize },
+enum EndOffsets<'a> {
+    Uniform { length: usize, count: usize },
     Two(&'a [[u8; 2]]),
     Four(&'a [[u8; 4]]),
 }
 
 /// A key split into prefix and suffix.
-type Parts<'a> = (&'a [u8], &'a [u8]);
+type SplitKey<'a> = (&'a [u8], &'a [u8]);
 
-impl Default for Keys {
-    fn default() -> Keys {
-        Keys { block: Box::default(), prefix: 0, count: 0, width: Width::Alike }
+impl Default for KeyBlock {
+    fn default() -> KeyBlock {
+        KeyBlock { block: Box::default(), prefix: 0, count: 0, width: OffsetWidth::Uniform }
     }
 }
 
-impl Keys {
+impl KeyBlock {
     /// Size in bytes, without the common prefix.
     pub(super) fn size(&self) -> usize {
         self.block.len() - self.prefix as usize
     }
 
     /// All keys.
-    pub(super) fn all(&self) -> Run<'_> {
+    pub(super) fn all(&self) -> KeyRun<'_> {
         let count = usize::from(self.count);
         let (ends, rest) = self.block.split_at(self.width.of(count));
         let (prefix, suffixes) = rest.split_at(self.prefix as usize);
         let ends = match self.width {
-            Width::Alike => {
+            OffsetWidth::Uniform => {
                 let length = ends.first_chunk().map_or(0, |end| u32::from_le_bytes(*end) as usize);
-                Ends::Alike { length, count }
+                EndOffsets::Uniform { length, count }
             }
-            Width::Two => Ends::Two(ends.as_chunks().0),
-            Width::Four => Ends::Four(ends.as_chunks().0),
+            OffsetWidth::Two => EndOffsets::Two(ends.as_chunks().0),
+            OffsetWidth::Four => EndOffsets::Four(ends.as_chunks().0),
         };
-        Run { prefix, suffixes, start: 0, ends }
+        KeyRun { prefix, suffixes, start: 0, ends }
     }
 
     /// Packs the keys of `runs`, which must be consecutive.
-    pub(super) fn pack(runs: &[Run<'_>]) -> Keys {
-        Plan::of(runs).pack()
+    pub(super) fn pack(runs: &[KeyRun<'_>]) -> KeyBlock {
+        BlockLayout::of(runs).pack()
     }
 }
 
 /// Layout of a block that will contain the keys of some consecutive runs.
-pub(super) struct Plan<'r, 'a> {
-    runs: &'r [Run<'a>],
+pub(super) struct BlockLayout<'r, 'a> {
+    runs: &'r [KeyRun<'a>],
     /// Length of the common prefix.
     prefix: usize,
     count: usize,
     /// Sum of the lengths of all suffixes.
     suffixes: usize,
-    width: Width,
+    width: OffsetWidth,
 }
 
-impl<'r, 'a> Plan<'r, 'a> {
-    pub(super) fn of(runs: &'r [Run<'a>]) -> Plan<'r, 'a> {
+impl<'r, 'a> BlockLayout<'r, 'a> {
+    pub(super) fn of(runs: &'r [KeyRun<'a>]) -> BlockLayout<'r, 'a> {
         let mut some = runs.iter().filter(|run| !run.is_empty());
         // In sorted order, the common prefix of the first and the last key is that of all keys.
         let ends = some.clone().next().zip(some.clone().next_back());
         let prefix = ends.map_or(0, |(head, tail)| common_prefix(head.first(), tail.last()));
-        let count = runs.iter().map(Run::len).sum();
-        let suffixes = runs.iter().map(Run::whole).sum::<usize>() - count * prefix;
-        let length = ends.and_then(|(head, _)| head.alike());
+        let count = runs.iter().map(KeyRun::len).sum();
+        let suffixes = runs.iter().map(KeyRun::total_length).sum::<usize>() - count * prefix;
+        let length = ends.and_then(|(head, _)| head.uniform_length());
         let width = match suffixes {
-            _ if some.all(|run| length.is_some() && run.alike() == length) => Width::Alike,
-            0..=0xffff => Width::Two,
-            _ => Width::Four,
+            _ if some.all(|run| length.is_some() && run.uniform_length() == length) => {
+                OffsetWidth::Uniform
+            }
+            0..=0xffff => OffsetWidth::Two,
+            _ => OffsetWidth::Four,
         };
-        Plan { runs, prefix, count, suffixes, width }
+        BlockLayout { runs, prefix, count, suffixes, width }
     }
 
     /// Number of keys.
@@ -137,21 +139,21 @@ impl<'r, 'a> Plan<'r, 'a> {
         self.width.of(self.count) + self.suffixes
     }
 
-    pub(super) fn pack(self) -> Keys {
+    pub(super) fn pack(self) -> KeyBlock {
         let Some(first) = self.runs.iter().find(|run| !run.is_empty()) else {
-            return Keys::default();
+            return KeyBlock::default();
         };
         let prefix = u32::try_from(self.prefix).expect("a key is shorter than 4 GiB");
         let count = u16::try_from(self.count).expect("a node has some hundred keys");
         let used = self.prefix + self.size();
-        let mut block = Vec::with_capacity((used + 8).next_multiple_of(STEP) - 8);
+        let mut block = Vec::with_capacity((used + 8).next_multiple_of(SIZE_STEP) - 8);
         self.write_ends(&mut block);
         let (head, tail) = beginning(first.first(), self.prefix);
         block.extend_from_slice(head);
         block.extend_from_slice(tail);
         self.runs.iter().for_each(|run| run.write(self.prefix, &mut block));
         block.resize(block.capacity(), 0);
-        Keys { block: block.into(), prefix, count, width: self.width }
+        KeyBlock { block: block.into(), prefix, count, width: self.width }
     }
 
     fn write_ends(&self, block: &mut Vec<u8>) {
@@ -162,25 +164,27 @@ impl<'r, 'a> Plan<'r, 'a> {
             Some(*end)
         });
         match self.width {
-            Width::Alike => ends.take(1).for_each(|end| block.extend((end as u32).to_le_bytes())),
-            Width::Two => ends.for_each(|end| block.extend((end as u16).to_le_bytes())),
-            Width::Four => ends.for_each(|end| block.extend((end as u32).to_le_bytes())),
+            OffsetWidth::Uniform => {
+                ends.take(1).for_each(|end| block.extend((end as u32).to_le_bytes()))
+            }
+            OffsetWidth::Two => ends.for_each(|end| block.extend((end as u16).to_le_bytes())),
+            OffsetWidth::Four => ends.for_each(|end| block.extend((end as u32).to_le_bytes())),
         }
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> KeyRun<'a> {
     /// A run of one key.
-    pub(super) fn one(key: &'a [u8]) -> Run<'a> {
-        let ends = Ends::Alike { length: key.len(), count: 1 };
-        Run { prefix: &[], suffixes: key, start: 0, ends }
+    pub(super) fn one(key: &'a [u8]) -> KeyRun<'a> {
+        let ends = EndOffsets::Uniform { length: key.len(), count: 1 };
+        KeyRun { prefix: &[], suffixes: key, start: 0, ends }
     }
 
     pub(super) fn len(&self) -> usize {
         match self.ends {
-            Ends::Alike { count, .. } => count,
-            Ends::Two(ends) => ends.len(),
-            Ends::Four(ends) => ends.len(),
+            EndOffsets::Uniform { count, .. } => count,
+            EndOffsets::Two(ends) => ends.len(),
+            EndOffsets::Four(ends) => ends.len(),
         }
     }
 
@@ -199,29 +203,32 @@ impl<'a> Run<'a> {
     }
 
     /// A copy of the first key.
-    pub(super) fn first_whole(&self) -> Vec<u8> {
+    pub(super) fn first_key(&self) -> Vec<u8> {
         let (prefix, suffix) = self.first();
         [prefix, suffix].concat()
     }
 
-    fn first(&self) -> Parts<'a> {
+    fn first(&self) -> SplitKey<'a> {
         (self.prefix, self.suffix(0))
     }
 
-    fn last(&self) -> Parts<'a> {
+    fn last(&self) -> SplitKey<'a> {
         (self.prefix, self.suffix(self.len() - 1))
     }
 
     /// Splits the run before the key at `at`.
-    pub(super) fn split(self, at: usize) -> (Run<'a>, Run<'a>) {
+    pub(super) fn split(self, at: usize) -> (KeyRun<'a>, KeyRun<'a>) {
         let (left, right) = match self.ends {
-            Ends::Alike { length, count } => {
-                (Ends::Alike { length, count: at }, Ends::Alike { length, count: count - at })
+            EndOffsets::Uniform { length, count } => (
+                EndOffsets::Uniform { length, count: at },
+                EndOffsets::Uniform { length, count: count - at },
+            ),
+            EndOffsets::Two(ends) => (EndOffsets::Two(&ends[..at]), EndOffsets::Two(&ends[at..])),
+            EndOffsets::Four(ends) => {
+                (EndOffsets::Four(&ends[..at]), EndOffsets::Four(&ends[at..]))
             }
-            Ends::Two(ends) => (Ends::Two(&ends[..at]), Ends::Two(&ends[at..])),
-            Ends::Four(ends) => (Ends::Four(&ends[..at]), Ends::Four(&ends[at..])),
         };
-        (Run { ends: left, ..self }, Run { start: self.begin(at), ends: right, ..self })
+        (KeyRun { ends: left, ..self }, KeyRun { start: self.begin(at), ends: right, ..self })
     }
 
     /// Number of keys less than `key`.
@@ -270,9 +277,9 @@ impl<'a> Run<'a> {
     fn begin(&self, at: usize) -> usize {
         match (self.ends, at.checked_sub(1)) {
             (_, None) => self.start,
-            (Ends::Alike { length, .. }, _) => self.start + at * length,
-            (Ends::Two(ends), Some(before)) => usize::from(u16::from_le_bytes(ends[before])),
-            (Ends::Four(ends), Some(before)) => u32::from_le_bytes(ends[before]) as usize,
+            (EndOffsets::Uniform { length, .. }, _) => self.start + at * length,
+            (EndOffsets::Two(ends), Some(before)) => usize::from(u16::from_le_bytes(ends[before])),
+            (EndOffsets::Four(ends), Some(before)) => u32::from_le_bytes(ends[before]) as usize,
         }
     }
 
@@ -282,8 +289,8 @@ impl<'a> Run<'a> {
     }
 
     /// The length of the complete keys, if it is the same for all.
-    fn alike(&self) -> Option<usize> {
-        if let Ends::Alike { length, .. } = self.ends {
+    fn uniform_length(&self) -> Option<usize> {
+        if let EndOffsets::Uniform { length, .. } = self.ends {
             return Some(self.prefix.len() + length);
         }
         let first = self.lengths().next()?;
@@ -291,7 +298,7 @@ impl<'a> Run<'a> {
     }
 
     /// Sum of the lengths of the complete keys.
-    fn whole(&self) -> usize {
+    fn total_length(&self) -> usize {
         self.len() * self.prefix.len() + self.begin(self.len()) - self.start
     }
 
@@ -310,20 +317,20 @@ impl<'a> Run<'a> {
 }
 
 /// The shortest key that is greater than all of `left`, and not greater than any of `right`.
-pub(super) fn separator(left: Run<'_>, right: Run<'_>) -> Vec<u8> {
+pub(super) fn separator(left: KeyRun<'_>, right: KeyRun<'_>) -> Vec<u8> {
     let same = common_prefix(left.last(), right.first());
     let (head, tail) = beginning(right.first(), same + 1);
     [head, tail].concat()
 }
 
 /// The first `length` bytes of a key.
-fn beginning<'a>((head, tail): Parts<'a>, length: usize) -> Parts<'a> {
+fn beginning<'a>((head, tail): SplitKey<'a>, length: usize) -> SplitKey<'a> {
     let in_head = head.len().min(length);
     (&head[..in_head], &tail[..length - in_head])
 }
 
 /// Length of the common prefix of two keys.
-fn common_prefix(one: Parts<'_>, other: Parts<'_>) -> usize {
+fn common_prefix(one: SplitKey<'_>, other: SplitKey<'_>) -> usize {
     let (short, long) = if one.0.len() < other.0.len() { (one, other) } else { (other, one) };
     let (head, rest) = long.0.split_at(short.0.len());
     let in_head = equal_bytes(short.0, head);
@@ -342,9 +349,9 @@ fn equal_bytes(one: &[u8], other: &[u8]) -> usize {
     // Comparing 32 bytes at a time is faster than comparing single bytes, and keys may be long.
     const PIECE: usize = 32;
     let pieces = one.chunks_exact(PIECE).zip(other.chunks_exact(PIECE));
-    let whole = pieces.take_while(|(one, other)| one == other).count() * PIECE;
-    let bytes = one[whole..].iter().zip(&other[whole..]);
-    whole + bytes.take_while(|(one, other)| one == other).count()
+    let equal = pieces.take_while(|(one, other)| one == other).count() * PIECE;
+    let bytes = one[equal..].iter().zip(&other[equal..]);
+    equal + bytes.take_while(|(one, other)| one == other).count()
 }
 
 #[cfg(test)]

@@ -4,14 +4,14 @@
 //! whose tag matches, so that almost every slot it looks at is the right one. This module never
 //! dereferences the pointers in the slots.
 
-use crate::fetch::{LINE, fetch};
+use crate::fetch::{CACHE_LINE, prefetch_line};
 use crate::heap::HeapSlice;
 use crate::sync::{AtomicPtr, AtomicU64, Ordering};
 use std::iter::successors;
 use std::ptr::{NonNull, null_mut};
 
 /// Slots per group. The eighth byte of the tags is unused.
-const LANES: usize = 7;
+const GROUP_SLOTS: usize = 7;
 
 /// Tag of an empty slot. A search ends at a group with one.
 const EMPTY: u8 = 0;
@@ -20,35 +20,35 @@ const EMPTY: u8 = 0;
 /// too.
 const FREED: u8 = 1;
 
-/// The lowest bit of each byte. `HIGH` is the highest bit of each byte that belongs to a slot.
-const LOW: u64 = 0x0101_0101_0101_0101;
-const HIGH: u64 = 0x0080_8080_8080_8080;
+/// The lowest bit of each byte. `HIGH_BITS` is the highest bit of each byte that belongs to a slot.
+const LOW_BITS: u64 = 0x0101_0101_0101_0101;
+const HIGH_BITS: u64 = 0x0080_8080_8080_8080;
 
 #[repr(align(64))]
 struct Group<P> {
     tags: AtomicU64,
-    slots: [AtomicPtr<P>; LANES],
+    slots: [AtomicPtr<P>; GROUP_SLOTS],
 }
 
 /// The position of an item.
 #[derive(Clone, Copy)]
-pub(super) struct At {
+pub(super) struct SlotIndex {
     group: usize,
-    lane: usize,
+    slot: usize,
 }
 
 /// The slots of a shard. Only one thread at a time may write.
-pub(super) struct Array<P> {
+pub(super) struct SlotArray<P> {
     groups: HeapSlice<Group<P>>,
 }
 
-impl<P> Array<P> {
-    pub(super) fn new(groups: usize) -> Array<P> {
+impl<P> SlotArray<P> {
+    pub(super) fn new(groups: usize) -> SlotArray<P> {
         let group = || Group {
             tags: AtomicU64::new(u64::from(FREED) << 56),
             slots: std::array::from_fn(|_| AtomicPtr::new(null_mut())),
         };
-        Array { groups: HeapSlice::new(groups.max(1), group) }
+        SlotArray { groups: HeapSlice::new(groups.max(1), group) }
     }
 
     pub(super) fn address(&self) -> *const u8 {
@@ -66,33 +66,33 @@ impl<P> Array<P> {
 
     /// Limit of the slots that may be occupied or freed. The rest stays empty, because searches end
     /// there. With this limit, almost every item lies in the group at which its search begins.
-    pub(super) fn room(&self) -> usize {
-        let slots = self.groups.len() * LANES;
+    pub(super) fn capacity(&self) -> usize {
+        let slots = self.groups.len() * GROUP_SLOTS;
         slots - slots.div_ceil(4)
     }
 
-    /// Finds the item with this `hash` for which `is` returns true. `load` reads a slot in the way
-    /// that is safe for the caller.
+    /// Finds the item with this `hash` for which `matches` returns true. `load` reads a slot in the
+    /// way that is safe for the caller.
     #[inline]
     pub(super) fn find(
         &self,
         hash: u64,
         load: impl Fn(&AtomicPtr<P>) -> *mut P,
-        is: impl Fn(NonNull<P>) -> bool,
-    ) -> Option<(At, NonNull<P>)> {
+        matches: impl Fn(NonNull<P>) -> bool,
+    ) -> Option<(SlotIndex, NonNull<P>)> {
         let tag = tag_of(hash);
-        let mut group = self.home(hash);
+        let mut group = self.home_group(hash);
         loop {
             let Group { tags, slots } = &self.groups[group];
             let tags = tags.load(Ordering::Acquire);
-            for lane in lanes(bytes_like(tags, tag)) {
+            for slot in marked_slots(matching_bytes(tags, tag)) {
                 // The slot may have changed since its tag was read.
-                let item = NonNull::new(load(&slots[lane]));
-                if let Some(item) = item.filter(|item| is(*item)) {
-                    return Some((At { group, lane }, item));
+                let item = NonNull::new(load(&slots[slot]));
+                if let Some(item) = item.filter(|item| matches(*item)) {
+                    return Some((SlotIndex { group, slot }, item));
                 }
             }
-            if bytes_like(tags, EMPTY) != 0 {
+            if matching_bytes(tags, EMPTY) != 0 {
                 return None;
             }
             group = self.after(group);
@@ -101,20 +101,20 @@ impl<P> Array<P> {
 
     /// Prefetches the group at which the search for a hash begins.
     #[inline]
-    pub(super) fn touch(&self, hash: u64) {
-        fetch(&raw const self.groups[self.home(hash)]);
+    pub(super) fn prefetch_group(&self, hash: u64) {
+        prefetch_line(&raw const self.groups[self.home_group(hash)]);
     }
 
     /// Prefetches the items that probably have this hash, as far as small ones reach.
     #[inline]
-    pub(super) fn touch_items(&self, hash: u64) {
-        let Group { tags, slots } = &self.groups[self.home(hash)];
-        for lane in lanes(bytes_like(tags.load(Ordering::Relaxed), tag_of(hash))) {
-            let item = slots[lane].load(Ordering::Relaxed).cast::<u8>();
+    pub(super) fn prefetch_items(&self, hash: u64) {
+        let Group { tags, slots } = &self.groups[self.home_group(hash)];
+        for slot in marked_slots(matching_bytes(tags.load(Ordering::Relaxed), tag_of(hash))) {
+            let item = slots[slot].load(Ordering::Relaxed).cast::<u8>();
             // Also behind the key: a write reads the value that it replaces, for the fingerprint.
             // A record of 150 bytes may lie in four lines, because it begins anywhere in the first.
             for line in 0..4 {
-                fetch(item.wrapping_add(line * LINE));
+                prefetch_line(item.wrapping_add(line * CACHE_LINE));
             }
         }
     }
@@ -122,36 +122,36 @@ impl<P> Array<P> {
     /// Adds an item that is not in the map. Returns true if its slot was empty before, not just
     /// freed.
     pub(super) fn put(&self, hash: u64, item: NonNull<P>) -> bool {
-        let mut group = self.home(hash);
+        let mut group = self.home_group(hash);
         loop {
             let Group { tags, slots } = &self.groups[group];
             let before = tags.load(Ordering::Relaxed);
             // The tags `EMPTY` and `FREED` only differ in the lowest bit.
-            if let Some(lane) = lanes(bytes_like(before & !LOW, EMPTY)).next() {
+            if let Some(slot) = marked_slots(matching_bytes(before & !LOW_BITS, EMPTY)).next() {
                 // The order of the two stores matters: a reader that sees the tag must also see the
                 // item.
-                slots[lane].store(item.as_ptr(), Ordering::Release);
-                tags.store(with(before, lane, tag_of(hash)), Ordering::Release);
-                return byte(before, lane) == EMPTY;
+                slots[slot].store(item.as_ptr(), Ordering::Release);
+                tags.store(with(before, slot, tag_of(hash)), Ordering::Release);
+                return byte(before, slot) == EMPTY;
             }
             group = self.after(group);
         }
     }
 
     /// Replaces an item by another one with the same hash.
-    pub(super) fn replace(&self, At { group, lane }: At, item: NonNull<P>) {
-        self.groups[group].slots[lane].store(item.as_ptr(), Ordering::Release);
+    pub(super) fn replace(&self, SlotIndex { group, slot }: SlotIndex, item: NonNull<P>) {
+        self.groups[group].slots[slot].store(item.as_ptr(), Ordering::Release);
     }
 
     /// Removes an item. Returns true if its slot is empty afterwards, not just freed.
-    pub(super) fn remove(&self, At { group, lane }: At) -> bool {
+    pub(super) fn remove(&self, SlotIndex { group, slot }: SlotIndex) -> bool {
         let Group { tags, slots } = &self.groups[group];
         let before = tags.load(Ordering::Relaxed);
         // No search continues past a group that has an empty slot. Only then may this one become
         // empty, too.
-        let tag = if bytes_like(before, EMPTY) != 0 { EMPTY } else { FREED };
-        slots[lane].store(null_mut(), Ordering::Release);
-        tags.store(with(before, lane, tag), Ordering::Release);
+        let tag = if matching_bytes(before, EMPTY) != 0 { EMPTY } else { FREED };
+        slots[slot].store(null_mut(), Ordering::Release);
+        tags.store(with(before, slot, tag), Ordering::Release);
         tag == EMPTY
     }
 
@@ -171,10 +171,10 @@ impl<P> Array<P> {
         last: u64,
         load: impl Fn(&AtomicPtr<P>) -> *mut P + Copy + 'a,
     ) -> impl Iterator<Item = NonNull<P>> + 'a {
-        let first = self.home(first);
-        let last = self.home(last);
+        let first = self.home_group(first);
+        let last = self.home_group(last);
         let is_full = |group: &usize| {
-            bytes_like(self.groups[*group].tags.load(Ordering::Acquire), EMPTY) == 0
+            matching_bytes(self.groups[*group].tags.load(Ordering::Acquire), EMPTY) == 0
         };
         // If the group of an item is full, the item is in the next group that had room.
         let after = successors(Some(last), |group| Some(self.after(*group)));
@@ -187,7 +187,7 @@ impl<P> Array<P> {
 
     /// The group in which the search for a hash begins: the high bits choose it.
     #[inline]
-    fn home(&self, hash: u64) -> usize {
+    fn home_group(&self, hash: u64) -> usize {
         ((u128::from(hash) * self.groups.len() as u128) >> 64) as usize
     }
 
@@ -208,27 +208,27 @@ fn tag_of(hash: u64) -> u8 {
 /// correct. Higher ones can also stand for bytes that differ in the last bit, which costs a look at
 /// one slot.
 #[inline]
-fn bytes_like(tags: u64, tag: u8) -> u64 {
-    let differing = tags ^ (LOW * u64::from(tag));
-    differing.wrapping_sub(LOW) & !differing & HIGH
+fn matching_bytes(tags: u64, tag: u8) -> u64 {
+    let differing = tags ^ (LOW_BITS * u64::from(tag));
+    differing.wrapping_sub(LOW_BITS) & !differing & HIGH_BITS
 }
 
-/// The slots marked in a result of [`bytes_like`].
+/// The slots marked in a result of [`matching_bytes`].
 #[inline]
-fn lanes(mut bits: u64) -> impl Iterator<Item = usize> {
+fn marked_slots(mut bits: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
-        let lane = (bits != 0).then(|| bits.trailing_zeros() as usize / 8);
+        let slot = (bits != 0).then(|| bits.trailing_zeros() as usize / 8);
         bits &= bits.wrapping_sub(1);
-        lane
+        slot
     })
 }
 
 #[inline]
-fn byte(tags: u64, lane: usize) -> u8 {
-    (tags >> (8 * lane)) as u8
+fn byte(tags: u64, slot: usize) -> u8 {
+    (tags >> (8 * slot)) as u8
 }
 
 #[inline]
-fn with(tags: u64, lane: usize, tag: u8) -> u64 {
-    tags & !(0xff << (8 * lane)) | u64::from(tag) << (8 * lane)
+fn with(tags: u64, slot: usize, tag: u8) -> u64 {
+    tags & !(0xff << (8 * slot)) | u64::from(tag) << (8 * slot)
 }

@@ -5,10 +5,10 @@
 //! times as long, and a read takes two fetches from memory instead of one.
 //!
 //! Safety rests on these rules:
-//! - The map owns its items, each as one pointer (see [`Keyed`]).
+//! - The map owns its items, each as one pointer (see [`MapItem`]).
 //! - The writer first replaces or removes a pointer, and then *retires* it. The collector (`seize`)
 //!   drops it once every reader that was pinned at that moment has finished. Readers follow
-//!   pointers only while they are pinned, and what they find cannot outlive the [`Pin`].
+//!   pointers only while they are pinned, and what they find cannot outlive the [`PinnedMap`].
 //!   [`retired`] explains how long a retired pointer can wait.
 //! - A shard that grows gets a new array with the same pointers, and the old array is retired. A
 //!   reader that still uses the old array was pinned before, so its items are not dropped either.
@@ -24,7 +24,7 @@ mod order;
 mod retired;
 
 use crate::sync::{Arc, AtomicPtr, Collector, Guard, LocalGuard, Ordering};
-use array::{Array, At};
+use array::{SlotArray, SlotIndex};
 pub(crate) use order::POSITIONS;
 use order::{HashOrder, PART_BITS};
 use retired::{Retired, RetiredList};
@@ -37,10 +37,10 @@ use std::ptr::{NonNull, null_mut};
 
 /// Number of the lowest bits of a position that a walk ignores. The place of a step with another
 /// bit for each of two purposes is then still a whole number in every client's arithmetic.
-pub(crate) const UNWALKED_BITS: u32 = 13;
+pub(crate) const CURSOR_SHIFT: u32 = 13;
 
 /// Number of keys or items that are touched together.
-pub(crate) const TOUCHED: usize = 64;
+pub(crate) const PREFETCH_BATCH: usize = 64;
 
 /// An item with a key, which can be converted to a single pointer.
 ///
@@ -49,7 +49,7 @@ pub(crate) const TOUCHED: usize = 64;
 /// `from_raw` must return the item that was passed to `into_raw`, and must not access its memory.
 /// The map makes several copies from one pointer and forgets all but one; these must be usable at
 /// the same time.
-pub(crate) unsafe trait Keyed: Send + Sync + Sized {
+pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     /// The type that the pointer refers to.
     type Target: 'static;
 
@@ -81,20 +81,20 @@ pub(crate) unsafe trait Keyed: Send + Sync + Sized {
     /// The pointer must come from `into_raw`, and must not have been converted back before.
     unsafe fn from_raw(raw: NonNull<Self::Target>) -> Self;
 
-    /// Returns true if `into_raw` has marked this pointer. [`Pin::step_among`] selects items by
-    /// their marks, without accessing their memory.
+    /// Returns true if `into_raw` has marked this pointer. [`PinnedMap::step_among`] selects items
+    /// by their marks, without accessing their memory.
     fn is_marked(_raw: NonNull<Self::Target>) -> bool {
         false
     }
 }
 
 /// A borrowed item of a map.
-pub(crate) struct Ref<'a, T> {
+pub(crate) struct ItemRef<'a, T> {
     item: ManuallyDrop<T>,
     borrowed: PhantomData<&'a T>,
 }
 
-impl<T: Keyed> Ref<'_, T> {
+impl<T: MapItem> ItemRef<'_, T> {
     /// # Safety
     ///
     /// The map's pointer must be valid for the lifetime `'a`.
@@ -103,20 +103,20 @@ impl<T: Keyed> Ref<'_, T> {
         // SAFETY: The pointer comes from `into_raw`. `ManuallyDrop` keeps this copy from being
         // dropped.
         let item = ManuallyDrop::new(unsafe { T::from_raw(raw) });
-        Ref { item, borrowed: PhantomData }
+        ItemRef { item, borrowed: PhantomData }
     }
 
-    /// Returns the result of [`Keyed::shown`].
+    /// Returns the result of [`MapItem::shown`].
     #[inline]
     fn into_shown(self) -> Option<Self> {
-        // SAFETY: The shown item lives as long as the borrowed one, and `Keyed` allows several
+        // SAFETY: The shown item lives as long as the borrowed one, and `MapItem` allows several
         // copies of an item. `ManuallyDrop` keeps this copy from being dropped.
         let item = ManuallyDrop::new(unsafe { std::ptr::read(self.item.shown()?) });
-        Some(Ref { item, borrowed: PhantomData })
+        Some(ItemRef { item, borrowed: PhantomData })
     }
 }
 
-impl<T> Deref for Ref<'_, T> {
+impl<T> Deref for ItemRef<'_, T> {
     type Target = T;
 
     #[inline]
@@ -127,28 +127,28 @@ impl<T> Deref for Ref<'_, T> {
 
 /// Iterates over the same items, but prefetches some dozens at a time. Their memory is then fetched
 /// in parallel, while a simple loop would wait for each item.
-fn near<'a, T: Keyed + 'a>(
-    mut items: impl Iterator<Item = Ref<'a, T>>,
-) -> impl Iterator<Item = Ref<'a, T>> {
-    let mut near = Vec::new();
+fn prefetched<'a, T: MapItem + 'a>(
+    mut items: impl Iterator<Item = ItemRef<'a, T>>,
+) -> impl Iterator<Item = ItemRef<'a, T>> {
+    let mut prefetched = Vec::new();
     iter::from_fn(move || {
-        if near.is_empty() {
+        if prefetched.is_empty() {
             // Most steps of a walk over a small map are empty, and must not allocate.
             let first = items.next()?;
-            near.reserve(TOUCHED);
-            near.push(first);
-            near.extend(items.by_ref().take(TOUCHED - 1));
-            std::hint::black_box(near.iter().fold(0, |all, item| all ^ item.key().len()));
+            prefetched.reserve(PREFETCH_BATCH);
+            prefetched.push(first);
+            prefetched.extend(items.by_ref().take(PREFETCH_BATCH - 1));
+            std::hint::black_box(prefetched.iter().fold(0, |all, item| all ^ item.key().len()));
         }
-        near.pop()
+        prefetched.pop()
     })
 }
 
 /// The slots of a shard, none before its first item.
-type Shard<T> = AtomicPtr<Array<<T as Keyed>::Target>>;
+type Shard<T> = AtomicPtr<SlotArray<<T as MapItem>::Target>>;
 
 /// One step of a walk over a map, which is short whatever the map holds.
-pub(crate) struct Step<I> {
+pub(crate) struct WalkStep<I> {
     /// The items with their positions, in no order.
     pub(crate) items: I,
     /// The position at which the next step begins; none at the end of the map.
@@ -156,7 +156,7 @@ pub(crate) struct Step<I> {
 }
 
 /// A map as readers have it.
-pub(crate) struct Map<T: Keyed> {
+pub(crate) struct Map<T: MapItem> {
     shards: Box<[Shard<T>]>,
     /// Number of high bits of a hash that select the shard.
     shard_bits: u32,
@@ -167,10 +167,10 @@ pub(crate) struct Map<T: Keyed> {
     owned: PhantomData<T>,
 }
 
-impl<T: Keyed> Map<T> {
+impl<T: MapItem> Map<T> {
     /// Creates an empty map with `1 << shard_bits` shards. Returns its two ends. Maps with the same
     /// `seed` are walked in the same order, each `step` groups of slots at a time.
-    pub(crate) fn open(shard_bits: u32, seed: u64, step: u64) -> (Writer<T>, Arc<Map<T>>) {
+    pub(crate) fn open(shard_bits: u32, seed: u64, step: u64) -> (MapWriter<T>, Arc<Map<T>>) {
         let shards = 1 << shard_bits;
         let map = Arc::new(Map {
             shards: (0..shards).map(|_| AtomicPtr::new(null_mut())).collect(),
@@ -180,9 +180,9 @@ impl<T: Keyed> Map<T> {
             order: HashOrder::new(seed, shard_bits),
             owned: PhantomData,
         });
-        let counts = (0..shards).map(|_| Count::default()).collect();
+        let counts = (0..shards).map(|_| SlotCounts::default()).collect();
         let retired = RetiredList::new();
-        (Writer { map: Arc::clone(&map), counts, retired, last: Cell::new(None) }, map)
+        (MapWriter { map: Arc::clone(&map), counts, retired, last: Cell::new(None) }, map)
     }
 
     /// The hash of a key.
@@ -210,25 +210,25 @@ impl<T: Keyed> Map<T> {
     /// Protects everything found in the map from being freed until the pin is dropped. Nothing that
     /// is removed meanwhile can be freed either, so a pin should be short.
     #[inline]
-    pub(crate) fn pin(&self) -> Pin<'_, T> {
-        Pin { map: self, guard: self.collector.enter() }
+    pub(crate) fn pin(&self) -> PinnedMap<'_, T> {
+        PinnedMap { map: self, guard: self.collector.enter() }
     }
 
-    /// Picks a random item: `dice` selects the first candidate, and further ones follow while
+    /// Picks a random item: `random` selects the first candidate, and further ones follow while
     /// `pick` returns `None`. Each item that `counts` accepts has about the same chance. Returns
     /// the result of `pick`.
     ///
     /// After each step without a result, `may_go_on` gets the number of items that the step has
     /// passed. If it returns false, the search ends without a result.
-    pub(crate) fn any<R>(
+    pub(crate) fn pick_random<R>(
         &self,
-        dice: u64,
+        random: u64,
         counts: impl Fn(&T) -> bool,
         pick: impl Fn(&T) -> Option<R>,
         may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<R> {
         // From the beginning of a step, because its last items would have better chances otherwise.
-        let begin = self.pin().begin_of_step(dice);
+        let begin = self.pin().begin_of_step(random);
         let mut next = Some(begin);
         let mut wrapped = false;
         while let Some(from) = next.filter(|from| !wrapped || *from < begin) {
@@ -236,8 +236,8 @@ impl<T: Keyed> Map<T> {
             let step = pin.step(from);
             let mut passed = 0;
             let items = step.items.map(|(_, item)| item).inspect(|_| passed += 1);
-            let mut found: Vec<Ref<'_, T>> = items.filter(|item| counts(item)).collect();
-            let chosen = (dice % found.len().max(1) as u64) as usize;
+            let mut found: Vec<ItemRef<'_, T>> = items.filter(|item| counts(item)).collect();
+            let chosen = (random % found.len().max(1) as u64) as usize;
             found.rotate_left(chosen);
             if let Some(picked) = found.iter().find_map(|item| pick(item)) {
                 return Some(picked);
@@ -256,38 +256,38 @@ impl<T: Keyed> Map<T> {
     fn step<'a>(
         &'a self,
         from: u64,
-        array: Option<&'a Array<T::Target>>,
+        array: Option<&'a SlotArray<T::Target>>,
         load: impl Fn(&AtomicPtr<T::Target>) -> *mut T::Target + Copy + 'a,
         is_wanted: impl Fn(bool) -> bool + 'a,
-        borrow: impl Fn(NonNull<T::Target>) -> Ref<'a, T> + 'a,
-    ) -> Step<impl Iterator<Item = (u64, Ref<'a, T>)>> {
+        borrow: impl Fn(NonNull<T::Target>) -> ItemRef<'a, T> + 'a,
+    ) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'a, T>)>> {
         let shard = u64::MAX.checked_shr(self.shard_bits).unwrap_or(0);
-        let groups = array.map_or(1, Array::groups) as u64;
+        let groups = array.map_or(1, SlotArray::groups) as u64;
         let (last, hashes) = if groups <= self.step {
             (from | shard, (0, u64::MAX))
         } else {
             // The hashes of a part are neighbours in the array, those of two parts are not.
-            let length = (shard / groups).saturating_mul(self.step) | ((1 << UNWALKED_BITS) - 1);
+            let length = (shard / groups).saturating_mul(self.step) | ((1 << CURSOR_SHIFT) - 1);
             let last = from.saturating_add(length).min(from | shard >> PART_BITS);
-            let within = |position| self.within(self.order.hash_at(position));
+            let within = |position| self.array_hash(self.order.hash_at(position));
             (last, (within(from), within(last)))
         };
         let (first, end) = hashes;
         let items = array.into_iter().flat_map(move |array| array.items_between(first, end, load));
         let items = items.filter(move |item| is_wanted(T::is_marked(*item)));
-        let items = near(items.map(borrow)).map(|item| (self.position(item.key()), item));
+        let items = prefetched(items.map(borrow)).map(|item| (self.position(item.key()), item));
         let items = items.filter(move |(position, _)| (from..=last).contains(position));
-        Step { items, next: last.checked_add(1) }
+        WalkStep { items, next: last.checked_add(1) }
     }
 
     /// The part of a hash that an array goes by: what chose the shard goes to the end.
     #[inline]
-    fn within(&self, hash: u64) -> u64 {
+    fn array_hash(&self, hash: u64) -> u64 {
         hash.rotate_left(self.shard_bits)
     }
 }
 
-impl<T: Keyed> Drop for Map<T> {
+impl<T: MapItem> Drop for Map<T> {
     fn drop(&mut self) {
         for shard in &self.shards {
             let Some(array) = NonNull::new(shard.load(Ordering::Relaxed)) else { continue };
@@ -302,63 +302,63 @@ impl<T: Keyed> Drop for Map<T> {
 }
 
 /// A reader's protection of the items it finds.
-pub(crate) struct Pin<'m, T: Keyed> {
+pub(crate) struct PinnedMap<'m, T: MapItem> {
     map: &'m Map<T>,
     guard: LocalGuard<'m>,
 }
 
-impl<T: Keyed> Pin<'_, T> {
+impl<T: MapItem> PinnedMap<'_, T> {
     /// The item with this key.
     #[inline]
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Ref<'_, T>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<ItemRef<'_, T>> {
         self.find(self.map.hash(key), |item| item.has_key(key))
     }
 
-    /// The item with this hash for which `is` returns true. The lowest byte of the hash does not
-    /// matter.
+    /// The item with this hash for which `matches` returns true. The lowest byte of the hash does
+    /// not matter.
     #[inline]
-    pub(crate) fn find(&self, hash: u64, is: impl Fn(&T) -> bool) -> Option<Ref<'_, T>> {
+    pub(crate) fn find(&self, hash: u64, matches: impl Fn(&T) -> bool) -> Option<ItemRef<'_, T>> {
         let array = self.array(self.map.shard_of(hash))?;
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
         // SAFETY: The pointer was in the map while this reader was pinned, so it stays valid until
         // the unpin.
-        let is = |item| is(&*unsafe { Ref::<T>::new(item) });
-        let (_, item) = array.find(self.map.within(hash), load, is)?;
+        let matches = |item| matches(&*unsafe { ItemRef::<T>::new(item) });
+        let (_, item) = array.find(self.map.array_hash(hash), load, matches)?;
         // SAFETY: As above. The lifetime of the reference is that of the pin.
-        unsafe { Ref::<T>::new(item) }.into_shown()
+        unsafe { ItemRef::<T>::new(item) }.into_shown()
     }
 
     /// Prefetches the group of slots for a hash.
     #[inline]
-    pub(crate) fn approach(&self, hash: u64) {
+    pub(crate) fn prefetch_slots(&self, hash: u64) {
         if let Some(array) = self.array(self.map.shard_of(hash)) {
-            array.touch(self.map.within(hash));
+            array.prefetch_group(self.map.array_hash(hash));
         }
     }
 
     /// Prefetches the item with this hash. It reads the item's slots, so prefetch these first.
     #[inline]
-    pub(crate) fn arrive(&self, hash: u64) {
+    pub(crate) fn prefetch_record(&self, hash: u64) {
         if let Some(array) = self.array(self.map.shard_of(hash)) {
-            array.touch_items(self.map.within(hash));
+            array.prefetch_items(self.map.array_hash(hash));
         }
     }
 
     /// Prefetches the items of several keys: first all slots, then all items. The fetches from
     /// memory overlap, while separate searches would wait for each of them.
-    pub(crate) fn touch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
+    pub(crate) fn prefetch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
         let mut keys = keys.into_iter();
-        let mut hashes = [0; TOUCHED];
+        let mut hashes = [0; PREFETCH_BATCH];
         loop {
             let mut count = 0;
-            for key in keys.by_ref().take(TOUCHED) {
+            for key in keys.by_ref().take(PREFETCH_BATCH) {
                 let hash = self.map.hash(key);
-                self.approach(hash);
+                self.prefetch_slots(hash);
                 hashes[count] = hash;
                 count += 1;
             }
-            hashes[..count].iter().for_each(|hash| self.arrive(*hash));
-            if count < TOUCHED {
+            hashes[..count].iter().for_each(|hash| self.prefetch_record(*hash));
+            if count < PREFETCH_BATCH {
                 return;
             }
         }
@@ -368,7 +368,7 @@ impl<T: Keyed> Pin<'_, T> {
     /// shard, or of its part in a larger shard. In a very large shard it is `position` itself.
     pub(crate) fn begin_of_step(&self, position: u64) -> u64 {
         let shard = u64::MAX.checked_shr(self.map.shard_bits).unwrap_or(0);
-        let groups = self.array(self.map.shard_of(position)).map_or(1, Array::groups) as u64;
+        let groups = self.array(self.map.shard_of(position)).map_or(1, SlotArray::groups) as u64;
         let within = if groups <= self.map.step {
             shard
         } else if groups <= self.map.step << PART_BITS {
@@ -381,27 +381,28 @@ impl<T: Keyed> Pin<'_, T> {
 
     /// The step of a walk over the map that begins at the position `from`. What is in the map
     /// during the whole walk is met once.
-    pub(crate) fn step(&self, from: u64) -> Step<impl Iterator<Item = (u64, Ref<'_, T>)>> {
+    pub(crate) fn step(&self, from: u64) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'_, T>)>> {
         self.step_among(from, |_| true)
     }
 
-    /// Does [`Pin::step`] for the items that `is_wanted` accepts. It gets the result of
-    /// [`Keyed::is_marked`] for each item that the step examines.
+    /// Does [`PinnedMap::step`] for the items that `is_wanted` accepts. It gets the result of
+    /// [`MapItem::is_marked`] for each item that the step examines.
     pub(crate) fn step_among<'a>(
         &'a self,
         from: u64,
         is_wanted: impl Fn(bool) -> bool + 'a,
-    ) -> Step<impl Iterator<Item = (u64, Ref<'a, T>)>> {
+    ) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'a, T>)>> {
         let load = |slot: &AtomicPtr<T::Target>| self.guard.protect(slot, Ordering::Acquire);
         let array = self.array(self.map.shard_of(from));
         // SAFETY: As in `get`.
-        let step = self.map.step(from, array, load, is_wanted, |item| unsafe { Ref::new(item) });
+        let step =
+            self.map.step(from, array, load, is_wanted, |item| unsafe { ItemRef::new(item) });
         let items = step.items.filter_map(|(position, item)| Some((position, item.into_shown()?)));
-        Step { items, next: step.next }
+        WalkStep { items, next: step.next }
     }
 
     #[inline]
-    fn array(&self, shard: usize) -> Option<&Array<T::Target>> {
+    fn array(&self, shard: usize) -> Option<&SlotArray<T::Target>> {
         let array = self.guard.protect(&self.map.shards[shard], Ordering::Acquire);
         // SAFETY: An array is retired only after it was replaced, so it stays valid while this
         // reader is pinned.
@@ -411,7 +412,7 @@ impl<T: Keyed> Pin<'_, T> {
 
 /// Number of slots in use in a shard, as the writer counts them.
 #[derive(Clone, Copy, Default)]
-struct Count {
+struct SlotCounts {
     /// Slots with an item.
     items: usize,
     /// Slots that are not empty: those with an item, and freed ones.
@@ -419,36 +420,36 @@ struct Count {
 }
 
 /// An item found by the writer: the hash of its key, its position, and its pointer.
-struct Found<T: Keyed> {
+struct FoundItem<T: MapItem> {
     hash: u64,
-    at: At,
+    at: SlotIndex,
     item: NonNull<T::Target>,
 }
 
-impl<T: Keyed> Clone for Found<T> {
+impl<T: MapItem> Clone for FoundItem<T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T: Keyed> Copy for Found<T> {}
+impl<T: MapItem> Copy for FoundItem<T> {}
 
-// SAFETY: It refers to an item of the map, and `Keyed` items are `Send`.
-unsafe impl<T: Keyed> Send for Found<T> {}
+// SAFETY: It refers to an item of the map, and `MapItem` items are `Send`.
+unsafe impl<T: MapItem> Send for FoundItem<T> {}
 
 /// The writing end of a map. There is only one.
-pub(crate) struct Writer<T: Keyed> {
+pub(crate) struct MapWriter<T: MapItem> {
     map: Arc<Map<T>>,
-    counts: Box<[Count]>,
+    counts: Box<[SlotCounts]>,
     retired: RetiredList<T>,
     /// The item that was looked up last, because it is usually the next one to change. Every change
     /// of the map clears this field first, so that the pointer is always valid.
-    last: Cell<Option<Found<T>>>,
+    last: Cell<Option<FoundItem<T>>>,
 }
 
-impl<T: Keyed> Writer<T> {
+impl<T: MapItem> MapWriter<T> {
     /// The item with this key.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Ref<'_, T>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<ItemRef<'_, T>> {
         self.get_hashed(self.hash(key), key)
     }
 
@@ -458,74 +459,75 @@ impl<T: Keyed> Writer<T> {
         self.map.hash(key)
     }
 
-    /// Does [`Writer::get`] for a key whose hash is known.
+    /// Does [`MapWriter::get`] for a key whose hash is known.
     #[inline]
-    pub(crate) fn get_hashed(&self, hash: u64, key: &[u8]) -> Option<Ref<'_, T>> {
+    pub(crate) fn get_hashed(&self, hash: u64, key: &[u8]) -> Option<ItemRef<'_, T>> {
         let found = self.find(hash, key);
         self.last.set(found);
         // SAFETY: Only the writer removes items, and removing needs exclusive access.
-        found.map(|found| unsafe { Ref::new(found.item) })
+        found.map(|found| unsafe { ItemRef::new(found.item) })
     }
 
     /// The entry for a key, to read and to change it.
-    pub(crate) fn place<'w>(&'w mut self, key: &'w [u8]) -> Place<'w, T> {
+    pub(crate) fn slot<'w>(&'w mut self, key: &'w [u8]) -> WriteSlot<'w, T> {
         // SAFETY: The item is still in the map; see `last`.
-        let is = |last: &Found<T>| unsafe { Ref::<T>::new(last.item) }.has_key(key);
-        if let Some(last) = self.last.take().filter(is) {
-            return Place { hash: last.hash, found: Some(last), writer: self };
+        let matches = |last: &FoundItem<T>| unsafe { ItemRef::<T>::new(last.item) }.has_key(key);
+        if let Some(last) = self.last.take().filter(matches) {
+            return WriteSlot { hash: last.hash, found: Some(last), writer: self };
         }
         let hash = self.map.hash(key);
-        Place { found: self.find(hash, key), writer: self, hash }
+        WriteSlot { found: self.find(hash, key), writer: self, hash }
     }
 
-    /// Does [`Writer::place`] for a key whose hash is known.
+    /// Does [`MapWriter::slot`] for a key whose hash is known.
     #[inline]
-    pub(crate) fn place_hashed<'w>(&'w mut self, hash: u64, key: &[u8]) -> Place<'w, T> {
+    pub(crate) fn slot_hashed<'w>(&'w mut self, hash: u64, key: &[u8]) -> WriteSlot<'w, T> {
         // SAFETY: The item is still in the map; see `last`.
-        let is = |last: &Found<T>| unsafe { Ref::<T>::new(last.item) }.has_key(key);
-        let found = self.last.take().filter(is).or_else(|| self.find(hash, key));
-        Place { found, writer: self, hash }
+        let matches = |last: &FoundItem<T>| unsafe { ItemRef::<T>::new(last.item) }.has_key(key);
+        let found = self.last.take().filter(matches).or_else(|| self.find(hash, key));
+        WriteSlot { found, writer: self, hash }
     }
 
     /// All items in a shard, in no particular order.
-    pub(crate) fn items(&self, shard: usize) -> impl Iterator<Item = Ref<'_, T>> {
+    pub(crate) fn items(&self, shard: usize) -> impl Iterator<Item = ItemRef<'_, T>> {
         let items = self.array(shard).into_iter().flat_map(|array| array.items(load));
         // SAFETY: As in `get`.
-        near(items.map(|item| unsafe { Ref::new(item) }))
+        prefetched(items.map(|item| unsafe { ItemRef::new(item) }))
     }
 
     /// The step of a walk over the map that begins at the position `from`.
-    pub(crate) fn step(&self, from: u64) -> Step<impl Iterator<Item = (u64, Ref<'_, T>)>> {
+    pub(crate) fn step(&self, from: u64) -> WalkStep<impl Iterator<Item = (u64, ItemRef<'_, T>)>> {
         let array = self.array(self.map.shard_of(from));
         // SAFETY: As in `get`.
-        self.map.step(from, array, load, |_| true, |item| unsafe { Ref::new(item) })
+        self.map.step(from, array, load, |_| true, |item| unsafe { ItemRef::new(item) })
     }
 
-    fn find(&self, hash: u64, key: &[u8]) -> Option<Found<T>> {
+    fn find(&self, hash: u64, key: &[u8]) -> Option<FoundItem<T>> {
         let array = self.array(self.map.shard_of(hash))?;
         // SAFETY: As in `get`.
-        let is = |item| unsafe { Ref::<T>::new(item) }.has_key(key);
-        let (at, item) = array.find(self.map.within(hash), load, is)?;
-        Some(Found { hash, at, item })
+        let matches = |item| unsafe { ItemRef::<T>::new(item) }.has_key(key);
+        let (at, item) = array.find(self.map.array_hash(hash), load, matches)?;
+        Some(FoundItem { hash, at, item })
     }
 
     #[inline]
-    fn array(&self, shard: usize) -> Option<&Array<T::Target>> {
+    fn array(&self, shard: usize) -> Option<&SlotArray<T::Target>> {
         let array = self.map.shards[shard].load(Ordering::Relaxed);
         // SAFETY: Only the writer replaces an array, and replacing needs exclusive access.
         unsafe { array.as_ref() }
     }
 
     /// The array of a shard. Replaces it first if it has no room for another item.
-    fn roomy(&mut self, shard: usize) -> &Array<T::Target> {
-        let Count { items, used } = self.counts[shard];
-        let (groups, room) = self.array(shard).map_or((0, 0), |now| (now.groups(), now.room()));
-        if used >= room {
+    fn array_for_insert(&mut self, shard: usize) -> &SlotArray<T::Target> {
+        let SlotCounts { items, used } = self.counts[shard];
+        let (groups, capacity) =
+            self.array(shard).map_or((0, 0), |now| (now.groups(), now.capacity()));
+        if used >= capacity {
             // If many of the used slots are freed ones, an array of the same size is enough. Each
             // shard grows by a different factor, so that the shards of a growing table do not all
             // move at the same time.
             let more = groups.div_ceil(4) + groups * (shard % 8) / 16;
-            let crowded = items * 4 >= room * 3;
+            let crowded = items * 4 >= capacity * 3;
             self.move_to(shard, if crowded { (groups + more).max(1) } else { groups });
         }
         self.array(shard).expect("a shard that was moved to an array has one")
@@ -543,15 +545,15 @@ impl<T: Keyed> Writer<T> {
     fn move_to(&mut self, shard: usize, groups: usize) {
         // The item that was looked up last may get another slot.
         self.last.set(None);
-        let new = Array::new(groups);
+        let new = SlotArray::new(groups);
         let items = self.items(shard).map(|item| {
             // This copy of the item is forgotten. The map keeps owning the pointer.
-            let hash = self.map.within(self.map.hash(item.key()));
+            let hash = self.map.array_hash(self.map.hash(item.key()));
             new.put(hash, ManuallyDrop::into_inner(item.item).into_raw());
         });
         let items = items.count();
         let old = self.map.shards[shard].swap(Box::into_raw(Box::new(new)), Ordering::AcqRel);
-        self.counts[shard] = Count { items, used: items };
+        self.counts[shard] = SlotCounts { items, used: items };
         if let Some(old) = NonNull::new(old) {
             // SAFETY: The array came out of a box, and new readers cannot find it any more.
             unsafe {
@@ -573,13 +575,13 @@ impl<T: Keyed> Writer<T> {
         // SAFETY: The item was just removed, so that new readers cannot find it, and only the map
         // owned it.
         unsafe {
-            let bytes = Ref::<T>::new(item).owned_bytes();
+            let bytes = ItemRef::<T>::new(item).owned_bytes();
             self.retired.push(Retired::Item(item), bytes, &self.map.collector);
         }
     }
 }
 
-impl<T: Keyed> Drop for Writer<T> {
+impl<T: MapItem> Drop for MapWriter<T> {
     fn drop(&mut self) {
         self.free_removed();
     }
@@ -592,18 +594,18 @@ fn load<P>(slot: &AtomicPtr<P>) -> *mut P {
 }
 
 /// The entry for a key, held by the writer. Like an entry of `HashMap`.
-pub(crate) struct Place<'w, T: Keyed> {
-    writer: &'w mut Writer<T>,
+pub(crate) struct WriteSlot<'w, T: MapItem> {
+    writer: &'w mut MapWriter<T>,
     hash: u64,
-    found: Option<Found<T>>,
+    found: Option<FoundItem<T>>,
 }
 
-impl<T: Keyed> Place<'_, T> {
+impl<T: MapItem> WriteSlot<'_, T> {
     /// The present item.
-    pub(crate) fn get(&self) -> Option<Ref<'_, T>> {
+    pub(crate) fn get(&self) -> Option<ItemRef<'_, T>> {
         // SAFETY: The item was in the map when this entry was created, and only this writer could
         // change that.
-        self.found.map(|found| unsafe { Ref::new(found.item) })
+        self.found.map(|found| unsafe { ItemRef::new(found.item) })
     }
 
     /// Stores `item`, or else removes the present one.
@@ -620,13 +622,13 @@ impl<T: Keyed> Place<'_, T> {
     pub(crate) fn put(self, item: T) {
         let shard = self.writer.map.shard_of(self.hash);
         let item = item.into_raw();
-        if let Some(Found { at, item: old, .. }) = self.found {
+        if let Some(FoundItem { at, item: old, .. }) = self.found {
             self.writer.array(shard).into_iter().for_each(|array| array.replace(at, item));
             self.writer.retire(old);
             return;
         }
-        let hash = self.writer.map.within(self.hash);
-        let was_empty = self.writer.roomy(shard).put(hash, item);
+        let hash = self.writer.map.array_hash(self.hash);
+        let was_empty = self.writer.array_for_insert(shard).put(hash, item);
         let count = &mut self.writer.counts[shard];
         count.items += 1;
         count.used += usize::from(was_empty);
@@ -634,17 +636,17 @@ impl<T: Keyed> Place<'_, T> {
 
     /// Removes the present item.
     pub(crate) fn remove(self) {
-        let Some(Found { at, item: old, .. }) = self.found else { return };
+        let Some(FoundItem { at, item: old, .. }) = self.found else { return };
         let shard = self.writer.map.shard_of(self.hash);
         let Some(array) = self.writer.array(shard) else { return };
         let groups = array.groups();
-        let room = array.room();
+        let capacity = array.capacity();
         let is_empty = array.remove(at);
         self.writer.retire(old);
         let count = &mut self.writer.counts[shard];
         count.items -= 1;
         count.used -= usize::from(is_empty);
-        if groups > 1 && count.items < room / 8 {
+        if groups > 1 && count.items < capacity / 8 {
             self.writer.move_to(shard, groups / 4);
         }
     }

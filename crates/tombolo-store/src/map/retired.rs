@@ -19,8 +19,8 @@
 //! anything but a pinned reader. The exception is a flush at which more than [`BATCH_LENGTH`]
 //! threads are pinned. Its pointers wait for the next flush on the same thread.
 
-use super::Keyed;
-use super::array::Array;
+use super::MapItem;
+use super::array::SlotArray;
 use crate::sync::{BATCH_LENGTH, Collector, flush_thread};
 use std::ptr::{NonNull, dangling_mut};
 
@@ -28,18 +28,18 @@ use std::ptr::{NonNull, dangling_mut};
 const MAX_BYTES: usize = 512 << 10;
 
 /// A pointer that the map has owned, and that new readers cannot find any more.
-pub(super) enum Retired<T: Keyed> {
-    /// The result of [`Keyed::into_raw`].
+pub(super) enum Retired<T: MapItem> {
+    /// The result of [`MapItem::into_raw`].
     Item(NonNull<T::Target>),
     /// The result of `Box::into_raw`. The array does not own the items in its slots.
-    Array(NonNull<Array<T::Target>>),
+    Array(NonNull<SlotArray<T::Target>>),
 }
 
 // SAFETY: The pointer owns an item or an array, and both may be dropped on any thread.
-unsafe impl<T: Keyed> Send for Retired<T> {}
+unsafe impl<T: MapItem> Send for Retired<T> {}
 
 /// The retired pointers of one map that have not been passed to its collector yet.
-pub(super) struct RetiredList<T: Keyed> {
+pub(super) struct RetiredList<T: MapItem> {
     pointers: Vec<Retired<T>>,
     /// An upper estimate of the memory that dropping `pointers` frees.
     bytes: usize,
@@ -51,7 +51,7 @@ pub(super) fn new_collector() -> Collector {
     Collector::new().batch_size(2 * BATCH_LENGTH)
 }
 
-impl<T: Keyed> RetiredList<T> {
+impl<T: MapItem> RetiredList<T> {
     pub(super) fn new() -> RetiredList<T> {
         RetiredList { pointers: Vec::new(), bytes: 0 }
     }

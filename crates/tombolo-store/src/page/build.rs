@@ -1,12 +1,14 @@
 //! Building pages: for a first record, and from the members of other pages.
 //!
 //! A tree builds pages when it splits a leaf or merges two, and an edit does when its row names a
-//! process that the page does not list yet. A [`Builder`] copies cells as they are if their page
-//! has the same bases, which is the usual case. Otherwise it packs each row anew.
+//! process that the page does not list yet. A [`PageBuilder`] copies cells as they are if their
+//! page has the same bases, which is the usual case. Otherwise it packs each row anew.
 
 use super::pack::{PackedRow, length_of};
 use super::row::SEVERAL;
-use super::{Anchor, Bases, Change, HAS_PROCESSES, HEADER, Kind, MEMBERS, Page, RowRef};
+use super::{
+    Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageKind, RecordChange, RowRef,
+};
 use crate::record::Record;
 use std::ops::Range;
 use std::slice;
@@ -17,8 +19,8 @@ use tombolo_data::encoding::Bytes;
 const INHERITED_PROCESSES: usize = 4;
 
 /// A page that is being built, member by member.
-pub(crate) struct Builder {
-    kind: Kind,
+pub(crate) struct PageBuilder {
+    kind: PageKind,
     anchor: Anchor,
     /// The base, and then the processes.
     numbers: Vec<u8>,
@@ -29,16 +31,16 @@ pub(crate) struct Builder {
     tags: Vec<u8>,
 }
 
-impl Builder {
-    fn new(kind: Kind, anchor: Anchor, base: u64) -> Builder {
+impl PageBuilder {
+    fn new(kind: PageKind, anchor: Anchor, base: u64) -> PageBuilder {
         let numbers = base.to_le_bytes()[..kind.base_length()].to_vec();
-        Builder { kind, anchor, numbers, flags: 0, cells: vec![], ends: vec![], tags: vec![] }
+        PageBuilder { kind, anchor, numbers, flags: 0, cells: vec![], ends: vec![], tags: vec![] }
     }
 
     /// Returns an empty page with the bases of `page`, which must have members.
-    pub(crate) fn like(page: &Page<'_>) -> Builder {
-        let Bases { kind, anchor, .. } = page.bases;
-        let mut builder = Builder::new(kind, *anchor, page.bases.base());
+    pub(crate) fn like(page: &Page<'_>) -> PageBuilder {
+        let PageBases { kind, anchor, .. } = page.bases;
+        let mut builder = PageBuilder::new(kind, *anchor, page.bases.base());
         if page.bases.processes().len() <= INHERITED_PROCESSES {
             builder.numbers.extend_from_slice(page.bases.processes().as_flattened());
         }
@@ -46,9 +48,10 @@ impl Builder {
     }
 
     /// Returns a page whose first member is the record of `change`, which has one version.
-    pub(crate) fn beginning_with(change: &Change<'_>, capacity: usize) -> Builder {
+    pub(crate) fn beginning_with(change: &RecordChange<'_>, capacity: usize) -> PageBuilder {
         let anchor = Anchor::of(&change.versions[0]);
-        let mut builder = Builder::new(change.address.kind, anchor, change.address.base(&anchor));
+        let mut builder =
+            PageBuilder::new(change.address.kind, anchor, change.address.base(&anchor));
         builder.cells.reserve(capacity);
         builder.try_push(change, usize::MAX);
         builder
@@ -57,11 +60,11 @@ impl Builder {
     /// Appends the record of `change` as the last member. It must have one version. Returns false,
     /// and changes nothing, if the page would be longer than `limit` bytes.
     #[inline]
-    pub(crate) fn try_push(&mut self, change: &Change<'_>, limit: usize) -> bool {
+    pub(crate) fn try_push(&mut self, change: &RecordChange<'_>, limit: usize) -> bool {
         let cells_before = self.cells.len();
         let numbers_before = self.numbers.len();
         self.push_rows(change, false);
-        let tag = &[change.address.spot.tag()][..self.kind.is_hashed().into()];
+        let tag = &[change.address.sort_key.tag()][..self.kind.is_hashed().into()];
         let directory = 2 * self.ends.len() + self.tags.len() + tag.len();
         if 2 * HEADER + self.numbers.len() + self.cells.len() + directory > limit {
             self.cells.truncate(cells_before);
@@ -76,23 +79,23 @@ impl Builder {
 
     /// Returns a leaf with the members of `page` that have these ranks. There must be some.
     pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
-        let mut builder = Builder::like(page);
+        let mut builder = PageBuilder::like(page);
         // Neighbours in an index have similar orders. Those in other pages may have any versions.
-        if builder.kind == Kind::Index && ranks.start > 0 {
+        if builder.kind == PageKind::Index && ranks.start > 0 {
             let first = page.row(ranks.start);
-            let anchor = Anchor::of(&Change::index_entry(first.expires(), &[]));
-            builder = Builder::new(Kind::Index, anchor, first.order());
+            let anchor = Anchor::of(&RecordChange::index_entry(first.expires(), &[]));
+            builder = PageBuilder::new(PageKind::Index, anchor, first.order());
         }
         builder.extend(page, ranks);
         builder.into_leaf()
     }
 
-    fn bases(&self) -> Bases<'_> {
-        Bases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers }
+    fn bases(&self) -> PageBases<'_> {
+        PageBases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers }
     }
 
     /// Lists the processes that the rows of `change` name.
-    pub(super) fn admit(&mut self, change: &Change<'_>) {
+    pub(super) fn admit(&mut self, change: &RecordChange<'_>) {
         let origin = self.anchor.origin;
         // An owner is listed even if it is the anchor's origin, because its flag has another use.
         let owners = change.versions.iter().filter_map(|version| version.mark.owner);
@@ -107,7 +110,7 @@ impl Builder {
     pub(crate) fn extend(&mut self, page: &Page<'_>, ranks: Range<usize>) {
         let bytes = page.start_of(ranks.start)..page.start_of(ranks.end);
         self.tags.extend_from_slice(page.tags.get(ranks.clone()).unwrap_or_default());
-        self.flags |= page.header & !(MEMBERS | HAS_PROCESSES);
+        self.flags |= page.header & !(ELEMENT_COUNT | HAS_PROCESSES);
         self.cells.reserve(bytes.len());
         self.ends.reserve(ranks.len());
         if self.anchor == *page.bases.anchor && self.numbers.starts_with(page.bases.numbers) {
@@ -126,16 +129,16 @@ impl Builder {
         row.with_address(|address| {
             row.with_entry(|version| {
                 let versions = slice::from_ref(version);
-                let change = Change { address, versions, is_derived: row.is_derived() };
+                let change = RecordChange { address, versions, is_derived: row.is_derived() };
                 self.push_rows(&change, !row.is_alone());
             });
         });
     }
 
-    fn push_rows(&mut self, change: &Change<'_>, are_several: bool) {
+    fn push_rows(&mut self, change: &RecordChange<'_>, are_several: bool) {
         let length = self.cells.len();
         loop {
-            let bases = Bases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers };
+            let bases = PageBases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers };
             if append_rows(&mut self.cells, bases, change, are_several) {
                 return;
             }
@@ -173,8 +176,8 @@ impl Builder {
 /// false if `bases` lack a process.
 pub(super) fn append_rows(
     cell: &mut Vec<u8>,
-    bases: Bases<'_>,
-    change: &Change<'_>,
+    bases: PageBases<'_>,
+    change: &RecordChange<'_>,
     are_several: bool,
 ) -> bool {
     change.versions.iter().all(|version| {
@@ -194,13 +197,13 @@ pub(super) fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
     row.iter().filter(|piece| !piece.is_empty()).for_each(|piece| cell.extend_from_slice(piece));
 }
 
-impl Change<'_> {
+impl RecordChange<'_> {
     /// Calls `store` with the bytes of a page that has only this record, which must have versions.
     #[inline]
     pub(crate) fn with_page<R>(&self, anchor: &Anchor, store: impl FnOnce(&[&[u8]]) -> R) -> R {
         let kind = self.address.kind;
         let base = self.address.base(anchor);
-        let tag = &[self.address.spot.tag()][..kind.is_hashed().into()];
+        let tag = &[self.address.sort_key.tag()][..kind.is_hashed().into()];
         // Every new key takes this way, which allocates nothing.
         let mut front = [0; HEADER + 8];
         front[..HEADER].copy_from_slice(&(1 | self.header_flags()).to_le_bytes());
@@ -208,7 +211,7 @@ impl Change<'_> {
         let front = &front[..HEADER + kind.base_length()];
         let mut row = PackedRow::new();
         if let [only] = self.versions
-            && row.pack(Bases { kind, anchor, numbers: &front[HEADER..] }, self, only)
+            && row.pack(PageBases { kind, anchor, numbers: &front[HEADER..] }, self, only)
         {
             let [opening, name, numbers, value] = row.pieces();
             return store(&[front, opening, name, numbers, value, tag]);
@@ -217,8 +220,8 @@ impl Change<'_> {
     }
 
     #[cold]
-    fn to_builder(self, anchor: &Anchor, base: u64, tag: &[u8]) -> Builder {
-        let mut builder = Builder::new(self.address.kind, *anchor, base);
+    fn to_builder(self, anchor: &Anchor, base: u64, tag: &[u8]) -> PageBuilder {
+        let mut builder = PageBuilder::new(self.address.kind, *anchor, base);
         let are_several = self.versions.len() > 1;
         builder.flags = self.header_flags();
         builder.cells.extend(are_several.then_some(SEVERAL));

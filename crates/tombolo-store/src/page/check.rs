@@ -12,10 +12,12 @@
 //!
 //! Invariant: [`check_row`] takes the same parts from a row as `RowRef::new` and its readers do.
 
-use super::pack::{Address, Change, PackedRow};
-use super::row::{AUTHOR, DERIVED, EPOCH, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG};
+use super::pack::{PackedRow, RecordAddress, RecordChange};
+use super::row::{
+    CONFIG_VERSION, DERIVED, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, ORIGINAL_ORIGIN,
+};
 use super::row::{ORIGIN, ORIGINAL, OWNER, SEVERAL, TOMBSTONE, VERBATIM, WRITER, rows_in};
-use super::{Anchor, Bases, HAS_PROCESSES, HEADER, Kind, MEMBERS, Page, header_of};
+use super::{Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageKind, header_of};
 use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
@@ -24,23 +26,23 @@ use tombolo_data::encoding::{Lifetime, PartKey, Sum, try_take_number};
 impl<'a> Page<'a> {
     /// Returns the number of rows in `bytes`, or `None` if the bytes are no page of records. Empty
     /// bytes are a page without rows.
-    pub(crate) fn check(kind: Kind, anchor: &'a Anchor, bytes: &'a [u8]) -> Option<usize> {
+    pub(crate) fn check(kind: PageKind, anchor: &'a Anchor, bytes: &'a [u8]) -> Option<usize> {
         if bytes.is_empty() {
             return Some(0);
         }
         let header = header_of(bytes);
-        let members = usize::from(header & MEMBERS);
+        let elements = usize::from(header & ELEMENT_COUNT);
         let processes = match header & HAS_PROCESSES {
             0 => 0,
             _ => HEADER + 8 * usize::from(header_of(&bytes[HEADER..])),
         };
-        let directory = 2 * members.checked_sub(1)? + if kind.is_hashed() { members } else { 0 };
+        let directory = 2 * elements.checked_sub(1)? + if kind.is_hashed() { elements } else { 0 };
         if bytes.len() < HEADER + processes + kind.base_length() + directory {
             return None;
         }
         let page = Page::new(kind, anchor, bytes);
         let mut rows = 0;
-        for rank in 0..members {
+        for rank in 0..elements {
             let cell = page.cells.get(page.start_of(rank)..page.end_of(rank))?;
             rows += check_cell(page.bases, cell)?;
         }
@@ -58,27 +60,27 @@ impl<'a> Page<'a> {
         (0..self.len).all(|rank| {
             let cell = self.cell(rank);
             let is_shared = cell[0] == SEVERAL;
-            let mut spot = None;
+            let mut sort_key = None;
             tails.clear();
             let has_valid_rows = rows_in(cell).all(|row| {
                 let Some((part, version)) = records.next() else { return false };
-                let address = Address::of(part);
+                let address = RecordAddress::of(part);
                 tails.extend(is_shared.then_some((address.is_increments, address.tail)));
-                spot.replace(address.spot).is_none_or(|earlier| earlier == address.spot)
+                sort_key.replace(address.sort_key).is_none_or(|earlier| earlier == address.sort_key)
                     && self.packs_to(&address, &version, row)
             });
             tails.sort_unstable();
             has_valid_rows
                 && (!is_shared || tails.len() > 1 && tails.is_sorted_by(|one, next| one < next))
-                && self.tags.get(rank).is_none_or(|tag| Some(*tag) == spot.map(|it| it.tag()))
-                && std::mem::replace(&mut previous, spot) < spot
+                && self.tags.get(rank).is_none_or(|tag| Some(*tag) == sort_key.map(|it| it.tag()))
+                && std::mem::replace(&mut previous, sort_key) < sort_key
         })
     }
 
     /// Returns true if `version` has the bytes `row` in this page, and the header has its flags.
     #[inline]
-    fn packs_to(&self, address: &Address<'_>, version: &EntryRef<'_>, row: &[u8]) -> bool {
-        let change = Change::new(address, slice::from_ref(version));
+    fn packs_to(&self, address: &RecordAddress<'_>, version: &EntryRef<'_>, row: &[u8]) -> bool {
+        let change = RecordChange::new(address, slice::from_ref(version));
         let mut packed = PackedRow::new();
         let is_packed = address.kind == self.bases.kind
             && change.header_flags() & !self.header == 0
@@ -91,7 +93,7 @@ impl<'a> Page<'a> {
 
 /// Returns the number of rows in `cell`, if all are well-formed.
 #[inline]
-fn check_cell(bases: Bases<'_>, cell: &[u8]) -> Option<usize> {
+fn check_cell(bases: PageBases<'_>, cell: &[u8]) -> Option<usize> {
     let [SEVERAL, rows @ ..] = cell else { return check_row(bases, cell).map(|()| 1) };
     let mut rest = rows;
     let mut count = 0;
@@ -105,7 +107,7 @@ fn check_cell(bases: Bases<'_>, cell: &[u8]) -> Option<usize> {
 
 /// Returns `None` if the row is malformed, or is no version of a record.
 #[inline]
-fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
+fn check_row(bases: PageBases<'_>, row: &[u8]) -> Option<()> {
     let (&first, mut rest) = row.split_first()?;
     let flags = if first & HAS_FLAGS == 0 { 0 } else { try_take_number(&mut rest)? };
     let flags = u32::try_from(flags).ok().filter(|flags| *flags < 2 * INCREMENTS)?;
@@ -117,16 +119,19 @@ fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
     };
     let has_numbers = first & HAS_NUMBERS != 0;
     let (name_length, numbers) = match bases.kind {
-        Kind::Lifetime if length > 0 || has_numbers => return None,
+        PageKind::TtlRecord if length > 0 || has_numbers => return None,
         _ if !has_numbers => (length, 0),
-        Kind::Of(Counter | List | Stream) => (0, 1),
-        Kind::Of(Set) => ((1..=8).contains(&length).then_some(length)?, 0),
+        PageKind::Of(Counter | List | Stream) => (0, 1),
+        PageKind::Of(Set) => ((1..=8).contains(&length).then_some(length)?, 0),
         _ => (length, 2),
     };
     rest.split_off(..usize::try_from(name_length).ok()?)?;
     skip_numbers(&mut rest, numbers)?;
-    let may_have_increments = matches!(bases.kind, Kind::Of(Hash | SortedSet));
-    if has(DERIVED) || has(AUTHOR) && !has(ORIGINAL) || has(INCREMENTS) && !may_have_increments {
+    let may_have_increments = matches!(bases.kind, PageKind::Of(Hash | SortedSet));
+    if has(DERIVED)
+        || has(ORIGINAL_ORIGIN) && !has(ORIGINAL)
+        || has(INCREMENTS) && !may_have_increments
+    {
         return None;
     }
     if flags != 0 {
@@ -138,20 +143,21 @@ fn check_row(bases: Bases<'_>, row: &[u8]) -> Option<()> {
     let is_increments = has(INCREMENTS) || may_have_increments && has_numbers;
     match bases.kind {
         _ if has(VERBATIM | TOMBSTONE) => true,
-        Kind::Lifetime => Lifetime::is_packed(rest),
-        kind => kind != Kind::Of(Counter) && !is_increments || Sum::is_packed(rest),
+        PageKind::TtlRecord => Lifetime::is_packed(rest),
+        kind => kind != PageKind::Of(Counter) && !is_increments || Sum::is_packed(rest),
     }
     .then_some(())
 }
 
 #[inline(never)]
-fn check_marks(bases: Bases<'_>, flags: u32, rest: &mut &[u8]) -> Option<()> {
-    for mark in [WRITER, ORIGIN, OWNER, EXPIRY, ORIGINAL, ORIGINAL, AUTHOR, EPOCH] {
+fn check_marks(bases: PageBases<'_>, flags: u32, rest: &mut &[u8]) -> Option<()> {
+    for mark in [WRITER, ORIGIN, OWNER, EXPIRY, ORIGINAL, ORIGINAL, ORIGINAL_ORIGIN, CONFIG_VERSION]
+    {
         if flags & mark == 0 {
             continue;
         }
         let number = try_take_number(rest)?;
-        let is_process = mark & (WRITER | ORIGIN | OWNER | AUTHOR) != 0;
+        let is_process = mark & (WRITER | ORIGIN | OWNER | ORIGINAL_ORIGIN) != 0;
         if is_process && number >= bases.processes().len() as u64 {
             return None;
         }

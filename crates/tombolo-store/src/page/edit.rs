@@ -18,15 +18,18 @@
 use super::build::{append_row, append_rows};
 use super::pack::{PackedRow, is_usual, length_of, packed_value, put_version};
 use super::row::{SEVERAL, rows_in};
-use super::search::Found;
-use super::{Anchor, Bases, Builder, Change, HEADER, Kind, MEMBERS, Page, RowRef, header_of};
+use super::search::SearchResult;
+use super::{
+    Anchor, ELEMENT_COUNT, HEADER, Page, PageBases, PageBuilder, PageKind, RecordChange, RowRef,
+    header_of,
+};
 use crate::record::Record;
 use std::ops::Range;
 use tombolo_core::EntryRef;
 
 /// The place of a page in its record, and the rules for its growth.
 #[derive(Clone)]
-pub(crate) struct Placement {
+pub(crate) struct PagePlacement {
     /// The page's bytes in the value of the record.
     pub(crate) bytes: Range<usize>,
     /// The length beyond which the page must not grow.
@@ -43,11 +46,11 @@ pub(crate) struct Placement {
 
 /// Error for an edit that would make its page too long. It tells where the member lies.
 #[derive(Debug)]
-pub(crate) struct Full(pub(crate) Found);
+pub(crate) struct PageFull(pub(crate) SearchResult);
 
 /// The member that an edit is about to change.
 #[derive(Clone, Copy)]
-pub(crate) enum Old<'a> {
+pub(crate) enum OldElement<'a> {
     /// The member consists of this one version of the record, which holds no increments of a field.
     Version(&'a EntryRef<'a>),
     /// The first row of any other member.
@@ -55,51 +58,51 @@ pub(crate) enum Old<'a> {
 }
 
 /// A function that gets the member before an edit. It returns false to cancel the edit.
-pub(crate) type See<'s, 'f> = Option<&'s mut (dyn FnMut(Old<'_>) -> bool + 'f)>;
+pub(crate) type OnOldElement<'s, 'f> = Option<&'s mut (dyn FnMut(OldElement<'_>) -> bool + 'f)>;
 
 /// Gives the record of `change` its new versions, in a page that lies in `record`. If the page has
-/// the record's member and room for the change, the member is first passed to `see`.
+/// the record's member and room for the change, the member is first passed to `visit`.
 #[inline(never)]
 pub(crate) fn edit(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
     change.address.kind.specialize(
         #[inline(always)]
-        |kind| edit_as(kind, record, place, change, see),
+        |kind| edit_as(kind, record, placement, change, visit),
     )
 }
 
 /// Does [`edit`], and leaves all but the usual cases to [`edit_rows`].
 #[inline(always)]
 fn edit_as(
-    kind: Kind,
+    kind: PageKind,
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
-    let Change { address, versions, .. } = *change;
-    let page = Page::new(kind, record.anchor(), &record.value()[place.bytes.clone()]);
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let RecordChange { address, versions, .. } = *change;
+    let page = Page::new(kind, record.anchor(), &record.value()[placement.bytes.clone()]);
     if page.len == 0 {
-        return add_page(record, place, change);
+        return add_page(record, placement, change);
     }
-    let rank = match (page.find(address.spot, !versions.is_empty()), versions) {
+    let rank = match (page.find(address.sort_key, !versions.is_empty()), versions) {
         (Ok(rank), [] | [_]) => rank,
         (Err(_), []) => return Ok(()),
         (Err(rank), [new]) => {
             let mut row = PackedRow::new();
             if !row.pack_inline(page.bases, change, new) {
-                return add_processes(record, place, change, see);
+                return add_processes(record, placement, change, visit);
             }
             let splice = Splice::new(&page, Err(rank), row.len());
-            splice.check(place, change, Err(rank))?;
-            splice.apply(record, place, change, row.pieces());
+            splice.check(placement, change, Err(rank))?;
+            splice.apply(record, placement, change, row.pieces());
             return Ok(());
         }
-        (found, _) => return edit_rows(record, place, change, found, see),
+        (found, _) => return edit_rows(record, placement, change, found, visit),
     };
     let removal = Splice::new(&page, Ok(rank), 0);
     let old = RowRef::first_in(page.bases, &page.cells[removal.start..removal.old_end]);
@@ -107,35 +110,38 @@ fn edit_as(
         #[inline(always)]
         |_| old.is_of(address),
     ) else {
-        return edit_rows(record, place, change, Ok(rank), see);
+        return edit_rows(record, placement, change, Ok(rank), visit);
     };
     let Some(new) = versions.first() else {
-        if show(old, see) {
-            removal.apply(record, place, change, [&[]; 4]);
+        if offer_old(old, visit) {
+            removal.apply(record, placement, change, [&[]; 4]);
         }
         return Ok(());
     };
     // A counter has one row, which stays short as its own anchor.
-    let is_only_row = page.len == 1 && place.owns_anchor;
+    let is_only_row = page.len == 1 && placement.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
     let keeps_marks = new.mark.owner == owner && is_usual(page.bases.anchor.origin, change, new);
     let value = match new.value {
-        Some(value) if kind != Kind::Index && keeps_marks => {
-            packed_value(Bases { anchor: &anchor, ..page.bases }, address, value, old.sum_base())
-        }
+        Some(value) if kind != PageKind::Index && keeps_marks => packed_value(
+            PageBases { anchor: &anchor, ..page.bases },
+            address,
+            value,
+            old.shard_base(),
+        ),
         _ => None,
     };
-    let Some(value) = &value else { return edit_rows(record, place, change, Ok(rank), see) };
+    let Some(value) = &value else { return edit_rows(record, placement, change, Ok(rank), visit) };
     // The beginning of the row and its name stay as they are.
     let at = removal.old_end - ending;
     let mut version = [0; 24];
     let version_length = put_version(&mut version, 0, anchor, new);
     let cell_growth = (version_length + value.len()).cast_signed() - ending.cast_signed();
-    let splice = Splice { cell_growth, added: 0, members: page.len, ..removal };
-    splice.check(place, change, Ok(rank))?;
-    if show(old, see) {
+    let splice = Splice { cell_growth, added: 0, elements: page.len, ..removal };
+    splice.check(placement, change, Ok(rank))?;
+    if offer_old(old, visit) {
         write(
-            write(&mut splice.prepare(record, place, 0)[at..], &version[..version_length]),
+            write(&mut splice.prepare(record, placement, 0)[at..], &version[..version_length]),
             value,
         );
         if is_only_row {
@@ -145,16 +151,16 @@ fn edit_as(
     Ok(())
 }
 
-/// Passes a member to `see` that is one row of the edited record. Returns false if that cancels the
-/// edit.
+/// Passes a member to `visit` that is one row of the edited record. Returns false if that cancels
+/// the edit.
 #[inline(always)]
-fn show(old: RowRef<'_>, see: See<'_, '_>) -> bool {
-    let Some(see) = see else { return true };
+fn offer_old(old: RowRef<'_>, visit: OnOldElement<'_, '_>) -> bool {
+    let Some(visit) = visit else { return true };
     match old.is_increments() || old.is_derived() {
-        true => see(Old::Rows(&{ old })),
+        true => visit(OldElement::Rows(&{ old })),
         false => old.with_entry(
             #[inline(always)]
-            |version| see(Old::Version(version)),
+            |version| visit(OldElement::Version(version)),
         ),
     }
 }
@@ -163,12 +169,12 @@ fn show(old: RowRef<'_>, see: See<'_, '_>) -> bool {
 #[inline(never)]
 fn edit_rows(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    found: Found,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
-    let bytes = &record.value()[place.bytes.clone()];
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    found: SearchResult,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let bytes = &record.value()[placement.bytes.clone()];
     let page = Page::new(change.address.kind, record.anchor(), bytes);
     let old = found.ok().map(|rank| page.row(rank));
     let is_only_record =
@@ -183,17 +189,17 @@ fn edit_rows(
             several.as_ref().map(|cell| [cell, &[][..], &[], &[]])
         }
     };
-    let Some(cell) = cell else { return add_processes(record, place, change, see) };
+    let Some(cell) = cell else { return add_processes(record, placement, change, visit) };
     let splice = Splice::new(&page, found, length_of(&cell));
-    splice.check(place, change, found)?;
+    splice.check(placement, change, found)?;
     // A lone row of another record is no version of this one.
-    let goes_on = match (old, see) {
-        (Some(old), see) if is_only_record => show(old, see),
-        (Some(old), Some(see)) => see(Old::Rows(&old)),
+    let goes_on = match (old, visit) {
+        (Some(old), visit) if is_only_record => offer_old(old, visit),
+        (Some(old), Some(visit)) => visit(OldElement::Rows(&old)),
         _ => true,
     };
     if goes_on {
-        splice.apply(record, place, change, cell);
+        splice.apply(record, placement, change, cell);
     }
     Ok(())
 }
@@ -201,7 +207,7 @@ fn edit_rows(
 /// Returns the cell with the rows of `change`, and those of other records in the `old` cell. `None`
 /// if `bases` lack a process.
 #[inline(never)]
-fn cell_with(bases: Bases<'_>, old: &[u8], change: &Change<'_>) -> Option<Vec<u8>> {
+fn cell_with(bases: PageBases<'_>, old: &[u8], change: &RecordChange<'_>) -> Option<Vec<u8>> {
     let is_other = |row: &&[u8]| !RowRef::first_in(bases, row).is_of(change.address);
     let others: Vec<_> = rows_in(old).filter(is_other).collect();
     let are_several = others.len() + change.versions.len() > 1;
@@ -213,16 +219,20 @@ fn cell_with(bases: Bases<'_>, old: &[u8], change: &Change<'_>) -> Option<Vec<u8
 
 /// Does [`edit`] for a page without members.
 #[inline(never)]
-fn add_page(record: &mut Record, place: &Placement, change: &Change<'_>) -> Result<(), Full> {
+fn add_page(
+    record: &mut Record,
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+) -> Result<(), PageFull> {
     if change.versions.is_empty() {
         return Ok(());
     }
     let anchor = *record.anchor();
     change.with_page(&anchor, |page| {
-        if length_of(page) > place.limit && !place.is_leaf {
-            return Err(Full(Err(0)));
+        if length_of(page) > placement.limit && !placement.is_leaf {
+            return Err(PageFull(Err(0)));
         }
-        replace_page(record, place, page);
+        replace_page(record, placement, page);
         Ok(())
     })
 }
@@ -231,50 +241,51 @@ fn add_page(record: &mut Record, place: &Placement, change: &Change<'_>) -> Resu
 #[cold]
 fn add_processes(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    mut see: See<'_, '_>,
-) -> Result<(), Full> {
-    let bytes = &record.value()[place.bytes.clone()];
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    mut visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let bytes = &record.value()[placement.bytes.clone()];
     let page = Page::new(change.address.kind, record.anchor(), bytes);
-    let mut builder = Builder::like(&page);
+    let mut builder = PageBuilder::like(&page);
     builder.admit(change);
     builder.extend(&page, 0..page.len);
     let mut copy = builder.into_leaf();
-    let within = Placement { bytes: 0..copy.value().len(), owns_anchor: false, ..place.clone() };
+    let within =
+        PagePlacement { bytes: 0..copy.value().len(), owns_anchor: false, ..placement.clone() };
     let mut is_accepted = true;
-    let ask = &mut |old: Old<'_>| {
-        is_accepted = see.as_mut().is_none_or(|see| see(old));
+    let forward = &mut |old: OldElement<'_>| {
+        is_accepted = visit.as_mut().is_none_or(|visit| visit(old));
         is_accepted
     };
-    edit(&mut copy, &within, change, Some(ask))?;
+    edit(&mut copy, &within, change, Some(forward))?;
     if is_accepted {
-        replace_page(record, place, &[copy.value()]);
+        replace_page(record, placement, &[copy.value()]);
     }
     Ok(())
 }
 
 /// Replaces all bytes of the page.
 #[inline(never)]
-fn replace_page(record: &mut Record, place: &Placement, page: &[&[u8]]) {
-    let Range { start, end } = place.bytes;
+fn replace_page(record: &mut Record, placement: &PagePlacement, page: &[&[u8]]) {
+    let Range { start, end } = placement.bytes;
     let old_length = record.value().len();
     let new_end = start + length_of(page);
     let length = old_length - end + new_end;
-    let value = record.resize(length.max(old_length), place.step);
+    let value = record.resize(length.max(old_length), placement.step);
     value.copy_within(end..old_length, new_end);
-    page.iter().fold(&mut value[start..], |room, piece| write(room, piece));
-    record.resize(length, place.step);
+    page.iter().fold(&mut value[start..], |target, piece| write(target, piece));
+    record.resize(length, placement.step);
 }
 
-/// Writes `piece` to the start of `room`, and returns the rest.
+/// Writes `piece` to the start of `target`, and returns the rest.
 #[inline(always)]
-fn write<'r>(room: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
-    let (place, rest) = room.split_at_mut(piece.len());
+fn write<'r>(target: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
+    let (front, rest) = target.split_at_mut(piece.len());
     match piece {
         [] => {}
-        [only] => place[0] = *only,
-        _ => place.copy_from_slice(piece),
+        [only] => front[0] = *only,
+        _ => front.copy_from_slice(piece),
     }
     rest
 }
@@ -291,7 +302,7 @@ struct Splice {
     /// The change of the number of members: -1, 0 or 1.
     added: isize,
     /// The number of members afterwards.
-    members: usize,
+    elements: usize,
     /// The old offset of the directory.
     directory: usize,
     has_tags: bool,
@@ -300,7 +311,7 @@ struct Splice {
 impl Splice {
     /// Prepares a cell of `length` bytes for the member that was `found`. 0 removes the member.
     #[inline(always)]
-    fn new(page: &Page<'_>, found: Found, length: usize) -> Splice {
+    fn new(page: &Page<'_>, found: SearchResult, length: usize) -> Splice {
         let rank = found.unwrap_or_else(|rank| rank);
         let start = page.start_of(rank);
         let old_end = if found.is_ok() { page.end_of(rank) } else { start };
@@ -311,7 +322,7 @@ impl Splice {
             start,
             old_end,
             added,
-            members: page.len.wrapping_add_signed(added),
+            elements: page.len.wrapping_add_signed(added),
             directory: page.cells.len(),
             has_tags: page.bases.kind.is_hashed(),
         }
@@ -325,19 +336,33 @@ impl Splice {
 
     /// Fails if the page would become too long. A removal always succeeds.
     #[inline(always)]
-    fn check(&self, place: &Placement, change: &Change<'_>, found: Found) -> Result<(), Full> {
-        let length = (place.bytes.end - place.bytes.start).wrapping_add_signed(self.growth());
-        let is_limited = || !change.versions.is_empty() && (self.members > 1 || !place.is_leaf);
-        if length > place.limit && is_limited() { Err(Full(found)) } else { Ok(()) }
+    fn check(
+        &self,
+        placement: &PagePlacement,
+        change: &RecordChange<'_>,
+        found: SearchResult,
+    ) -> Result<(), PageFull> {
+        let length =
+            (placement.bytes.end - placement.bytes.start).wrapping_add_signed(self.growth());
+        let is_limited =
+            || !change.versions.is_empty() && (self.elements > 1 || !placement.is_leaf);
+        if length > placement.limit && is_limited() { Err(PageFull(found)) } else { Ok(()) }
     }
 
     #[inline(always)]
-    fn apply(self, record: &mut Record, place: &Placement, change: &Change<'_>, cell: [&[u8]; 4]) {
-        if self.members == 0 {
-            return replace_page(record, place, &[]);
+    fn apply(
+        self,
+        record: &mut Record,
+        placement: &PagePlacement,
+        change: &RecordChange<'_>,
+        cell: [&[u8]; 4],
+    ) {
+        if self.elements == 0 {
+            return replace_page(record, placement, &[]);
         }
-        let page = self.prepare(record, place, change.address.spot.tag());
-        let header = header_of(page) & !MEMBERS | self.members as u16 | change.header_flags();
+        let page = self.prepare(record, placement, change.address.sort_key.tag());
+        let header =
+            header_of(page) & !ELEMENT_COUNT | self.elements as u16 | change.header_flags();
         page[..HEADER].copy_from_slice(&header.to_le_bytes());
         let [first, second, third, fourth] = cell;
         write(write(write(write(&mut page[self.start..], first), second), third), fourth);
@@ -346,21 +371,26 @@ impl Splice {
     /// Gives the cell its new length. Returns the record's value from the start of the page on.
     /// `tag` is that of a new member.
     #[inline(always)]
-    fn prepare<'r>(self, record: &'r mut Record, place: &Placement, tag: u8) -> &'r mut [u8] {
+    fn prepare<'r>(
+        self,
+        record: &'r mut Record,
+        placement: &PagePlacement,
+        tag: u8,
+    ) -> &'r mut [u8] {
         if self.cell_growth != 0 {
-            Splice::resize(&{ self }, record, place, tag);
+            Splice::resize(&{ self }, record, placement, tag);
         }
-        &mut record.value_mut(place.step)[place.bytes.start..]
+        &mut record.value_mut(placement.step)[placement.bytes.start..]
     }
 
     #[inline(never)]
-    fn resize(&self, record: &mut Record, place: &Placement, tag: u8) {
-        let is_at_end = self.rank == 0 || self.rank + 1 >= self.members;
-        let step = if is_at_end { place.step_at_ends } else { place.step };
+    fn resize(&self, record: &mut Record, placement: &PagePlacement, tag: u8) {
+        let is_at_end = self.rank == 0 || self.rank + 1 >= self.elements;
+        let step = if is_at_end { placement.step_at_ends } else { placement.step };
         let old_length = record.value().len();
         let length = old_length.wrapping_add_signed(self.growth());
-        let page = &mut record.resize(length.max(old_length), step)[place.bytes.start..];
-        self.make_room(page, old_length - place.bytes.start, tag);
+        let page = &mut record.resize(length.max(old_length), step)[placement.bytes.start..];
+        self.shift_bytes(page, old_length - placement.bytes.start, tag);
         if length < old_length {
             record.resize(length, step);
         }
@@ -368,12 +398,12 @@ impl Splice {
 
     /// Moves the bytes between the old cell and `page_end`, and updates the directory.
     #[inline(always)]
-    fn make_room(&self, page: &mut [u8], page_end: usize, tag: u8) {
-        let Splice { rank, cell_growth, added, members, directory, .. } = *self;
-        let old_members = members.wrapping_add_signed(-added);
+    fn shift_bytes(&self, page: &mut [u8], page_end: usize, tag: u8) {
+        let Splice { rank, cell_growth, added, elements, directory, .. } = *self;
+        let old_elements = elements.wrapping_add_signed(-added);
         // The last member has no end in the directory. It gains or loses that of its predecessor.
-        let end_at = directory + 2 * rank.min(members.max(old_members).saturating_sub(2));
-        let tag_at = directory + 2 * (old_members - 1) + rank;
+        let end_at = directory + 2 * rank.min(elements.max(old_elements).saturating_sub(2));
+        let tag_at = directory + 2 * (old_elements - 1) + rank;
         let removed = usize::from(added < 0);
         let mut shift = |bytes: Range<usize>, by: isize| {
             if !bytes.is_empty() {
@@ -400,7 +430,7 @@ impl Splice {
             shift(ends, cell_growth - 2);
             shift(tags, cell_growth - 3);
         }
-        let ends = &mut page[directory.wrapping_add_signed(cell_growth)..][..2 * (members - 1)];
+        let ends = &mut page[directory.wrapping_add_signed(cell_growth)..][..2 * (elements - 1)];
         for end in ends.as_chunks_mut().0.get_mut(rank..).unwrap_or_default() {
             *end = u16::from_le_bytes(*end).wrapping_add(cell_growth as u16).to_le_bytes();
         }

@@ -15,7 +15,7 @@
 //! | header | 2, or 4 | number of members, and flags; number of processes, if there are any |
 //! | base | 8 | in a list, a stream or an index: the number from which names count |
 //! | processes | 8 each | the processes that rows name, except for the anchor's origin |
-//! | cells | | the members, in the order of their [`Spot`] |
+//! | cells | | the members, in the order of their [`SortKey`] |
 //! | ends | 2 each | the offset at which each cell ends, except for the last |
 //! | tags | 1 each | in a hash, a set or a sorted set: a byte of each member's hash |
 //!
@@ -36,9 +36,9 @@ mod row;
 mod search;
 
 pub(crate) use crate::record::Anchor;
-pub(crate) use build::Builder;
-pub(crate) use edit::{Full, Old, Placement, See, edit};
-pub(crate) use pack::{Address, Change};
+pub(crate) use build::PageBuilder;
+pub(crate) use edit::{OldElement, OnOldElement, PageFull, PagePlacement, edit};
+pub(crate) use pack::{RecordAddress, RecordChange};
 pub(crate) use row::RowRef;
 
 use crate::record::Record;
@@ -49,7 +49,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const HEADER: usize = 2;
 
 /// The bits of the header that count the members.
-const MEMBERS: u16 = (1 << 13) - 1;
+const ELEMENT_COUNT: u16 = (1 << 13) - 1;
 /// Flag of the header: the page lists processes.
 const HAS_PROCESSES: u16 = 1 << 13;
 /// Flag of the header: a row has or had an expiry.
@@ -59,54 +59,54 @@ const MAY_HAVE_INCREMENTS: u16 = 1 << 15;
 
 /// The records that a page holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Kind {
-    Lifetime,
-    Markers,
+pub(crate) enum PageKind {
+    TtlRecord,
+    RangeTombstones,
     /// The members of a type, with their increments.
     Of(CollectionType),
     /// No records, but names in the order of a number.
     Index,
 }
 
-impl Kind {
+impl PageKind {
     /// Returns true if members are in the order of their hashes, which is the same on every node.
     /// So a scan can continue on any node.
     #[inline]
     pub(crate) fn is_hashed(self) -> bool {
         use CollectionType::{Hash, Set, SortedSet};
-        matches!(self, Kind::Of(Hash | Set | SortedSet))
+        matches!(self, PageKind::Of(Hash | Set | SortedSet))
     }
 
     /// Returns true if members mostly come and go at the ends.
     #[inline]
     pub(crate) fn is_queue(self) -> bool {
-        matches!(self, Kind::Of(CollectionType::List | CollectionType::Stream))
+        matches!(self, PageKind::Of(CollectionType::List | CollectionType::Stream))
     }
 
     /// Returns the length of the base in a page of this kind.
     #[inline]
     fn base_length(self) -> usize {
-        if self.is_queue() || self == Kind::Index { 8 } else { 0 }
+        if self.is_queue() || self == PageKind::Index { 8 } else { 0 }
     }
 
     /// Does [`for_type`] for any kind.
     #[inline(always)]
-    fn specialize<R>(self, run: impl FnOnce(Kind) -> R) -> R {
+    fn specialize<R>(self, run: impl FnOnce(PageKind) -> R) -> R {
         match self {
-            Kind::Of(of) => for_type(
+            PageKind::Of(of) => for_type(
                 of,
                 #[inline(always)]
-                |of| run(Kind::Of(of)),
+                |of| run(PageKind::Of(of)),
             ),
-            Kind::Index => run(Kind::Index),
-            Kind::Lifetime | Kind::Markers => run(self),
+            PageKind::Index => run(PageKind::Index),
+            PageKind::TtlRecord | PageKind::RangeTombstones => run(self),
         }
     }
 
     /// Returns the sort key of the member with this name.
     #[inline(always)]
-    pub(crate) fn spot(self, name: &[u8]) -> Spot<'_> {
-        Spot { order: if self.is_hashed() { xxh3_64(name) } else { 0 }, name }
+    pub(crate) fn sort_key(self, name: &[u8]) -> SortKey<'_> {
+        SortKey { order: if self.is_hashed() { xxh3_64(name) } else { 0 }, name }
     }
 }
 
@@ -127,25 +127,25 @@ pub(crate) fn for_type<R>(of: CollectionType, run: impl FnOnce(CollectionType) -
     }
 }
 
-impl From<Role> for Kind {
+impl From<Role> for PageKind {
     #[inline]
-    fn from(role: Role) -> Kind {
+    fn from(role: Role) -> PageKind {
         match role {
-            Role::Lifetime => Kind::Lifetime,
-            Role::Cleared => Kind::Markers,
-            Role::Member(of) | Role::Increments(of) => Kind::Of(of),
+            Role::Lifetime => PageKind::TtlRecord,
+            Role::Cleared => PageKind::RangeTombstones,
+            Role::Member(of) | Role::Increments(of) => PageKind::Of(of),
         }
     }
 }
 
 /// The sort key of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Spot<'a> {
+pub(crate) struct SortKey<'a> {
     pub(crate) order: u64,
     pub(crate) name: &'a [u8],
 }
 
-impl Spot<'_> {
+impl SortKey<'_> {
     /// The member's tag. It is the lowest byte, because the members of a leaf share the highest.
     #[inline]
     fn tag(self) -> u8 {
@@ -155,14 +155,14 @@ impl Spot<'_> {
 
 /// All that the rows of a page are relative to.
 #[derive(Clone, Copy)]
-struct Bases<'a> {
-    kind: Kind,
+struct PageBases<'a> {
+    kind: PageKind,
     anchor: &'a Anchor,
     /// The base, and then the processes.
     numbers: &'a [u8],
 }
 
-impl<'a> Bases<'a> {
+impl<'a> PageBases<'a> {
     /// The base of a page that has one.
     #[inline]
     fn base(self) -> u64 {
@@ -179,7 +179,7 @@ impl<'a> Bases<'a> {
 /// A view of a page.
 #[derive(Clone, Copy)]
 pub(crate) struct Page<'a> {
-    bases: Bases<'a>,
+    bases: PageBases<'a>,
     header: u16,
     len: usize,
     /// The page up to the end of its cells.
@@ -197,8 +197,8 @@ fn header_of(bytes: &[u8]) -> u16 {
 
 /// Returns the number of members in the page `bytes`.
 #[inline]
-pub(crate) fn members_in(bytes: &[u8]) -> usize {
-    usize::from(header_of(bytes) & MEMBERS)
+pub(crate) fn elements_in(bytes: &[u8]) -> usize {
+    usize::from(header_of(bytes) & ELEMENT_COUNT)
 }
 
 /// Returns false if no row of the page `bytes` has an expiry.
@@ -215,7 +215,7 @@ pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
 
 /// Returns the place of the base and the processes, in a page that has processes.
 #[cold]
-fn numbers_with_processes(kind: Kind, bytes: &[u8]) -> std::ops::Range<usize> {
+fn numbers_with_processes(kind: PageKind, bytes: &[u8]) -> std::ops::Range<usize> {
     let processes = usize::from(header_of(&bytes[HEADER..]));
     2 * HEADER..2 * HEADER + kind.base_length() + 8 * processes
 }
@@ -223,11 +223,11 @@ fn numbers_with_processes(kind: Kind, bytes: &[u8]) -> std::ops::Range<usize> {
 impl<'a> Page<'a> {
     /// Returns a view of the page `bytes`.
     #[inline(always)]
-    pub(crate) fn new(kind: Kind, anchor: &'a Anchor, bytes: &'a [u8]) -> Page<'a> {
+    pub(crate) fn new(kind: PageKind, anchor: &'a Anchor, bytes: &'a [u8]) -> Page<'a> {
         let header = header_of(bytes);
-        let len = usize::from(header & MEMBERS);
+        let len = usize::from(header & ELEMENT_COUNT);
         if len == 0 {
-            let bases = Bases { kind, anchor, numbers: &[] };
+            let bases = PageBases { kind, anchor, numbers: &[] };
             return Page { bases, header, len, cells: &[], start: 0, ends: &[], tags: &[] };
         }
         let numbers = match header & HAS_PROCESSES {
@@ -237,13 +237,13 @@ impl<'a> Page<'a> {
         let (rest, tags) = bytes.split_at(bytes.len() - if kind.is_hashed() { len } else { 0 });
         let (cells, ends) = rest.split_at(rest.len() - 2 * (len - 1));
         let start = numbers.end;
-        let bases = Bases { kind, anchor, numbers: &cells[numbers] };
+        let bases = PageBases { kind, anchor, numbers: &cells[numbers] };
         Page { bases, header, len, cells, start, ends: ends.as_chunks().0, tags }
     }
 
     /// The page that is the whole value of `record`.
     #[inline(always)]
-    pub(crate) fn of(kind: Kind, record: &'a Record) -> Page<'a> {
+    pub(crate) fn of(kind: PageKind, record: &'a Record) -> Page<'a> {
         Page::new(kind, record.anchor(), record.value())
     }
 
@@ -300,21 +300,21 @@ impl<'a> Page<'a> {
 
     /// Does [`Page::row`] for a caller that has the page's kind as a [constant](for_type).
     #[inline(always)]
-    pub(crate) fn row_as(&self, kind: Kind, rank: usize) -> RowRef<'a> {
+    pub(crate) fn row_as(&self, kind: PageKind, rank: usize) -> RowRef<'a> {
         debug_assert_eq!(kind, self.bases.kind);
-        RowRef::first_in(Bases { kind, ..self.bases }, self.cell(rank))
+        RowRef::first_in(PageBases { kind, ..self.bases }, self.cell(rank))
     }
 
     /// The first row of each member.
     #[inline]
-    pub(crate) fn members(self) -> impl Iterator<Item = RowRef<'a>> {
+    pub(crate) fn elements(self) -> impl Iterator<Item = RowRef<'a>> {
         (0..self.len).map(move |rank| self.row(rank))
     }
 
     /// All rows.
     #[inline]
     pub(crate) fn all(self) -> impl Iterator<Item = RowRef<'a>> {
-        self.members().flat_map(RowRef::rows)
+        self.elements().flat_map(RowRef::rows)
     }
 }
 

@@ -17,9 +17,14 @@
 //! in the same millisecond, so that dot and timestamp have the same distance. Then that one number
 //! is enough, and its lowest bit says so.
 
-use super::row::{AUTHOR, DERIVED, EPOCH, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, MARKS};
-use super::row::{ORIGIN, ORIGINAL, OUTCOME, OWNER, SIGN, TOMBSTONE, VERBATIM, WRITER, holds_sums};
-use super::{Anchor, Bases, Kind, MAY_EXPIRE, MAY_HAVE_INCREMENTS, Spot};
+use super::row::{
+    CONFIG_VERSION, DERIVED, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, MARKS,
+    ORIGINAL_ORIGIN,
+};
+use super::row::{
+    ORIGIN, ORIGINAL, OWNER, RESOLUTION, SIGN, TOMBSTONE, VERBATIM, WRITER, has_shard_values,
+};
+use super::{Anchor, MAY_EXPIRE, MAY_HAVE_INCREMENTS, PageBases, PageKind, SortKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
 use tombolo_data::encoding::{Bytes, Lifetime, PartKey, Role, STREAM_ENTRY, SUM_NAME, Sum};
@@ -30,38 +35,38 @@ const NUMBERS_LENGTH: usize = 128;
 
 /// A record of a collection, as pages find it.
 #[derive(Clone, Copy)]
-pub(crate) struct Address<'a> {
-    pub(crate) kind: Kind,
+pub(crate) struct RecordAddress<'a> {
+    pub(crate) kind: PageKind,
     /// The sort key of the record's member.
-    pub(crate) spot: Spot<'a>,
+    pub(crate) sort_key: SortKey<'a>,
     pub(crate) is_increments: bool,
     /// The end of the name of increments, which tells them from the others of their member.
     pub(super) tail: Option<[u64; 3]>,
 }
 
-impl<'a> Address<'a> {
+impl<'a> RecordAddress<'a> {
     #[inline(always)]
-    pub(crate) fn of(part: PartKey<'a>) -> Address<'a> {
-        let kind = Kind::from(part.role);
+    pub(crate) fn of(part: PartKey<'a>) -> RecordAddress<'a> {
+        let kind = PageKind::from(part.role);
         let is_increments = matches!(part.role, Role::Increments(_));
         let (name, tail) = match part.name.split_last_chunk::<SUM_NAME>() {
             Some((name, tail)) if is_increments => (name, numbers_of(tail)),
             _ => (part.name, None),
         };
-        Address { kind, spot: kind.spot(name), is_increments, tail }
+        RecordAddress { kind, sort_key: kind.sort_key(name), is_increments, tail }
     }
 
     /// The address of an entry of an index.
     #[inline]
-    pub(crate) fn in_index(spot: Spot<'a>) -> Address<'a> {
-        Address { kind: Kind::Index, spot, is_increments: false, tail: None }
+    pub(crate) fn in_index(sort_key: SortKey<'a>) -> RecordAddress<'a> {
+        RecordAddress { kind: PageKind::Index, sort_key, is_increments: false, tail: None }
     }
 
     /// Returns the base for a page with this `anchor` whose first record this is.
     pub(super) fn base(&self, anchor: &Anchor) -> u64 {
-        match (self.kind, numbers_in(self.kind, self.spot.name, anchor.origin)) {
-            (Kind::Of(Stream), id) => id.map_or(anchor.millis().0, |[time, ..]| time),
-            (_, place) => place.map_or(self.spot.order, |[.., number]| number),
+        match (self.kind, numbers_in(self.kind, self.sort_key.name, anchor.origin)) {
+            (PageKind::Of(Stream), id) => id.map_or(anchor.millis().0, |[time, ..]| time),
+            (_, position) => position.map_or(self.sort_key.order, |[.., number]| number),
         }
     }
 }
@@ -76,10 +81,10 @@ fn numbers_of<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
 /// Returns the three numbers that the name of a member consists of, if it does. They have the order
 /// of the names. The second is a process; the id of a stream's entry has none, and gets `writer`.
 #[inline(always)]
-pub(super) fn numbers_in(kind: Kind, name: &[u8], writer: Incarnation) -> Option<[u64; 3]> {
+pub(super) fn numbers_in(kind: PageKind, name: &[u8], writer: Incarnation) -> Option<[u64; 3]> {
     match (kind, name) {
-        (Kind::Of(Counter | List), _) => numbers_of(name),
-        (Kind::Of(Stream), [STREAM_ENTRY, id @ ..]) => {
+        (PageKind::Of(Counter | List), _) => numbers_of(name),
+        (PageKind::Of(Stream), [STREAM_ENTRY, id @ ..]) => {
             numbers_of(id).map(|[time, number]| [time, writer.0, number])
         }
         _ => None,
@@ -88,17 +93,20 @@ pub(super) fn numbers_in(kind: Kind, name: &[u8], writer: Incarnation) -> Option
 
 /// The new content of a record: all of its versions.
 #[derive(Clone, Copy)]
-pub(crate) struct Change<'a> {
-    pub(crate) address: &'a Address<'a>,
+pub(crate) struct RecordChange<'a> {
+    pub(crate) address: &'a RecordAddress<'a>,
     pub(crate) versions: &'a [EntryRef<'a>],
     /// True if the one version is none that was written, but stands for several.
     pub(crate) is_derived: bool,
 }
 
-impl<'a> Change<'a> {
+impl<'a> RecordChange<'a> {
     #[inline]
-    pub(crate) fn new(address: &'a Address<'a>, versions: &'a [EntryRef<'a>]) -> Change<'a> {
-        Change { address, versions, is_derived: false }
+    pub(crate) fn new(
+        address: &'a RecordAddress<'a>,
+        versions: &'a [EntryRef<'a>],
+    ) -> RecordChange<'a> {
+        RecordChange { address, versions, is_derived: false }
     }
 
     /// Returns the version that stands for an entry of an index.
@@ -123,8 +131,8 @@ impl<'a> Change<'a> {
 
     /// The processes that the rows name. Some may be `origin`, the anchor's.
     pub(super) fn processes(self, origin: Incarnation) -> impl Iterator<Item = Incarnation> {
-        let Address { kind, spot, tail, .. } = *self.address;
-        let writer = numbers_in(kind, spot.name, origin).or(tail).map(|it| Incarnation(it[1]));
+        let RecordAddress { kind, sort_key, tail, .. } = *self.address;
+        let writer = numbers_in(kind, sort_key.name, origin).or(tail).map(|it| Incarnation(it[1]));
         let of_version = |EntryRef { dot, mark, .. }: &EntryRef<'_>| {
             [Some(dot.origin), mark.owner, mark.original.map(|original| original.origin)]
         };
@@ -132,13 +140,13 @@ impl<'a> Change<'a> {
     }
 
     /// Returns the bytes that the rows take at least in any page.
-    pub(crate) fn least_length(&self) -> usize {
+    pub(crate) fn min_length(&self) -> usize {
         let length = |version: &EntryRef<'_>| {
             let anchor = &Anchor::of(version);
             let numbers = &self.address.base(anchor).to_le_bytes();
             let numbers = &numbers[..self.address.kind.base_length()];
             let mut row = PackedRow::new();
-            row.pack(Bases { kind: self.address.kind, anchor, numbers }, self, version);
+            row.pack(PageBases { kind: self.address.kind, anchor, numbers }, self, version);
             row.len() + size_of::<u16>()
         };
         self.versions.iter().map(length).sum()
@@ -155,7 +163,7 @@ pub(super) fn length_of(pieces: &[&[u8]]) -> usize {
 #[inline(never)]
 fn unusual_flags(
     origin: Incarnation,
-    change: &Change<'_>,
+    change: &RecordChange<'_>,
     version: &EntryRef<'_>,
     writer: u64,
 ) -> u32 {
@@ -165,9 +173,9 @@ fn unusual_flags(
         | flag(version.dot.origin != origin, ORIGIN)
         | flag(owner.is_some(), OWNER)
         | flag(version.expires.is_some(), EXPIRY)
-        | original.map_or(0, |original| ORIGINAL | flag(original.origin != origin, AUTHOR))
-        | flag(epoch != 0, EPOCH)
-        | flag(outcome, OUTCOME)
+        | original.map_or(0, |original| ORIGINAL | flag(original.origin != origin, ORIGINAL_ORIGIN))
+        | flag(epoch != 0, CONFIG_VERSION)
+        | flag(outcome, RESOLUTION)
         | flag(change.is_derived, DERIVED)
         | flag(change.address.is_increments && change.address.tail.is_none(), INCREMENTS)
 }
@@ -208,8 +216,8 @@ impl<'a> PackedRow<'a> {
     #[inline(never)]
     pub(super) fn pack(
         &mut self,
-        bases: Bases<'_>,
-        change: &Change<'a>,
+        bases: PageBases<'_>,
+        change: &RecordChange<'a>,
         version: &EntryRef<'a>,
     ) -> bool {
         self.pack_inline(bases, change, version)
@@ -219,14 +227,14 @@ impl<'a> PackedRow<'a> {
     #[inline(always)]
     pub(super) fn pack_inline(
         &mut self,
-        bases: Bases<'_>,
-        change: &Change<'a>,
+        bases: PageBases<'_>,
+        change: &RecordChange<'a>,
         version: &EntryRef<'a>,
     ) -> bool {
         let anchor = *bases.anchor;
         let address = change.address;
-        let tail = address.tail.filter(|_| matches!(bases.kind, Kind::Of(Hash | SortedSet)));
-        let numbers = numbers_in(bases.kind, address.spot.name, anchor.origin).or(tail);
+        let tail = address.tail.filter(|_| matches!(bases.kind, PageKind::Of(Hash | SortedSet)));
+        let numbers = numbers_in(bases.kind, address.sort_key.name, anchor.origin).or(tail);
         let [_, writer, last] = numbers.unwrap_or([0, anchor.origin.0, 0]);
         let mut flags = 0;
         match version.value.map(|value| (value, packed_value(bases, address, value, last))) {
@@ -244,9 +252,9 @@ impl<'a> PackedRow<'a> {
         if !is_usual {
             flags |= unusual_flags(anchor.origin, change, version, writer);
         }
-        self.pack_name(bases, address.spot, numbers, flags);
+        self.pack_name(bases, address.sort_key, numbers, flags);
         let is_complete = flags & MARKS == 0 || self.push_marks(bases, version, writer, flags);
-        if bases.kind != Kind::Index {
+        if bases.kind != PageKind::Index {
             self.end = put_version(&mut self.numbers, self.end, anchor, version);
         }
         is_complete
@@ -256,41 +264,47 @@ impl<'a> PackedRow<'a> {
     #[inline(always)]
     fn pack_name(
         &mut self,
-        bases: Bases<'_>,
-        spot: Spot<'a>,
+        bases: PageBases<'_>,
+        sort_key: SortKey<'a>,
         numbers: Option<[u64; 3]>,
         flags: u32,
     ) {
         let kind = bases.kind;
         let from_base = |number| distance(number, bases.base());
         let (smaller, larger) = match (kind, numbers) {
-            (Kind::Of(List), Some([first, _, last])) => (distance(first, SIGN), from_base(last)),
-            (Kind::Of(Stream), Some([time, _, number])) => (number, from_base(time)),
+            (PageKind::Of(List), Some([first, _, last])) => {
+                (distance(first, SIGN), from_base(last))
+            }
+            (PageKind::Of(Stream), Some([time, _, number])) => (number, from_base(time)),
             (_, Some([first, _, last])) => (first, last),
-            (Kind::Index, _) => {
-                let difference = spot.order.wrapping_sub(bases.base()).cast_signed();
+            (PageKind::Index, _) => {
+                let difference = sort_key.order.wrapping_sub(bases.base()).cast_signed();
                 // The shift takes a byte itself.
                 let shift =
                     Some(difference.trailing_zeros() % 64).filter(|it| *it > 7).unwrap_or(0);
                 (shift.into(), distance((difference >> shift).cast_unsigned(), 0))
             }
-            (Kind::Of(Set), _) => match as_integer(spot.name) {
+            (PageKind::Of(Set), _) => match as_integer(sort_key.name) {
                 Some(integer) => return self.pack_integer(integer, flags),
                 None => (0, 0),
             },
             _ => (0, 0),
         };
         let has_numbers = numbers.is_some() || smaller > 0;
-        let is_whole_name = has_numbers && matches!(kind, Kind::Of(Counter | List | Stream));
-        self.open(flags, has_numbers, if is_whole_name { smaller } else { spot.name.len() as u64 });
-        if !is_whole_name {
+        let is_numeric_name = has_numbers && matches!(kind, PageKind::Of(Counter | List | Stream));
+        self.open(
+            flags,
+            has_numbers,
+            if is_numeric_name { smaller } else { sort_key.name.len() as u64 },
+        );
+        if !is_numeric_name {
             self.name_at = self.end;
-            self.name = spot.name;
+            self.name = sort_key.name;
             if has_numbers {
                 self.push(smaller);
             }
         }
-        if has_numbers || kind == Kind::Index {
+        if has_numbers || kind == PageKind::Index {
             self.push(larger);
         }
     }
@@ -322,7 +336,7 @@ impl<'a> PackedRow<'a> {
     #[inline(never)]
     fn push_marks(
         &mut self,
-        bases: Bases<'_>,
+        bases: PageBases<'_>,
         EntryRef { dot, mark, expires, .. }: &EntryRef<'_>,
         writer: u64,
         flags: u32,
@@ -345,7 +359,7 @@ impl<'a> PackedRow<'a> {
         if let Some(original) = mark.original {
             self.push(from_anchor(original.stamp.millis()));
             self.push(original.stamp.0 & 0xffff);
-            push_process(self, AUTHOR, original.origin.0);
+            push_process(self, ORIGINAL_ORIGIN, original.origin.0);
         }
         if mark.epoch != 0 {
             self.push(mark.epoch.into());
@@ -361,7 +375,11 @@ impl<'a> PackedRow<'a> {
 
 /// Returns true if `version` needs no mark but for its owner, beside an anchor with this `origin`.
 #[inline(always)]
-pub(super) fn is_usual(origin: Incarnation, change: &Change<'_>, version: &EntryRef<'_>) -> bool {
+pub(super) fn is_usual(
+    origin: Incarnation,
+    change: &RecordChange<'_>,
+    version: &EntryRef<'_>,
+) -> bool {
     matches!(version.mark, Mark { epoch: 0, outcome: false, original: None, .. })
         && version.expires.is_none()
         && version.dot.origin == origin
@@ -372,17 +390,17 @@ pub(super) fn is_usual(origin: Incarnation, change: &Change<'_>, version: &Entry
 /// of a counter shard are `near` that number.
 #[inline(always)]
 pub(super) fn packed_value<'v>(
-    bases: Bases<'_>,
-    address: &Address<'_>,
+    bases: PageBases<'_>,
+    address: &RecordAddress<'_>,
     value: &'v [u8],
     near: u64,
 ) -> Option<Bytes<'v>> {
     match (bases.kind, value) {
-        _ if holds_sums(bases.kind, address) => Sum::pack(value, near),
-        (Kind::Lifetime, _) => Lifetime::pack(value, bases.anchor.millis()),
-        (Kind::Of(Set), [0]) => Some(Bytes::default()),
-        (Kind::Of(Set), []) => None,
-        (Kind::Of(SortedSet), _) => {
+        _ if has_shard_values(bases.kind, address) => Sum::pack(value, near),
+        (PageKind::TtlRecord, _) => Lifetime::pack(value, bases.anchor.millis()),
+        (PageKind::Of(Set), [0]) => Some(Bytes::default()),
+        (PageKind::Of(Set), []) => None,
+        (PageKind::Of(SortedSet), _) => {
             numbers_of(value).map(|[bits]| value[..8 - bits.trailing_zeros() as usize / 8].into())
         }
         _ => Some(value.into()),

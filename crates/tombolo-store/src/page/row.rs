@@ -22,7 +22,7 @@
 //! Invariant: every name and every value is read back exactly as it was written. Whatever does not
 //! have the expected form is stored as it is.
 
-use super::{Address, Bases, Kind, Spot};
+use super::{PageBases, PageKind, RecordAddress, SortKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Part;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
@@ -49,13 +49,13 @@ pub(super) const EXPIRY: u32 = 1 << 3;
 /// Flag: the version has an original, whose timestamp takes two numbers.
 pub(super) const ORIGINAL: u32 = 1 << 4;
 /// Flag: the origin of the original is not the anchor's.
-pub(super) const AUTHOR: u32 = 1 << 5;
-pub(super) const EPOCH: u32 = 1 << 6;
+pub(super) const ORIGINAL_ORIGIN: u32 = 1 << 5;
+pub(super) const CONFIG_VERSION: u32 = 1 << 6;
 pub(super) const MARKS: u32 = (1 << 7) - 1;
 /// Flag: the value is stored as it is, although such values are usually packed.
 pub(super) const VERBATIM: u32 = 1 << 7;
 pub(super) const TOMBSTONE: u32 = 1 << 8;
-pub(super) const OUTCOME: u32 = 1 << 9;
+pub(super) const RESOLUTION: u32 = 1 << 9;
 /// Flag: the row is no version, but shows the result of several that lie elsewhere.
 pub(super) const DERIVED: u32 = 1 << 10;
 /// Flag: the record holds increments of its member. It is not stored if [`NUMBERS`] implies it.
@@ -98,7 +98,7 @@ fn after_number(bytes: &[u8]) -> &[u8] {
 /// A row in a page.
 #[derive(Clone, Copy)]
 pub(crate) struct RowRef<'a> {
-    bases: Bases<'a>,
+    bases: PageBases<'a>,
     flags: u32,
     name: &'a [u8],
     /// The smaller and the larger number as they are stored, or 0.
@@ -112,13 +112,13 @@ pub(crate) struct RowRef<'a> {
 impl<'a> RowRef<'a> {
     /// The first row in `cell`.
     #[inline(always)]
-    pub(super) fn first_in(bases: Bases<'a>, cell: &'a [u8]) -> RowRef<'a> {
+    pub(super) fn first_in(bases: PageBases<'a>, cell: &'a [u8]) -> RowRef<'a> {
         RowRef::new(bases, cell[0], &cell[1..])
     }
 
     /// Reads the row that begins with the byte `first`, or the first of [`SEVERAL`].
     #[inline(always)]
-    fn new(bases: Bases<'a>, mut first: u8, mut rest: &'a [u8]) -> RowRef<'a> {
+    fn new(bases: PageBases<'a>, mut first: u8, mut rest: &'a [u8]) -> RowRef<'a> {
         let mut flags = 0;
         let mut later = &[][..];
         // If the whole name consists of numbers, this is the smaller of them.
@@ -143,17 +143,18 @@ impl<'a> RowRef<'a> {
         let has_numbers = flags & NUMBERS != 0;
         let mut name = &[][..];
         let mut smaller = length;
-        if !has_numbers || !matches!(bases.kind, Kind::Of(Counter | List | Stream)) {
+        if !has_numbers || !matches!(bases.kind, PageKind::Of(Counter | List | Stream)) {
             let parts = rest.split_at(length as usize);
             name = parts.0;
             rest = parts.1;
             smaller = 0;
-            if has_numbers && bases.kind != Kind::Of(Set) {
+            if has_numbers && bases.kind != PageKind::Of(Set) {
                 smaller = take_number(&mut rest);
-                flags |= if bases.kind == Kind::Index { 0 } else { INCREMENTS };
+                flags |= if bases.kind == PageKind::Index { 0 } else { INCREMENTS };
             }
         }
-        let has_larger = bases.kind == Kind::Index || has_numbers && bases.kind != Kind::Of(Set);
+        let has_larger =
+            bases.kind == PageKind::Index || has_numbers && bases.kind != PageKind::Of(Set);
         let larger = if has_larger { take_number(&mut rest) } else { 0 };
         RowRef { bases, flags, name, numbers: [smaller, larger], rest, later }
     }
@@ -170,7 +171,7 @@ impl<'a> RowRef<'a> {
     }
 
     #[inline(never)]
-    fn among(bases: Bases<'a>, rows: &'a [u8]) -> RowRef<'a> {
+    fn among(bases: PageBases<'a>, rows: &'a [u8]) -> RowRef<'a> {
         RowRef::new(bases, SEVERAL, rows)
     }
 
@@ -180,14 +181,14 @@ impl<'a> RowRef<'a> {
         std::iter::successors(Some(self), RowRef::following)
     }
 
-    /// Passes the rows of this member that are versions of the record at `address` to `see`.
+    /// Passes the rows of this member that are versions of the record at `address` to `visit`.
     #[inline(always)]
-    pub(crate) fn each_of(&self, address: &Address<'_>, mut see: impl FnMut(&RowRef<'a>)) {
+    pub(crate) fn each_of(&self, address: &RecordAddress<'_>, mut visit: impl FnMut(&RowRef<'a>)) {
         let mut row = self;
         let mut later;
         loop {
             if row.is_of(address) && !row.is_derived() {
-                see(row);
+                visit(row);
             }
             let Some(next) = row.following() else { return };
             later = next;
@@ -219,7 +220,7 @@ impl<'a> RowRef<'a> {
 
     /// The number to which the versions of a counter shard are near.
     #[inline(always)]
-    pub(super) fn sum_base(&self) -> u64 {
+    pub(super) fn shard_base(&self) -> u64 {
         self.numbers[1]
     }
 
@@ -236,7 +237,7 @@ impl<'a> RowRef<'a> {
 
     /// Returns true if this row of the member at `address` belongs to the record there.
     #[inline(always)]
-    pub(crate) fn is_of(&self, address: &Address<'_>) -> bool {
+    pub(crate) fn is_of(&self, address: &RecordAddress<'_>) -> bool {
         self.is(INCREMENTS) == address.is_increments
             && (!address.is_increments || self.tail() == address.tail)
     }
@@ -249,21 +250,21 @@ impl<'a> RowRef<'a> {
 
     /// The position that the name of increments has.
     #[inline]
-    pub(crate) fn sum_position(&self) -> Option<u64> {
+    pub(crate) fn shard_position(&self) -> Option<u64> {
         (self.is(INCREMENTS) && self.is(NUMBERS)).then_some(self.numbers[0])
     }
 
     /// Returns the result of [`numbers_in`](super::pack::numbers_in) for the member's name.
     #[inline(always)]
     pub(super) fn numbered_name(&self) -> Option<[u64; 3]> {
-        let is_numbered = matches!(self.bases.kind, Kind::Of(Counter | List | Stream));
+        let is_numbered = matches!(self.bases.kind, PageKind::Of(Counter | List | Stream));
         (is_numbered && self.is(NUMBERS)).then(|| self.name_numbers())
     }
 
     #[inline(always)]
     fn name_numbers(&self) -> [u64; 3] {
         let [smaller, larger] = self.numbers;
-        let Bases { kind, anchor, .. } = self.bases;
+        let PageBases { kind, anchor, .. } = self.bases;
         let writer = if self.is(WRITER) {
             take_process(self.bases, &mut { self.rest })
         } else {
@@ -271,8 +272,8 @@ impl<'a> RowRef<'a> {
         };
         let from_base = || at_distance(larger, self.bases.base());
         match kind {
-            Kind::Of(List) => [at_distance(smaller, SIGN), writer.0, from_base()],
-            Kind::Of(Stream) => [from_base(), writer.0, smaller],
+            PageKind::Of(List) => [at_distance(smaller, SIGN), writer.0, from_base()],
+            PageKind::Of(Stream) => [from_base(), writer.0, smaller],
             _ => [smaller, writer.0, larger],
         }
     }
@@ -282,9 +283,9 @@ impl<'a> RowRef<'a> {
     pub(crate) fn name(&self) -> Bytes<'a> {
         match self.bases.kind {
             _ if !self.is(NUMBERS) => self.name.into(),
-            Kind::Of(Set) => digits_of(self.name),
-            Kind::Of(Counter | List) => Bytes::with_numbers(&[], self.name_numbers()),
-            Kind::Of(Stream) => {
+            PageKind::Of(Set) => digits_of(self.name),
+            PageKind::Of(Counter | List) => Bytes::with_numbers(&[], self.name_numbers()),
+            PageKind::Of(Stream) => {
                 let [time, _, number] = self.name_numbers();
                 Bytes::with_numbers(&[STREAM_ENTRY], [time, number])
             }
@@ -292,12 +293,12 @@ impl<'a> RowRef<'a> {
         }
     }
 
-    /// Calls `look` with the name of a member that has no [numbers](RowRef::numbered_name).
+    /// Calls `inspect` with the name of a member that has no [numbers](RowRef::numbered_name).
     #[inline(always)]
-    pub(super) fn with_text<R>(&self, look: impl FnOnce(&[u8]) -> R) -> R {
-        let is_integer = self.bases.kind == Kind::Of(Set) && self.is(NUMBERS);
+    pub(super) fn with_text<R>(&self, inspect: impl FnOnce(&[u8]) -> R) -> R {
+        let is_integer = self.bases.kind == PageKind::Of(Set) && self.is(NUMBERS);
         let digits;
-        look(if is_integer {
+        inspect(if is_integer {
             digits = digits_of(self.name);
             &digits
         } else {
@@ -305,32 +306,32 @@ impl<'a> RowRef<'a> {
         })
     }
 
-    /// The [`Spot::order`] of the member.
+    /// The [`SortKey::order`] of the member.
     #[inline(always)]
     pub(crate) fn order(&self) -> u64 {
         let [shift, distance] = self.numbers;
         match self.bases.kind {
-            Kind::Index => self.bases.base().wrapping_add(at_distance(distance, 0) << shift),
+            PageKind::Index => self.bases.base().wrapping_add(at_distance(distance, 0) << shift),
             kind if kind.is_hashed() => self.with_text(xxh3_64),
             _ => 0,
         }
     }
 
-    /// Calls `look` with the sort key of the member.
-    pub(crate) fn with_spot<R>(&self, look: impl FnOnce(Spot<'_>) -> R) -> R {
-        look(Spot { order: self.order(), name: &self.name() })
+    /// Calls `inspect` with the sort key of the member.
+    pub(crate) fn with_sort_key<R>(&self, inspect: impl FnOnce(SortKey<'_>) -> R) -> R {
+        inspect(SortKey { order: self.order(), name: &self.name() })
     }
 
     /// Returns true if the member sorts after that of `other`.
     pub(crate) fn follows(&self, other: &RowRef<'_>) -> bool {
-        self.with_spot(|mine| other.with_spot(|theirs| mine > theirs))
+        self.with_sort_key(|mine| other.with_sort_key(|theirs| mine > theirs))
     }
 
-    /// Calls `look` with the address of the row's record.
-    pub(super) fn with_address<R>(&self, look: impl FnOnce(&Address<'_>) -> R) -> R {
-        look(&Address {
+    /// Calls `inspect` with the address of the row's record.
+    pub(super) fn with_address<R>(&self, inspect: impl FnOnce(&RecordAddress<'_>) -> R) -> R {
+        inspect(&RecordAddress {
             kind: self.bases.kind,
-            spot: Spot { order: self.order(), name: &self.name() },
+            sort_key: SortKey { order: self.order(), name: &self.name() },
             is_increments: self.is(INCREMENTS),
             tail: self.tail(),
         })
@@ -341,7 +342,7 @@ impl<'a> RowRef<'a> {
     fn payload(&self) -> &'a [u8] {
         let marks = self.flags & MARKS;
         let rest = if marks == 0 { self.rest } else { after_marks(self.rest, marks) };
-        if self.bases.kind == Kind::Index {
+        if self.bases.kind == PageKind::Index {
             return rest;
         }
         let after_first = after_number(rest);
@@ -353,9 +354,11 @@ impl<'a> RowRef<'a> {
     fn as_plain(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
         match self.bases.kind {
             _ if self.is(VERBATIM | TOMBSTONE | INCREMENTS) => self.is(VERBATIM).then_some(payload),
-            Kind::Of(Set) if payload.is_empty() => Some(&[0]),
-            Kind::Of(Hash | Set | List | Stream) | Kind::Markers | Kind::Index => Some(payload),
-            Kind::Of(Counter | SortedSet) | Kind::Lifetime => None,
+            PageKind::Of(Set) if payload.is_empty() => Some(&[0]),
+            PageKind::Of(Hash | Set | List | Stream)
+            | PageKind::RangeTombstones
+            | PageKind::Index => Some(payload),
+            PageKind::Of(Counter | SortedSet) | PageKind::TtlRecord => None,
         }
     }
 
@@ -366,12 +369,12 @@ impl<'a> RowRef<'a> {
             return None;
         }
         Some(match self.bases.kind {
-            Kind::Lifetime => lifetime_value(payload, self.bases.anchor.millis()),
-            Kind::Of(SortedSet) if !self.is(INCREMENTS) => {
+            PageKind::TtlRecord => ttl_record_value(payload, self.bases.anchor.millis()),
+            PageKind::Of(SortedSet) if !self.is(INCREMENTS) => {
                 let bits = payload.iter().rfold(0, |bits, byte| bits >> 8 | u64::from(*byte) << 56);
                 Bytes::with_numbers(&[], [bits])
             }
-            _ => Sum::unpack(payload, self.sum_base()),
+            _ => Sum::unpack(payload, self.shard_base()),
         })
     }
 
@@ -397,7 +400,7 @@ impl<'a> RowRef<'a> {
 
     /// The value of a row in a page of lifetimes, if it is a lifetime.
     #[inline(always)]
-    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
+    pub(crate) fn ttl_record(&self) -> Option<Lifetime> {
         let payload = self.payload();
         match self.is(VERBATIM | TOMBSTONE) {
             false => Some(Lifetime::unpack(payload, self.bases.anchor.millis())),
@@ -419,7 +422,7 @@ impl<'a> RowRef<'a> {
     /// Returns the version without its value, and the payload.
     #[inline(always)]
     pub(crate) fn version(&self) -> (EntryRef<'static>, &'a [u8]) {
-        if self.is(MARKS | OUTCOME) || self.bases.kind == Kind::Index {
+        if self.is(MARKS | RESOLUTION) || self.bases.kind == PageKind::Index {
             return self.marked_version();
         }
         let mut rest = self.rest;
@@ -433,9 +436,9 @@ impl<'a> RowRef<'a> {
         marked_version(self.bases, self.flags, self.rest)
     }
 
-    /// Calls `look` with the version.
+    /// Calls `inspect` with the version.
     #[inline(always)]
-    pub(crate) fn with_entry<R>(&self, look: impl FnOnce(&EntryRef<'_>) -> R) -> R {
+    pub(crate) fn with_entry<R>(&self, inspect: impl FnOnce(&EntryRef<'_>) -> R) -> R {
         let (version, payload) = self.version();
         let unpacked;
         let mut value = self.as_plain(payload);
@@ -443,18 +446,18 @@ impl<'a> RowRef<'a> {
             unpacked = self.unpack(payload);
             value = unpacked.as_deref();
         }
-        look(&EntryRef { value, ..version })
+        inspect(&EntryRef { value, ..version })
     }
 
     /// The record and the version, in the collection `key`.
     #[inline(always)]
     pub(crate) fn part(&self, key: &'a [u8]) -> Part<'a> {
         let role = match self.bases.kind {
-            Kind::Of(of) if self.is(INCREMENTS) => Role::Increments(of),
-            Kind::Of(of) => Role::Member(of),
-            Kind::Lifetime => Role::Lifetime,
-            Kind::Markers => Role::Cleared,
-            Kind::Index => unreachable!("an index has no records"),
+            PageKind::Of(of) if self.is(INCREMENTS) => Role::Increments(of),
+            PageKind::Of(of) => Role::Member(of),
+            PageKind::TtlRecord => Role::Lifetime,
+            PageKind::RangeTombstones => Role::Cleared,
+            PageKind::Index => unreachable!("an index has no records"),
         };
         let name = match self.tail() {
             Some(tail) => Bytes::with_numbers(self.name, tail),
@@ -467,8 +470,9 @@ impl<'a> RowRef<'a> {
 
 /// Returns true if the values of these records are counter shards.
 #[inline(always)]
-pub(super) fn holds_sums(kind: Kind, address: &Address<'_>) -> bool {
-    kind == Kind::Of(Counter) || matches!(kind, Kind::Of(Hash | SortedSet)) && address.is_increments
+pub(super) fn has_shard_values(kind: PageKind, address: &RecordAddress<'_>) -> bool {
+    kind == PageKind::Of(Counter)
+        || matches!(kind, PageKind::Of(Hash | SortedSet)) && address.is_increments
 }
 
 /// Returns the digits of the integer whose lowest bytes are `name`.
@@ -480,7 +484,7 @@ fn digits_of(name: &[u8]) -> Bytes<'static> {
 }
 
 #[inline(never)]
-fn lifetime_value(payload: &[u8], near: Millis) -> Bytes<'static> {
+fn ttl_record_value(payload: &[u8], near: Millis) -> Bytes<'static> {
     Bytes::copied(&Lifetime::unpack(payload, near).to_bytes())
 }
 
@@ -495,13 +499,13 @@ fn after_marks(rest: &[u8], mut marks: u32) -> &[u8] {
 }
 
 #[inline(never)]
-fn take_process(bases: Bases<'_>, rest: &mut &[u8]) -> Incarnation {
+fn take_process(bases: PageBases<'_>, rest: &mut &[u8]) -> Incarnation {
     Incarnation(u64::from_le_bytes(bases.processes()[take_number(rest) as usize]))
 }
 
 /// Takes the number of the dot, and the timestamp.
 #[inline(always)]
-fn take_version(bases: Bases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
+fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
     let anchor = *bases.anchor;
     let first = take_number(rest);
     if first & 1 == 1 {
@@ -515,7 +519,7 @@ fn take_version(bases: Bases<'_>, rest: &mut &[u8]) -> (u64, Stamp) {
 /// Does [`RowRef::version`] for any row.
 #[inline(never)]
 fn marked_version<'a>(
-    bases: Bases<'_>,
+    bases: PageBases<'_>,
     flags: u32,
     mut rest: &'a [u8],
 ) -> (EntryRef<'static>, &'a [u8]) {
@@ -529,13 +533,13 @@ fn marked_version<'a>(
     let expires = has(EXPIRY).then(|| Millis(time(&mut rest)));
     let original = has(ORIGINAL).then(|| Original {
         stamp: Stamp(time(&mut rest) << 16 | take_number(&mut rest)),
-        origin: process(AUTHOR, &mut rest).unwrap_or(anchor.origin),
+        origin: process(ORIGINAL_ORIGIN, &mut rest).unwrap_or(anchor.origin),
     });
-    let epoch = if has(EPOCH) { take_number(&mut rest) as u8 } else { 0 };
+    let epoch = if has(CONFIG_VERSION) { take_number(&mut rest) as u8 } else { 0 };
     let (seq, stamp) = match bases.kind {
-        Kind::Index => (0, anchor.stamp),
+        PageKind::Index => (0, anchor.stamp),
         _ => take_version(bases, &mut rest),
     };
-    let mark = Mark { epoch, outcome: has(OUTCOME), owner, original };
+    let mark = Mark { epoch, outcome: has(RESOLUTION), owner, original };
     (EntryRef { dot: Dot { origin, seq }, stamp, mark, expires, value: None }, rest)
 }

@@ -25,11 +25,11 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
-    let sum =
+    let shard =
         (any::<i128>(), 0..128_u32, number(), number()).prop_map(|(whole, bits, part, version)| {
             let total = Total { exact: i128::into(whole >> bits), part: f64::from_bits(part) };
-            let sum = Sum::default().increased(total, version.max(1), bits as u16);
-            [sum, sum.reset(), sum.sealed(2)][bits as usize % 3].to_bytes().to_vec()
+            let shard = Sum::default().increased(total, version.max(1), bits as u16);
+            [shard, shard.reset(), shard.sealed(2)][bits as usize % 3].to_bytes().to_vec()
         });
     let lifetime = [number(), number(), number()].prop_map(|times| {
         let [version, deadline, floor] = times.map(Millis);
@@ -37,7 +37,7 @@ fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
     });
     let score = number().prop_map(|bits| bits.to_le_bytes().to_vec());
     let bytes = prop_oneof![vec(any::<u8>(), 0..2), vec(any::<u8>(), 0..300)];
-    proptest::option::of(prop_oneof![bytes, Just(vec![0]), score, sum, lifetime])
+    proptest::option::of(prop_oneof![bytes, Just(vec![0]), score, shard, lifetime])
 }
 
 fn entry() -> impl Strategy<Value = Entry> {
@@ -58,14 +58,14 @@ fn entry() -> impl Strategy<Value = Entry> {
 
 /// Gives the record `part` in `page` these versions, unless the page would exceed `limit`.
 fn change(page: &mut Record, part: PartKey<'_>, versions: &[Entry], limit: usize) -> bool {
-    let address = Address::of(part);
+    let address = RecordAddress::of(part);
     let versions: Vec<_> = versions.iter().map(Entry::as_ref).collect();
-    let change = Change::new(&address, &versions);
+    let change = RecordChange::new(&address, &versions);
     if page.value().is_empty() && !versions.is_empty() {
         *page = change.to_leaf();
         return true;
     }
-    let place = Placement {
+    let place = PagePlacement {
         bytes: 0..page.value().len(),
         limit,
         is_leaf: true,
@@ -77,7 +77,7 @@ fn change(page: &mut Record, part: PartKey<'_>, versions: &[Entry], limit: usize
 }
 
 /// Returns the key and the version of each row.
-fn versions(page: &Page<'_>) -> Vec<(Vec<u8>, Entry)> {
+fn stored_versions(page: &Page<'_>) -> Vec<(Vec<u8>, Entry)> {
     let parts = page.all().map(|row| row.part(b""));
     parts.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
@@ -90,40 +90,40 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_page_returns_any_events_as_they_were_put(
+    fn a_page_returns_any_versions_as_they_were_put(
         role in 0..8_usize,
         names in vec(name(), 1..30),
         steps in vec((any::<usize>(), 0..3_u64, vec(entry(), 0..3)), 1..60),
     ) {
-        let kind = Kind::from(Role::ALL[role]);
-        let increments = Role::ALL[8..].iter().find(|it| Kind::from(**it) == kind);
+        let kind = PageKind::from(Role::ALL[role]);
+        let increments = Role::ALL[8..].iter().find(|it| PageKind::from(**it) == kind);
         let mut model = std::collections::BTreeMap::new();
         let mut page = empty();
-        for (name, sum, mut events) in steps {
+        for (name, shard, mut versions) in steps {
             let repeats = (name >> 8) as u64 % 5;
             let name = &names[name % names.len()];
-            let (role, name) = match increments.filter(|_| sum > 0) {
-                Some(role) if sum == 1 => (*role, name.clone()),
+            let (role, name) = match increments.filter(|_| shard > 0) {
+                Some(role) if shard == 1 => (*role, name.clone()),
                 Some(role) => (*role, Sum::name(name, 1, Incarnation(2), 3).to_vec()),
                 None => (Role::ALL[role], name.clone()),
             };
             let part = PartKey { role, key: b"", name: &name };
             let before = page.value().to_vec();
-            if !change(&mut page, part, &events, 4_000) {
+            if !change(&mut page, part, &versions, 4_000) {
                 prop_assert_eq!(page.value(), before);
                 continue;
             }
             // Later versions that differ little take the short forms.
             for step in 0..repeats {
-                let Some(event) = events.first_mut() else { break };
-                event.dot.seq = event.dot.seq.wrapping_add(1);
-                event.stamp.0 = event.stamp.0.wrapping_add(step << 16 | 1);
-                event.mark.outcome ^= step == 3;
-                prop_assert!(change(&mut page, part, &events, usize::MAX));
+                let Some(version) = versions.first_mut() else { break };
+                version.dot.seq = version.dot.seq.wrapping_add(1);
+                version.stamp.0 = version.stamp.0.wrapping_add(step << 16 | 1);
+                version.mark.outcome ^= step == 3;
+                prop_assert!(change(&mut page, part, &versions, usize::MAX));
             }
-            model.insert(part.to_bytes(), events);
+            model.insert(part.to_bytes(), versions);
             let page = Page::of(kind, &page);
-            let mut found = versions(&page);
+            let mut found = stored_versions(&page);
             found.sort_by(|one, other| one.0.cmp(&other.0));
             let expected = model.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)));
             prop_assert!(found.iter().map(|(key, it)| (key, it)).eq(expected), "{:?}", found);
@@ -134,23 +134,23 @@ proptest! {
                 prop_assert_eq!(row.expires(), part.entry().expires);
                 prop_assert_eq!(row.written(), part.entry().original().stamp.millis());
             }
-            let spots: Vec<_> = page.members().map(|row| (row.order(), row.name())).collect();
+            let spots: Vec<_> = page.elements().map(|row| (row.order(), row.name())).collect();
             prop_assert!(spots.is_sorted_by(|one, other| one < other) && spots.len() == page.len());
             for (rank, (order, name)) in spots.iter().enumerate() {
-                let spot = Spot { order: *order, name };
-                prop_assert_eq!((page.rank(spot), page.find(spot, true)), (rank, Ok(rank)));
+                let sort_key = SortKey { order: *order, name };
+                prop_assert_eq!((page.rank(sort_key), page.find(sort_key, true)), (rank, Ok(rank)));
             }
         }
         // Splitting the page and merging the halves loses nothing either.
         let page = Page::of(kind, &page);
         if page.len() > 1 {
             let cut = page.middle().min(page.len() - 1);
-            let leaves = [0..cut, cut..page.len()].map(|ranks| Builder::part_of(&page, ranks));
+            let leaves = [0..cut, cut..page.len()].map(|ranks| PageBuilder::part_of(&page, ranks));
             let halves = leaves.each_ref().map(|leaf| Page::of(kind, leaf));
-            prop_assert_eq!(halves.each_ref().map(versions).concat(), versions(&page));
-            let mut both = Builder::like(&halves[1]);
+            prop_assert_eq!(halves.each_ref().map(stored_versions).concat(), stored_versions(&page));
+            let mut both = PageBuilder::like(&halves[1]);
             halves.iter().for_each(|half| both.extend(half, 0..half.len()));
-            prop_assert_eq!(versions(&Page::of(kind, &both.into_leaf())), versions(&page));
+            prop_assert_eq!(stored_versions(&Page::of(kind, &both.into_leaf())), stored_versions(&page));
         }
     }
 }
@@ -162,15 +162,15 @@ fn size_of_run(role: Role, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> usize 
         let (name, value) = record(seq);
         let dot = Dot { origin: Incarnation(u64::MAX / 3), seq };
         let stamp = Stamp((1 << 56) + seq % 100);
-        let event =
+        let version =
             Entry { dot, stamp, mark: Mark::default(), expires: None, value: Some(value.into()) };
-        change(&mut page, PartKey { role, key: b"", name: &name }, &[event], usize::MAX);
+        change(&mut page, PartKey { role, key: b"", name: &name }, &[version], usize::MAX);
     }
     page.value().len()
 }
 
 #[test]
-fn versions_places_integers_and_sums_take_few_bytes() {
+fn stored_versions_positions_integers_and_shards_take_few_bytes() {
     use tombolo_data::encoding::Place;
     let writer = Incarnation(u64::MAX / 3);
     let element = |seq| (Place::pushed(None, writer, seq, true).to_vec(), vec![7; 16]);
@@ -178,8 +178,8 @@ fn versions_places_integers_and_sums_take_few_bytes() {
     let integer = |seq: u64| ((seq * 1_999).to_string().into_bytes(), vec![0]);
     assert!(size_of_run(Role::Member(CollectionType::Set), integer) < 100 * 10);
     let count = |seq: u64| {
-        let sum = Sum::default().increased(Total::from(5), seq, 3).to_bytes();
-        (Sum::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), sum.to_vec())
+        let shard = Sum::default().increased(Total::from(5), seq, 3).to_bytes();
+        (Sum::name(&seq.to_be_bytes(), seq % 100, writer, seq).to_vec(), shard.to_vec())
     };
     assert!(size_of_run(Role::Increments(CollectionType::Hash), count) < 100 * 21);
 }

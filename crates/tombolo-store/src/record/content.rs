@@ -1,51 +1,51 @@
 //! Content of a key: usually a single event, but there can also be siblings.
 
-use super::memory::{Rare, Record};
+use super::memory::{Indirect, Record};
 use std::slice;
 use tombolo_core::{Dot, EntryRef};
 
 /// A function that returns true for the events to remove.
-pub(crate) type Takes<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
+pub(crate) type RemovalFilter<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
 
 /// The events of a key that a change removes.
-pub(crate) enum Gone<'a> {
+pub(crate) enum Removal<'a> {
     /// Those that the function chooses. It must get each event once.
-    Chosen(&'a mut Takes<'a>),
+    Chosen(&'a mut RemovalFilter<'a>),
     These(&'a [Dot]),
     AllBut(Vec<Dot>),
 }
 
-impl Gone<'_> {
-    pub(crate) const ALL: Self = Gone::AllBut(Vec::new());
+impl Removal<'_> {
+    pub(crate) const ALL: Self = Removal::AllBut(Vec::new());
 
-    /// Returns true if `event` is removed.
+    /// Returns true if `version` is removed.
     #[inline]
-    pub(crate) fn takes(&mut self, event: EntryRef<'_>) -> bool {
+    pub(crate) fn removes(&mut self, version: EntryRef<'_>) -> bool {
         match self {
-            Gone::Chosen(takes) => takes(event),
-            Gone::These(dots) => dots.contains(&event.dot),
-            Gone::AllBut(dots) => !dots.contains(&event.dot),
+            Removal::Chosen(removes) => removes(version),
+            Removal::These(dots) => dots.contains(&version.dot),
+            Removal::AllBut(dots) => !dots.contains(&version.dot),
         }
     }
 }
 
 impl Record {
     /// The events of a string.
-    pub(crate) fn events(&self) -> &[Record] {
-        match self.as_rare() {
-            Some(Rare::Siblings(siblings)) => siblings,
+    pub(crate) fn versions(&self) -> &[Record] {
+        match self.as_indirect() {
+            Some(Indirect::Siblings(siblings)) => siblings,
             _ => slice::from_ref(self),
         }
     }
 
     /// Returns true if any event of a string has a value.
     pub(crate) fn has_value(&self) -> bool {
-        self.events().iter().any(|event| event.entry().value.is_some())
+        self.versions().iter().any(|version| version.entry().value.is_some())
     }
 
     /// Number of bytes of the values, with their keys.
     pub(crate) fn size(&self) -> usize {
-        let values = self.events().iter().filter(|event| event.entry().value.is_some());
+        let values = self.versions().iter().filter(|version| version.entry().value.is_some());
         values.map(Record::length).sum()
     }
 
@@ -55,18 +55,18 @@ impl Record {
     pub(crate) fn replaced(
         key: &[u8],
         old: Option<&Record>,
-        gone: &mut Gone<'_>,
+        gone: &mut Removal<'_>,
         new: Option<EntryRef<'_>>,
     ) -> Option<Record> {
         let new = new.map(|new| Record::new(key, new));
         if let (Some(old), Some(new)) = (old, &new) {
             // Eviction would otherwise prefer the keys that are written often.
-            new.continue_use(old);
+            new.inherit_usage(old);
         }
-        let mut events = old.map_or(&[][..], Record::events).iter();
-        match events.find(|event| !gone.takes(event.entry())) {
+        let mut versions = old.map_or(&[][..], Record::versions).iter();
+        match versions.find(|version| !gone.removes(version.entry())) {
             None => new,
-            Some(kept) => Record::with_siblings(key, new, kept, events.as_slice(), gone),
+            Some(kept) => Record::with_siblings(key, new, kept, versions.as_slice(), gone),
         }
     }
 
@@ -77,13 +77,13 @@ impl Record {
         new: Option<Record>,
         kept: &Record,
         others: &[Record],
-        gone: &mut Gone<'_>,
+        gone: &mut Removal<'_>,
     ) -> Option<Record> {
-        let others = others.iter().filter(|event| !gone.takes(event.entry())).cloned();
+        let others = others.iter().filter(|version| !gone.removes(version.entry())).cloned();
         let mut left: Vec<Record> = new.into_iter().chain([kept.clone()]).chain(others).collect();
         match left.len() {
             1 => left.pop(),
-            _ => Some(Record::rare(key, Rare::Siblings(left.into()))),
+            _ => Some(Record::indirect(key, Indirect::Siblings(left.into()))),
         }
     }
 }

@@ -16,12 +16,12 @@ mod pages;
 mod rare;
 
 pub(crate) use pages::Anchor;
-pub(crate) use rare::{Attachment, Rare};
+pub(crate) use rare::{Attachment, Indirect};
 
 use crate::block;
 use crate::heap::Compaction;
-use crate::map::Keyed;
-use pages::Filler;
+use crate::map::MapItem;
+use pages::ValueFiller;
 use std::cell::UnsafeCell;
 use std::iter;
 use std::ptr::NonNull;
@@ -31,13 +31,13 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Usage;
 
 /// Flag: the event is the outcome of a conflict.
-const OUTCOME: u8 = 1;
+const RESOLUTION: u8 = 1;
 /// Flag: the event has no value.
 const TOMBSTONE: u8 = 2;
 /// Flag: the expiry time precedes the key, in 8 bytes.
 const EXPIRES: u8 = 4;
-/// Flag: a pointer to a [`Rare`] precedes the key. The record has no event of its own.
-const RARE: u8 = 8;
+/// Flag: a pointer to a [`Indirect`] precedes the key. The record has no event of its own.
+const INDIRECT: u8 = 8;
 /// Flag: the record holds a collection or one of its pages, and not a string.
 const COLLECTION: u8 = 16;
 /// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
@@ -54,10 +54,10 @@ const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
-const USE: u32 = u32::BITS - Usage::BITS;
+const USAGE_SHIFT: u32 = u32::BITS - Usage::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
-const BUSY: u32 = 1 << (USE - 1);
+const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
 
 /// The bits of `count` that count references.
 const REFERENCES: u32 = BUSY - 1;
@@ -79,7 +79,7 @@ pub(crate) struct Header {
     key: u16,
     /// The epoch of a string. In a collection, the size classes by which the block is larger than
     /// the record needs.
-    epoch_or_spare: AtomicU8,
+    config_version_or_slack: AtomicU8,
     flags: u8,
 }
 
@@ -87,10 +87,10 @@ impl Header {
     fn empty() -> Header {
         Header {
             version: Anchor::NONE.into(),
-            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USE),
+            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USAGE_SHIFT),
             value: AtomicU32::new(0),
             key: 0,
-            epoch_or_spare: AtomicU8::new(0),
+            config_version_or_slack: AtomicU8::new(0),
             flags: 0,
         }
     }
@@ -106,7 +106,9 @@ impl Header {
         if self.flags & COLLECTION == 0 {
             return length;
         }
-        length + block::STEP * usize::from(self.epoch_or_spare.load(Ordering::Relaxed))
+        length
+            + block::CLASS_SPACING
+                * usize::from(self.config_version_or_slack.load(Ordering::Relaxed))
     }
 }
 
@@ -114,13 +116,13 @@ const HEADER: usize = size_of::<Header>();
 const _: () = assert!(HEADER == 36);
 
 /// Optional data between the header and the key.
-enum Extra {
+enum OptionalFields {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
-    Event { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
+    Version { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
     /// Of a string that has no event of its own.
-    Rare(*mut Rare),
+    Indirect(*mut Indirect),
     /// Of a collection: its content if that is not in the value, and the string under its key.
-    Collection { rare: Option<*mut Rare>, string: Option<Record> },
+    Collection { indirect: Option<*mut Indirect>, string: Option<Record> },
 }
 
 /// A reference-counted record. Clones refer to the same memory.
@@ -128,7 +130,7 @@ enum Extra {
 pub(crate) struct Record(NonNull<Header>);
 
 // SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
-// numbers and a `Rare`) is `Send` and `Sync`.
+// numbers and a `Indirect`) is `Send` and `Sync`.
 unsafe impl Send for Record {}
 // SAFETY: As above.
 unsafe impl Sync for Record {}
@@ -139,42 +141,44 @@ impl Record {
         let expires = entry.expires.map(|at| at.0);
         let owner = entry.mark.owner.map(|owner| owner.0);
         let original = entry.mark.original;
-        let flags = if entry.mark.outcome { OUTCOME } else { 0 }
+        let flags = if entry.mark.outcome { RESOLUTION } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
             version: Anchor::of(&entry).into(),
-            epoch_or_spare: entry.mark.epoch.into(),
+            config_version_or_slack: entry.mark.epoch.into(),
             flags,
             ..Header::empty()
         };
-        let extra = Extra::Event { expires, owner, original };
+        let extra = OptionalFields::Version { expires, owner, original };
         let value = entry.value.unwrap_or_default();
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
     /// Creates the record of a string that does not have exactly one event.
-    pub(crate) fn rare(key: &[u8], rare: Rare) -> Record {
-        let rare = Box::into_raw(Box::new(rare));
-        Record::allocate(Header::empty(), Extra::Rare(rare), key, 0, |_| ())
+    pub(crate) fn indirect(key: &[u8], indirect: Indirect) -> Record {
+        let indirect = Box::into_raw(Box::new(indirect));
+        Record::allocate(Header::empty(), OptionalFields::Indirect(indirect), key, 0, |_| ())
     }
 
     /// Creates a record whose value has the `length` bytes that `fill` puts.
     #[inline]
     fn allocate(
         mut header: Header,
-        extra: Extra,
+        extra: OptionalFields,
         key: &[u8],
         length: usize,
-        fill: impl FnOnce(&mut Filler<'_>),
+        fill: impl FnOnce(&mut ValueFiller<'_>),
     ) -> Record {
         header.flags |= match extra {
-            Extra::Event { expires, owner, original } => {
+            OptionalFields::Version { expires, owner, original } => {
                 let expires = expires.map_or(0, |_| EXPIRES);
                 expires | owner.map_or(0, |_| OWNER) | original.map_or(0, |_| ORIGINAL)
             }
-            Extra::Rare(_) => RARE,
-            Extra::Collection { rare, ref string } => {
-                COLLECTION | rare.map_or(0, |_| RARE) | string.as_ref().map_or(0, |_| STRING)
+            OptionalFields::Indirect(_) => INDIRECT,
+            OptionalFields::Collection { indirect, ref string } => {
+                COLLECTION
+                    | indirect.map_or(0, |_| INDIRECT)
+                    | string.as_ref().map_or(0, |_| STRING)
             }
         };
         header.key = u16::try_from(key.len()).unwrap_or(LONG_KEY);
@@ -182,14 +186,14 @@ impl Record {
         *header.value.get_mut() = u32::try_from(length).expect("a value is shorter than 4 GiB");
         let flags = header.flags;
         let key_at = key_at(flags) + if is_long { 4 } else { 0 };
-        let record = block::take(header.block_length(key_at + key.len() + length));
+        let record = block::allocate(header.block_length(key_at + key.len() + length));
         // SAFETY: The block has room for the header, the optional data included in `key_at`, the
         // key and the value. Nothing else refers to it yet.
         unsafe {
             record.cast::<Header>().write(header);
             let extra_at = record.add(HEADER);
             match extra {
-                Extra::Event { expires, owner, original } => {
+                OptionalFields::Version { expires, owner, original } => {
                     if let Some(expires) = expires {
                         extra_at.cast::<u64>().write_unaligned(expires);
                     }
@@ -197,14 +201,16 @@ impl Record {
                         record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
                     }
                     if let Some(Original { stamp, origin }) = original {
-                        let place = record.add(original_at(flags)).cast::<[u64; 2]>();
-                        place.write_unaligned([stamp.0, origin.0]);
+                        let target = record.add(original_at(flags)).cast::<[u64; 2]>();
+                        target.write_unaligned([stamp.0, origin.0]);
                     }
                 }
-                Extra::Rare(rare) => extra_at.cast::<*mut Rare>().write_unaligned(rare),
-                Extra::Collection { rare, string } => {
-                    if let Some(rare) = rare {
-                        extra_at.cast::<*mut Rare>().write_unaligned(rare);
+                OptionalFields::Indirect(indirect) => {
+                    extra_at.cast::<*mut Indirect>().write_unaligned(indirect)
+                }
+                OptionalFields::Collection { indirect, string } => {
+                    if let Some(indirect) = indirect {
+                        extra_at.cast::<*mut Indirect>().write_unaligned(indirect);
                     }
                     if let Some(string) = string {
                         record.add(original_at(flags)).write_bytes(0, 16);
@@ -218,7 +224,7 @@ impl Record {
             }
             record.add(key_at).copy_from_nonoverlapping(NonNull::from(key).cast(), key.len());
             let value = record.add(key_at + key.len()).cast().as_ptr();
-            Filler::fill(slice::from_raw_parts_mut(value, length), fill);
+            ValueFiller::fill(slice::from_raw_parts_mut(value, length), fill);
         }
         Record(record.cast())
     }
@@ -227,7 +233,8 @@ impl Record {
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
         let moves = |record: &Record| compaction.moves(record.0.as_ptr());
         let string = self.string();
-        let siblings = string.filter(|it| it.as_rare().is_some()).map_or(&[][..], Record::events);
+        let siblings =
+            string.filter(|it| it.as_indirect().is_some()).map_or(&[][..], Record::versions);
         iter::once(self).chain(string).chain(siblings).any(moves).then(|| self.copy())
     }
 
@@ -236,20 +243,23 @@ impl Record {
         if self.is_collection() {
             return self.copy_of_collection(self.string().map(Record::copy));
         }
-        if let Some(rare) = self.as_rare() {
-            let copy = match rare {
-                Rare::Siblings(all) => Rare::Siblings(all.iter().map(Record::copy).collect()),
-                Rare::Pending(_) | Rare::Attached(_) => rare.clone(),
+        if let Some(indirect) = self.as_indirect() {
+            let copy = match indirect {
+                Indirect::Siblings(all) => {
+                    Indirect::Siblings(all.iter().map(Record::copy).collect())
+                }
+                Indirect::Pending(_) | Indirect::Attached(_) => indirect.clone(),
             };
-            return Record::rare(self.key(), copy);
+            return Record::indirect(self.key(), copy);
         }
         let length = self.length();
-        let copy = block::take(length);
+        let copy = block::allocate(length);
         let header = self.header();
-        let count = AtomicU32::new(header.count.load(Ordering::Relaxed) >> USE << USE | 1);
+        let count =
+            AtomicU32::new(header.count.load(Ordering::Relaxed) >> USAGE_SHIFT << USAGE_SHIFT | 1);
         let value = AtomicU32::new(header.value.load(Ordering::Relaxed));
         let version = UnsafeCell::new(*self.anchor());
-        let epoch_or_spare = header.epoch_or_spare.load(Ordering::Relaxed).into();
+        let config_version_or_slack = header.config_version_or_slack.load(Ordering::Relaxed).into();
         // SAFETY: The block is new and has the same length. All that follows the header is plain
         // data, and never changes.
         unsafe {
@@ -257,7 +267,7 @@ impl Record {
                 version,
                 count,
                 value,
-                epoch_or_spare,
+                config_version_or_slack,
                 ..*header
             });
             let rest = self.0.cast::<u8>().add(HEADER);
@@ -314,7 +324,7 @@ impl Record {
     #[inline]
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
-        if header.flags & (EXPIRES | RARE | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
+        if header.flags & (EXPIRES | INDIRECT | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
             return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
         }
         self.key() == key
@@ -323,13 +333,13 @@ impl Record {
     /// Returns true if the record is a string with one version, which has a value.
     #[inline]
     pub(crate) fn is_single_value(&self) -> bool {
-        self.header().flags & (TOMBSTONE | RARE | COLLECTION) == 0
+        self.header().flags & (TOMBSTONE | INDIRECT | COLLECTION) == 0
     }
 
     /// Returns true if the record is a single value, with no optional data except an expiry.
     #[inline]
     pub(crate) fn is_simple_value(&self) -> bool {
-        self.header().flags & !(OUTCOME | EXPIRES) == 0
+        self.header().flags & !(RESOLUTION | EXPIRES) == 0
     }
 
     /// The key.
@@ -339,12 +349,12 @@ impl Record {
         self.bytes(at, length)
     }
 
-    /// The event. A record with a [`Rare`] has none, and returns an empty tombstone.
+    /// The event. A record with a [`Indirect`] has none, and returns an empty tombstone.
     #[inline]
     pub(crate) fn entry(&self) -> EntryRef<'_> {
         let header = self.header();
         let (key_at, key) = self.key_span();
-        let value = header.flags & (TOMBSTONE | RARE) == 0;
+        let value = header.flags & (TOMBSTONE | INDIRECT) == 0;
         let expires = header.flags & EXPIRES != 0;
         let has_owner = header.flags & OWNER != 0;
         // SAFETY: With the flag the owner was written there.
@@ -355,8 +365,8 @@ impl Record {
             let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
             Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
         });
-        let outcome = header.flags & OUTCOME != 0;
-        let epoch = header.epoch_or_spare.load(Ordering::Relaxed);
+        let outcome = header.flags & RESOLUTION != 0;
+        let epoch = header.config_version_or_slack.load(Ordering::Relaxed);
         let Anchor { seq, stamp, origin } = *self.anchor();
         EntryRef {
             dot: Dot { origin, seq },
@@ -372,8 +382,8 @@ impl Record {
     #[inline]
     pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
         let count = self.header().count.load(Ordering::Relaxed);
-        let before = Usage::from_bits((count >> USE) as u8);
-        let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USE;
+        let before = Usage::from_bits((count >> USAGE_SHIFT) as u8);
+        let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
         // Without a write, the cache line of a record that is read all the time stays shared.
         if new != count {
             let order = Ordering::Relaxed;
@@ -387,26 +397,26 @@ impl Record {
     /// Takes over the level of use from the record that this one overwrites. Overwriting counts as
     /// a use.
     #[inline]
-    pub(crate) fn continue_use(&self, old: &Record) {
+    pub(crate) fn inherit_usage(&self, old: &Record) {
         let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
         // Nobody else has this record yet, so that it needs no atomic addition.
-        self.header().count.store(1 | u32::from(usage.bits()) << USE, Ordering::Relaxed);
+        self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
 
     /// The content of a key that does not hold exactly one event.
     #[inline]
-    pub(crate) fn as_rare(&self) -> Option<&Rare> {
-        let is_rare = self.header().flags & RARE != 0;
+    pub(crate) fn as_indirect(&self) -> Option<&Indirect> {
+        let is_indirect = self.header().flags & INDIRECT != 0;
         // SAFETY: The flag says that a pointer follows the header. It came out of a box, which
         // lives until the record is dropped.
-        is_rare.then(|| unsafe { &*self.at::<*mut Rare>(HEADER) })
+        is_indirect.then(|| unsafe { &*self.at::<*mut Indirect>(HEADER) })
     }
 }
 
 /// The place of the owner, if there is one.
 #[inline]
 fn owner_at(flags: u8) -> usize {
-    HEADER + if flags & (EXPIRES | RARE) != 0 { 8 } else { 0 }
+    HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
 }
 
 /// The place of the original, if there is one.
@@ -455,20 +465,20 @@ impl Drop for Record {
         // SAFETY: This was the last reference. The length is computed from the same fields as at
         // the allocation, so it is equal, and the box is dropped once.
         unsafe {
-            if flags & RARE != 0 {
-                drop(Box::from_raw(self.at::<*mut Rare>(HEADER)));
+            if flags & INDIRECT != 0 {
+                drop(Box::from_raw(self.at::<*mut Indirect>(HEADER)));
             }
             if flags & (COLLECTION | STRING) == COLLECTION | STRING {
                 self.0.cast::<u8>().add(string_at(flags)).cast::<Record>().drop_in_place();
             }
-            block::give(self.0.cast(), length);
+            block::free(self.0.cast(), length);
         }
     }
 }
 
 // SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
 // count.
-unsafe impl Keyed for Record {
+unsafe impl MapItem for Record {
     type Target = Header;
 
     fn key(&self) -> &[u8] {
@@ -482,16 +492,16 @@ unsafe impl Keyed for Record {
 
     #[inline]
     fn shown(&self) -> Option<&Record> {
-        match self.as_rare() {
-            Some(Rare::Pending(pending)) => pending.shown(),
+        match self.as_indirect() {
+            Some(Indirect::Pending(pending)) => pending.shown(),
             _ => Some(self),
         }
     }
 
     #[inline]
     fn owned_bytes(&self) -> usize {
-        let string = self.string().filter(|_| self.is_collection()).map_or(0, Keyed::owned_bytes);
-        self.length() + self.as_rare().map_or(0, Rare::owned_bytes) + string
+        let string = self.string().filter(|_| self.is_collection()).map_or(0, MapItem::owned_bytes);
+        self.length() + self.as_indirect().map_or(0, Indirect::owned_bytes) + string
     }
 
     #[inline]
@@ -542,7 +552,7 @@ mod tests {
                         let clone = record.clone();
                         drop(record);
                         assert_eq!((clone.key(), clone.entry()), (&key[..], entry));
-                        assert!(clone.as_rare().is_none());
+                        assert!(clone.as_indirect().is_none());
                     }
                 }
             }
@@ -552,10 +562,10 @@ mod tests {
     #[test]
     fn a_rare_content_is_dropped_once() {
         let held = Arc::default();
-        let pending = Rare::pending(None, None, &held);
+        let pending = Indirect::pending(None, None, &held);
         for key in [3, 70_000] {
-            let record = Record::rare(&vec![1; key], pending.clone());
-            assert!(record.as_rare().is_some() && record.entry().value.is_none());
+            let record = Record::indirect(&vec![1; key], pending.clone());
+            assert!(record.as_indirect().is_some() && record.entry().value.is_none());
             let clone = record.clone();
             assert_eq!(Arc::strong_count(&held), 3);
             drop(record);
@@ -573,7 +583,7 @@ mod tests {
         let clone = record.clone();
         drop(record);
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
-        new.continue_use(&clone);
+        new.inherit_usage(&clone);
         assert_eq!(new.change_usage(|_| Usage::from_bits(0)), often);
         // Miri finds the leak if the level is taken for references.
         drop(clone);

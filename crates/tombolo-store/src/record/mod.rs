@@ -3,5 +3,5 @@
 mod content;
 mod memory;
 
-pub(crate) use content::{Gone, Takes};
-pub(crate) use memory::{Anchor, Attachment, Rare, Record};
+pub(crate) use content::{Removal, RemovalFilter};
+pub(crate) use memory::{Anchor, Attachment, Indirect, Record};

@@ -25,7 +25,7 @@ impl ConcurrentStore {
     #[inline(never)]
     pub(super) fn note_bag_change(&mut self, record: &[u8]) {
         if self.is_object(record) {
-            let before = owners_in(&|see| self.entries(record, see));
+            let before = owners_in(&|visit| self.entries(record, visit));
             self.bag_changes.note_record(record, before);
         }
     }

@@ -20,12 +20,12 @@
 //! Invariant: a reader that has seen one change of a batch sees all of them from then on.
 
 use super::ConcurrentStore;
-use super::open_keys::Marker;
+use super::open_keys::CommitMarker;
 use super::totals::KeyTotals;
-use crate::collections::{Closed, adjust};
-use crate::map::{Keyed, Place};
+use crate::collections::{ClosedCollection, adjust};
+use crate::map::{MapItem, WriteSlot};
 use crate::record::Record;
-use crate::records::Records;
+use crate::records::TableMemory;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,25 +34,25 @@ use tombolo_core::{BatchKind, Store};
 /// An open key after its last edit.
 struct ClosedKey {
     number: usize,
-    collection: Closed,
+    collection: ClosedCollection,
     /// `Some` if the map must get another entry for the key, or must lose the one that it has.
     entry: Option<Option<Record>>,
 }
 
-impl Records {
+impl TableMemory {
     /// Replaces the entry of a key that has no collection by `string`. Returns whether the key has
     /// a value, before and after.
     #[inline(always)]
     pub(super) fn publish_string(
         &self,
-        place: Place<'_, Record>,
+        slot: WriteSlot<'_, Record>,
         key: &[u8],
         string: Option<Record>,
     ) -> [bool; 2] {
-        let before = KeyTotals::new(place.get().as_deref(), None);
+        let before = KeyTotals::new(slot.get().as_deref(), None);
         let after = KeyTotals::new(string.as_ref(), None);
         self.count_change();
-        place.set(string);
+        slot.set(string);
         self.account(key, before, after);
         self.count_change();
         [before.has_string(), after.has_string()]
@@ -74,15 +74,15 @@ impl ConcurrentStore {
         if let Some(count) = self.at_commit.hidden_keys.take() {
             self.records.hidden_keys.store(count, Ordering::Relaxed);
         }
-        if !self.at_commit.unlisted.is_empty() {
-            self.unlist();
+        if !self.at_commit.index_removals.is_empty() {
+            self.apply_index_removals();
         }
     }
 
     /// Takes those of the edited records out of the ordered index that have no value.
     #[cold]
-    fn unlist(&mut self) {
-        for record in mem::take(&mut self.at_commit.unlisted) {
+    fn apply_index_removals(&mut self) {
+        for record in mem::take(&mut self.at_commit.index_removals) {
             let mut has_value = false;
             self.entries(&record, &mut |entry| has_value |= entry.value.is_some());
             if let Some(index) = self.records.index.as_ref().filter(|_| !has_value) {
@@ -97,8 +97,8 @@ impl ConcurrentStore {
         let Some(open) = self.open.keys.first_mut() else { return };
         if open.collection.is_absent() {
             let key = &self.open.key_bytes[open.bytes.clone()];
-            let place = self.writer.place_hashed(open.hash, key);
-            self.records.publish_string(place, key, open.string.take());
+            let slot = self.writer.slot_hashed(open.hash, key);
+            self.records.publish_string(slot, key, open.string.take());
         } else if !open.is_string_changed
             && let Some([before, after]) = open.collection.accept_resizing()
         {
@@ -155,7 +155,7 @@ impl ConcurrentStore {
                 store.records.count_commit();
             }
             if let Some(owners) = store.at_commit.owners.take() {
-                store.records.lens.show_owners(owners);
+                store.records.settings.show_owners(owners);
             }
             is_committed.inspect(|flag| flag.store(true, Ordering::Release));
             busy_keys.into_iter().for_each(|closed| store.release_key(closed));
@@ -164,11 +164,12 @@ impl ConcurrentStore {
             }
             store.records.count_commit();
         });
-        for open in self.open.keys.iter().filter(|open| open.marker == Some(Marker::Pending)) {
+        for open in self.open.keys.iter().filter(|open| open.marker == Some(CommitMarker::Pending))
+        {
             let key = &self.open.key_bytes[open.bytes.clone()];
-            let place = self.writer.place_hashed(open.hash, key);
-            let entry = place.get().and_then(|pending| pending.shown().map(Record::for_map));
-            place.set(entry);
+            let slot = self.writer.slot_hashed(open.hash, key);
+            let entry = slot.get().and_then(|pending| pending.shown().map(Record::for_map));
+            slot.set(entry);
         }
         self.records.collections.end_commit();
     }
@@ -181,16 +182,16 @@ impl ConcurrentStore {
         }
         let open = &mut self.open.keys[closed.number];
         let key = &self.open.key_bytes[open.bytes.clone()];
-        let place = self.writer.place_hashed(open.hash, key);
-        let before = place.get();
+        let slot = self.writer.slot_hashed(open.hash, key);
+        let before = slot.get();
         if before.as_deref().is_some_and(Record::is_busy) {
             return;
         }
         let before = before.as_deref().cloned();
         let after = closed.entry.take().flatten();
         if before.is_some() || after.is_some() {
-            open.marker = Some(Marker::Pending);
-            place.put(Record::pending(key, before, after, flag.get_or_insert_default()));
+            open.marker = Some(CommitMarker::Pending);
+            slot.put(Record::pending(key, before, after, flag.get_or_insert_default()));
         }
     }
 
@@ -199,15 +200,15 @@ impl ConcurrentStore {
     fn store_busy_string(&mut self, number: usize) {
         let open = &mut self.open.keys[number];
         let key = &self.open.key_bytes[open.bytes.clone()];
-        let place = self.writer.place_hashed(open.hash, key);
-        let old = place.get();
+        let slot = self.writer.slot_hashed(open.hash, key);
+        let old = slot.get();
         let after = KeyTotals::new(open.string.as_ref(), None);
         self.records.account(key, KeyTotals::new(old.as_deref(), None), after);
-        open.marker = Some(Marker::Busy);
+        open.marker = Some(CommitMarker::Busy);
         match &open.string {
             Some(string) => {
                 string.set_busy(true);
-                place.put(string.clone());
+                slot.put(string.clone());
             }
             None => old.iter().for_each(|old| old.set_busy(true)),
         }
@@ -216,11 +217,11 @@ impl ConcurrentStore {
     /// Ends the wait that [`ConcurrentStore::store_busy_string`] has begun.
     #[inline]
     fn release_busy_strings(&mut self) {
-        for open in self.open.keys.iter().filter(|open| open.marker == Some(Marker::Busy)) {
+        for open in self.open.keys.iter().filter(|open| open.marker == Some(CommitMarker::Busy)) {
             let key = &self.open.key_bytes[open.bytes.clone()];
             match &open.string {
                 Some(string) => string.set_busy(false),
-                None => self.writer.place_hashed(open.hash, key).remove(),
+                None => self.writer.slot_hashed(open.hash, key).remove(),
             }
         }
     }
@@ -231,14 +232,14 @@ impl ConcurrentStore {
         let open = &mut self.open.keys[number];
         let key = &self.open.key_bytes[open.bytes.clone()];
         let mut collection = open.collection.close();
-        let [old_standing, new_standing] = collection.standings;
-        let after = KeyTotals::new(open.string.as_ref(), new_standing);
+        let [old_stats, new_stats] = collection.stats_change;
+        let after = KeyTotals::new(open.string.as_ref(), new_stats);
         let (before, replacement) = if open.is_string_changed {
             let old = self.writer.get_hashed(open.hash, key);
-            let before = KeyTotals::new(old.as_deref().and_then(Record::string), old_standing);
+            let before = KeyTotals::new(old.as_deref().and_then(Record::string), old_stats);
             (before, Some(collection.take_record()))
         } else {
-            (KeyTotals::new(open.string.as_ref(), old_standing), collection.replacement.take())
+            (KeyTotals::new(open.string.as_ref(), old_stats), collection.replacement.take())
         };
         self.records.account(key, before, after);
         let entry = replacement.map(|record| Record::key_entry(open.string.take(), record));
@@ -251,11 +252,11 @@ impl ConcurrentStore {
         if let Some(entry) = entry {
             let open = &self.open.keys[number];
             let key = &self.open.key_bytes[open.bytes.clone()];
-            self.writer.place_hashed(open.hash, key).set(entry);
+            self.writer.slot_hashed(open.hash, key).set(entry);
         }
         let copied = collection.release();
         if copied > 0 {
-            self.captures.pin(copied);
+            self.snapshots.pin(copied);
         }
     }
 }

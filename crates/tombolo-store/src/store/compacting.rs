@@ -2,14 +2,14 @@
 
 use super::ConcurrentStore;
 use crate::block;
-use crate::collections::Slot;
+use crate::collections::LargeSlot;
 use crate::heap::Compaction;
-use crate::map::{POSITIONS, Step};
+use crate::map::{POSITIONS, WalkStep};
 use crate::record::Record;
 
 /// The trees of pages that a compaction has met, and not finished.
 #[derive(Default)]
-pub(super) struct Moving {
+pub(super) struct CompactionProgress {
     /// The keys of large collections. The last one is under way.
     keys: Vec<Box<[u8]>>,
     /// The place in that collection.
@@ -33,36 +33,38 @@ impl ConcurrentStore {
         }
         let map = &mut self.writer;
         map.move_slots(from, |slots| compaction.moves(slots));
-        let Step { items, next } = map.step(from);
+        let WalkStep { items, next } = map.step(from);
         let mut copies: Vec<Record> = Vec::new();
         for (_, old) in items {
-            self.moving.keys.extend(Slot::of(&old).map(|_| old.key().into()));
+            self.compaction_progress.keys.extend(LargeSlot::of(&old).map(|_| old.key().into()));
             copies.extend(old.moved(compaction));
         }
-        copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
+        copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
         let next = next.unwrap_or(POSITIONS);
         if next >= POSITIONS {
             // The remaining steps move the trees that belong to the whole table.
             map.free_removed();
-            self.moving.deadlines = Some(0);
-            self.moving.bag = Some((0, 0));
+            self.compaction_progress.deadlines = Some(0);
+            self.compaction_progress.bag = Some((0, 0));
         }
         Some(next)
     }
 
     /// Moves some pages of trees. Returns false if none is waiting.
     fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
-        let Moving { keys, within, deadlines, bag } = &mut self.moving;
+        let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
         if let Some(key) = keys.last() {
             let found = self.writer.get(key);
-            let next =
-                found.as_deref().and_then(Slot::of).and_then(|it| it.compact(*within, compaction));
+            let next = found
+                .as_deref()
+                .and_then(LargeSlot::of)
+                .and_then(|it| it.compact(*within, compaction));
             *within = next.unwrap_or_default();
             keys.pop_if(|_| next.is_none());
             return true;
         }
-        if let Some((place, index)) = bag.zip(self.records.bag.as_ref()) {
-            *bag = index.lock_for_change().compact(place, compaction);
+        if let Some((position, index)) = bag.zip(self.records.bag.as_ref()) {
+            *bag = index.lock_for_change().compact(position, compaction);
             return true;
         }
         let Some(rank) = *deadlines else { return false };

@@ -23,7 +23,7 @@
 use super::ConcurrentStore;
 use super::open_keys::OpenKey;
 use crate::collections::{self, IncomingPage};
-use crate::record::{Gone, Record, Takes};
+use crate::record::{Record, Removal, RemovalFilter};
 use std::mem;
 use tombolo_core::{BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey};
 use tombolo_data::encoding::PartKey;
@@ -37,7 +37,7 @@ impl OpenKeys for ConcurrentStore {
         assert!(self.batch.is_some(), "{IN_BATCH}");
         let number = self.open_number(key);
         let OpenKey { string, collection, .. } = &mut self.open.keys[number];
-        let has_siblings = string.as_ref().is_some_and(|string| string.as_rare().is_some());
+        let has_siblings = string.as_ref().is_some_and(|string| string.as_indirect().is_some());
         KeyView {
             string: string.as_ref().map(Record::entry).filter(|entry| entry.is_visible(now)),
             has_siblings,
@@ -77,21 +77,21 @@ impl<'s> StoreCursor<'s> {
 
 impl KeyCursor for StoreCursor<'_> {
     #[inline]
-    fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.store.versions(record, see);
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.store.versions(record, visit);
     }
 
     #[inline(always)]
     fn exchange(
         &mut self,
         record: &RecordKey<'_>,
-        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        mut removes: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
         let StoreCursor { store, key, number } = self;
         debug_assert_eq!(record.key, *key, "the record belongs to the open key");
         let is_lone = record.part.is_none() && number.is_none() && store.batch.is_none();
-        if is_lone && store.replace_lone_string(key, &mut |old| takes(&old), new) {
+        if is_lone && store.replace_lone_string(key, &mut |old| removes(&old), new) {
             return;
         }
         if store.records.bag.is_some() {
@@ -99,8 +99,8 @@ impl KeyCursor for StoreCursor<'_> {
         }
         let number = *number.get_or_insert_with(|| store.open_number(key));
         match PartKey::of_record(record) {
-            Some(part) => store.edit_part(number, (part, record.encoded), takes, new),
-            None => store.edit_string(number, key, &mut |old| takes(&old), new),
+            Some(part) => store.edit_part(number, (part, record.encoded), removes, new),
+            None => store.edit_string(number, key, &mut |old| removes(&old), new),
         }
     }
 
@@ -145,7 +145,7 @@ impl ConcurrentStore {
         }
         // This also applies to a key that is only read. A capture would wait for the busy entry,
         // and hold the lock meanwhile that the next opening needs.
-        self.captures.keep(&self.records, key);
+        self.snapshots.preserve(&self.records, key);
         let number = self.open.push(hash, key);
         let Some(entry) = self.writer.get_hashed(hash, key) else { return number };
         let open = &mut self.open.keys[number];
@@ -170,19 +170,19 @@ impl ConcurrentStore {
         Some(&self.open.keys[number?])
     }
 
-    /// Passes the versions of `record` to `see`, with the edits so far.
-    pub(super) fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+    /// Passes the versions of `record` to `visit`, with the edits so far.
+    pub(super) fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
         let open = self.opened(record.key);
         let entry = if open.is_none() { self.writer.get(record.key) } else { None };
         let Some(part) = PartKey::of_record(record) else {
             let stored = || entry.as_deref().and_then(Record::string);
             let string = open.map_or_else(stored, |open| open.string.as_ref());
-            return string.into_iter().flat_map(Record::events).for_each(|it| see(it.entry()));
+            return string.into_iter().flat_map(Record::versions).for_each(|it| visit(it.entry()));
         };
         if let Some(open) = open {
-            open.collection.versions(part, see);
+            open.collection.versions(part, visit);
         } else if let Some(found) = entry.as_deref().and_then(Record::collection) {
-            collections::events(found, part, see);
+            collections::versions(found, part, visit);
         }
     }
 
@@ -192,17 +192,17 @@ impl ConcurrentStore {
     fn replace_lone_string(
         &mut self,
         key: &[u8],
-        takes: &mut Takes<'_>,
+        removes: &mut RemovalFilter<'_>,
         new: Option<EntryRef<'_>>,
     ) -> bool {
-        let place = self.writer.place(key);
-        let old = place.get();
+        let slot = self.writer.slot(key);
+        let old = slot.get();
         if self.records.bag.is_some() || old.as_deref().is_some_and(Record::is_collection) {
             return false;
         }
-        self.captures.keep(&self.records, key);
-        let after = Record::replaced(key, old.as_deref(), &mut Gone::Chosen(takes), new);
-        let [had_value, has_value] = self.records.publish_string(place, key, after);
+        self.snapshots.preserve(&self.records, key);
+        let after = Record::replaced(key, old.as_deref(), &mut Removal::Chosen(removes), new);
+        let [had_value, has_value] = self.records.publish_string(slot, key, after);
         match self.records.index_of(key) {
             Some(index) if has_value && !had_value => index.insert(key),
             Some(index) if had_value && !has_value => index.remove(key),
@@ -216,11 +216,11 @@ impl ConcurrentStore {
         &mut self,
         number: usize,
         key: &[u8],
-        takes: &mut Takes<'_>,
+        removes: &mut RemovalFilter<'_>,
         new: Option<EntryRef<'_>>,
     ) {
         let open = &mut self.open.keys[number];
-        let after = Record::replaced(key, open.string.as_ref(), &mut Gone::Chosen(takes), new);
+        let after = Record::replaced(key, open.string.as_ref(), &mut Removal::Chosen(removes), new);
         open.is_string_changed = true;
         let before = mem::replace(&mut open.string, after);
         if self.records.index.is_some() {
@@ -240,7 +240,7 @@ impl ConcurrentStore {
         &mut self,
         number: usize,
         (part, record): (PartKey<'_>, &[u8]),
-        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        mut removes: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
         if self.records.index.is_some() {
@@ -253,9 +253,9 @@ impl ConcurrentStore {
         }
         let mut save = |old: EntryRef<'_>| {
             journal.iter_mut().for_each(|journal| journal.save_version(&old));
-            takes(&old)
+            removes(&old)
         };
-        collection.edit(part, &mut Gone::Chosen(&mut save), new, &mut self.cleared);
+        collection.edit(part, &mut Removal::Chosen(&mut save), new, &mut self.range_deletes);
     }
 
     /// Follows an edit that may have given `record` its first value, or else taken its last one.
@@ -269,7 +269,7 @@ impl ConcurrentStore {
             index.insert(record);
         }
         if !has_value || self.batch == Some(BatchKind::Direct) {
-            self.at_commit.unlisted.push(record.into());
+            self.at_commit.index_removals.push(record.into());
         }
     }
 }

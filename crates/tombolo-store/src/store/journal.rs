@@ -6,9 +6,9 @@
 //!
 //! No other change of the store can fail, so the journal is empty outside of direct transactions.
 
-use super::open_keys::{KEPT_BYTES, KEPT_ITEMS, OpenKeyList, append};
-use crate::collections::{Bounds, Cleared};
-use crate::record::{Gone, Record};
+use super::open_keys::{OpenKeyList, RETAINED_BYTES, RETAINED_ITEMS, append};
+use crate::collections::{RangeDeletes, UndoBounds};
+use crate::record::{Record, Removal};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use tombolo_core::EntryRef;
@@ -33,7 +33,7 @@ enum Undo {
         /// The number of the first saved version. The others follow up to those of the next edit.
         first_version: usize,
         /// The bounds of the collection, if it was large.
-        bounds: Option<Bounds>,
+        bounds: Option<UndoBounds>,
     },
 }
 
@@ -53,7 +53,7 @@ impl Journal {
     /// Notes an edit of the record `part`, in the open key with this number. The caller must then
     /// pass each version that the record has to [`Journal::save_version`].
     #[inline]
-    pub(super) fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<Bounds>) {
+    pub(super) fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
         let name = append(&mut self.bytes, part.name);
         let first_version = self.versions.len();
         self.edits.push((key, Undo::Part { role: part.role, name, first_version, bounds }));
@@ -66,7 +66,12 @@ impl Journal {
     }
 
     /// Undoes all edits of the `open` keys but the first `savepoint`.
-    pub(super) fn undo(&mut self, savepoint: usize, open: &mut OpenKeyList, cleared: &mut Cleared) {
+    pub(super) fn undo(
+        &mut self,
+        savepoint: usize,
+        open: &mut OpenKeyList,
+        range_deletes: &mut RangeDeletes,
+    ) {
         let Journal { edits, versions, bytes } = self;
         let mut small_keys = BTreeSet::new();
         for (number, undo) in edits.drain(savepoint..).rev() {
@@ -80,9 +85,14 @@ impl Journal {
                         EntryRef { value: value.map(|value| &bytes[value]), ..version }
                     });
                     let collection = &mut edited.collection;
-                    collection.edit(part, &mut { Gone::ALL }, restored.next(), cleared);
+                    collection.edit(part, &mut { Removal::ALL }, restored.next(), range_deletes);
                     for sibling in restored {
-                        collection.edit(part, &mut Gone::These(&[]), Some(sibling), cleared);
+                        collection.edit(
+                            part,
+                            &mut Removal::These(&[]),
+                            Some(sibling),
+                            range_deletes,
+                        );
                     }
                     match bounds {
                         Some(bounds) => collection.restore(bounds),
@@ -99,7 +109,7 @@ impl Journal {
     #[inline]
     pub(super) fn clear(&mut self) {
         let items = self.edits.capacity().max(self.versions.capacity());
-        if items > KEPT_ITEMS || self.bytes.capacity() > KEPT_BYTES {
+        if items > RETAINED_ITEMS || self.bytes.capacity() > RETAINED_BYTES {
             return self.free_memory();
         }
         self.edits.clear();

@@ -13,16 +13,18 @@ mod parts;
 mod totals;
 mod walking;
 
-use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, IncomingPage, Slot};
-use crate::index::Index;
-use crate::map::{Map, Writer};
+use crate::capture::{CowSnapshot, OpenSnapshots, SnapshotUnit};
+use crate::collections::{
+    self, BagChanges, BagIndex, Collections, IncomingPage, LargeSlot, RangeDeletes,
+};
+use crate::index::OrderedIndex;
+use crate::map::{Map, MapWriter};
 use crate::reader::Reader;
 use crate::record::Record;
-use crate::records::Records;
-use crate::uses::{self, Uses};
-use crate::view::Lens;
-use compacting::Moving;
+use crate::records::TableMemory;
+use crate::uses::{self, RecentUses};
+use crate::view::ReadSettings;
+use compacting::CompactionProgress;
 use editing::StoreCursor;
 use journal::Journal;
 use open_keys::{OpenKeyList, TableChanges};
@@ -44,7 +46,7 @@ pub const SHARDS: usize = 1 << SHARD_BITS;
 const SHARD_BITS: u32 = 8;
 
 /// Number of slot groups that one step of a walk examines: about 300 keys.
-const STEP: u64 = 64;
+const GROUPS_PER_STEP: u64 = 64;
 
 /// Limit of the bytes that the pages of one chunk take as single records. A row of three bytes
 /// becomes a record with a copy of the key, so the size of a frame does not bound that memory. A
@@ -53,7 +55,7 @@ const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
 
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Order {
+pub enum KeyOrder {
     /// Hash order, which is arbitrary.
     #[default]
     Hashed,
@@ -64,17 +66,17 @@ pub enum Order {
     Bag,
 }
 
-impl Records {
+impl TableMemory {
     /// Creates the store of an empty table. Returns its write handle and its read handle.
     ///
     /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
     /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
     /// table down.
-    pub fn open(order: Order, seed: u64) -> (ConcurrentStore, Reader) {
-        uses::reset_dice();
-        let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
-        let index = (order != Order::Hashed).then(Index::default);
-        let records = Arc::new(Records {
+    pub fn open(order: KeyOrder, seed: u64) -> (ConcurrentStore, Reader) {
+        uses::reset_random();
+        let (writer, map) = Map::open(SHARD_BITS, seed, GROUPS_PER_STEP);
+        let index = (order != KeyOrder::Hashed).then(OrderedIndex::default);
+        let records = Arc::new(TableMemory {
             commits: 0.into(),
             is_catching_up: false.into(),
             hidden_keys: 0.into(),
@@ -84,10 +86,10 @@ impl Records {
             collections: Collections::new(Arc::clone(&map)),
             map,
             index,
-            bag: (order == Order::Bag).then(BagIndex::default),
-            lens: Lens::default(),
+            bag: (order == KeyOrder::Bag).then(BagIndex::default),
+            settings: ReadSettings::default(),
             bytes: AtomicUsize::default(),
-            uses: Uses::default(),
+            uses: RecentUses::default(),
         });
         let store = ConcurrentStore {
             records: Arc::clone(&records),
@@ -97,10 +99,10 @@ impl Records {
             journal: Journal::default(),
             at_commit: TableChanges::default(),
             bag_changes: BagChanges::default(),
-            moving: Moving::default(),
+            compaction_progress: CompactionProgress::default(),
             arrivals: Arrivals::default(),
-            captures: Captures::default(),
-            cleared: Cleared::default(),
+            snapshots: OpenSnapshots::default(),
+            range_deletes: RangeDeletes::default(),
         };
         (store, Reader::new(records))
     }
@@ -109,18 +111,18 @@ impl Records {
 /// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::open_key`]
 /// needs exclusive access.
 pub struct ConcurrentStore {
-    records: Arc<Records>,
-    writer: Writer<Record>,
+    records: Arc<TableMemory>,
+    writer: MapWriter<Record>,
     /// `None` outside of a batch.
     batch: Option<BatchKind>,
     open: OpenKeyList,
     journal: Journal,
     at_commit: TableChanges,
     bag_changes: BagChanges,
-    moving: Moving,
+    compaction_progress: CompactionProgress,
     arrivals: Arrivals,
-    captures: Captures,
-    cleared: Cleared,
+    snapshots: OpenSnapshots,
+    range_deletes: RangeDeletes,
 }
 
 impl ConcurrentStore {
@@ -130,10 +132,10 @@ impl ConcurrentStore {
     }
 
     /// Begins a capture of the table as it is now, in constant time. The capture fails once it
-    /// holds `room` bytes of what writers have replaced.
-    pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
+    /// holds `memory_limit` bytes of what writers have replaced.
+    pub fn cow_snapshot(&mut self, unit: SnapshotUnit, memory_limit: usize) -> CowSnapshot {
         assert!(self.batch.is_none(), "a capture holds whole batches");
-        self.captures.begin(&self.records, grain, room)
+        self.snapshots.begin(&self.records, unit, memory_limit)
     }
 
     /// Validates the structure of the pages in a message from a peer or a file.
@@ -170,13 +172,13 @@ impl AsMut<Arrivals> for ConcurrentStore {
 impl Default for ConcurrentStore {
     /// An unordered store without a read handle, with a fixed seed for reproducible runs.
     fn default() -> Self {
-        Records::open(Order::Hashed, 0).0
+        TableMemory::open(KeyOrder::Hashed, 0).0
     }
 }
 
 impl Store for ConcurrentStore {
-    fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.versions(&PartKey::locate(record), see);
+    fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.versions(&PartKey::locate(record), visit);
     }
 
     #[inline]
@@ -207,7 +209,7 @@ impl Store for ConcurrentStore {
 
     fn roll_back(&mut self, savepoint: usize) {
         debug_assert_eq!(self.batch, Some(BatchKind::Direct), "no other batch has a journal");
-        self.journal.undo(savepoint, &mut self.open, &mut self.cleared);
+        self.journal.undo(savepoint, &mut self.open, &mut self.range_deletes);
     }
 
     #[inline]
@@ -220,8 +222,8 @@ impl Store for ConcurrentStore {
         self.arrivals.note(key, value);
     }
 
-    fn reindex_step(&mut self, most: usize) -> bool {
-        self.records.bag.as_ref().is_some_and(|bag| bag.reindex_step(&*self.records, most))
+    fn reindex_step(&mut self, limit: usize) -> bool {
+        self.records.bag.as_ref().is_some_and(|bag| bag.reindex_step(&*self.records, limit))
     }
 
     fn growth<'a>(
@@ -243,12 +245,13 @@ impl Store for ConcurrentStore {
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
-        &self.cleared.markers
+        &self.range_deletes.tombstones
     }
 
-    fn reach_of(&self, marker: &[u8]) -> VersionVector {
-        let reach = PartKey::parse(marker).map(|part| Reach::parse(part.name)).unwrap_or_default();
-        reach.dots().map(|dot| (dot.origin, dot.seq)).collect()
+    fn reach_of(&self, tombstone: &[u8]) -> VersionVector {
+        let range =
+            PartKey::parse(tombstone).map(|part| Reach::parse(part.name)).unwrap_or_default();
+        range.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
@@ -257,7 +260,7 @@ impl Store for ConcurrentStore {
             return open.collection.is_cleared(part, entry);
         }
         let found = self.stored_collection(part.key);
-        found.as_deref().and_then(Slot::of).is_some_and(|slot| slot.is_cleared(part, entry))
+        found.as_deref().and_then(LargeSlot::of).is_some_and(|slot| slot.is_cleared(part, entry))
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
@@ -269,8 +272,8 @@ impl Store for ConcurrentStore {
     }
 
     fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        let member = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
-        Some(PartKey::lifetime(member.key).to_bytes().into())
+        let element = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
+        Some(PartKey::lifetime(element.key).to_bytes().into())
     }
 
     fn lifetime_showing(
@@ -279,8 +282,9 @@ impl Store for ConcurrentStore {
         of: &EntryRef<'_>,
         at: Millis,
     ) -> Option<(Dot, Original)> {
-        let (value, dot, birth) = Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
-        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, birth))
+        let (value, dot, creation) =
+            Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
+        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, creation))
     }
 
     fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
@@ -293,7 +297,7 @@ impl Store for ConcurrentStore {
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
         let found = PartKey::parse(lifetime).and_then(|part| self.current_collection(part.key));
-        found.is_some_and(|found| collections::hides_members(&found, time))
+        found.is_some_and(|found| collections::hides_elements(&found, time))
     }
 
     fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
@@ -331,13 +335,13 @@ impl Store for ConcurrentStore {
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
-        self.cleared.take()
+        self.range_deletes.take()
     }
 
-    fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
+    fn show_owners(&mut self, owners: Option<&VisibleOwners>, toggled: &[Incarnation]) {
         self.at_commit.owners = Some(owners.cloned().map(Arc::new));
         if self.records.bag.is_some() {
-            self.bag_changes.note_owners(turned);
+            self.bag_changes.note_owners(toggled);
         }
         if self.batch.is_none() {
             self.commit_open_keys();
@@ -357,17 +361,17 @@ impl Store for ConcurrentStore {
         self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
-        self.walk_step(from, None, see)
+    fn walk(&self, from: &Cursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        self.walk_step(from, None, visit)
     }
 
     fn walk_pages(
         &self,
         from: &Cursor,
         offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<Cursor> {
-        self.walk_step(from, Some(&mut |page| offer(page)), see)
+        self.walk_step(from, Some(&mut |page| offer(page)), visit)
     }
 
     fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
@@ -378,7 +382,7 @@ impl Store for ConcurrentStore {
         IncomingPage::checked(page)?.unpack(records)
     }
 
-    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
-        self.walk_records_of(key, see)
+    fn walk_key(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        self.walk_records_of(key, visit)
     }
 }

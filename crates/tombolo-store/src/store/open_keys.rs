@@ -17,10 +17,10 @@ use tombolo_core::VisibleOwners;
 const UNINDEXED_KEYS: usize = 8;
 
 /// Number of items for which a list keeps its memory after a commit.
-pub(super) const KEPT_ITEMS: usize = 64;
+pub(super) const RETAINED_ITEMS: usize = 64;
 
 /// Bytes for which a buffer keeps its memory after a commit.
-pub(super) const KEPT_BYTES: usize = 16 << 10;
+pub(super) const RETAINED_BYTES: usize = 16 << 10;
 
 /// The open keys, each with a number. The list is empty between two batches.
 #[derive(Default)]
@@ -46,12 +46,12 @@ pub(super) struct OpenKey {
     pub(super) is_string_changed: bool,
     pub(super) collection: OpenCollection,
     /// Set once the commit has to visit the key's entry a second time.
-    pub(super) marker: Option<Marker>,
+    pub(super) marker: Option<CommitMarker>,
 }
 
 /// The way in which a commit of several keys hides the change of one key until all are ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Marker {
+pub(super) enum CommitMarker {
     /// The map has a [pending](Record::pending) entry.
     Pending,
     /// The map has the new string, or the one that is to be removed, and it is busy.
@@ -63,10 +63,10 @@ pub(super) enum Marker {
 pub(super) struct TableChanges {
     /// The visible owners, if the batch changes them.
     pub(super) owners: Option<Option<Arc<VisibleOwners>>>,
-    /// The value of `Records::hidden_keys`, if the batch changes it.
+    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
     pub(super) hidden_keys: Option<usize>,
     /// The records that may have to leave the ordered index.
-    pub(super) unlisted: Vec<Box<[u8]>>,
+    pub(super) index_removals: Vec<Box<[u8]>>,
 }
 
 /// Appends `piece` to `bytes`, and returns its range there.
@@ -142,7 +142,7 @@ impl OpenKeyList {
     /// Forgets the keys after their commit.
     #[inline]
     pub(super) fn clear(&mut self) {
-        if self.keys.capacity() > KEPT_ITEMS || self.key_bytes.capacity() > KEPT_BYTES {
+        if self.keys.capacity() > RETAINED_ITEMS || self.key_bytes.capacity() > RETAINED_BYTES {
             return self.free_memory();
         }
         self.keys.clear();

@@ -1,8 +1,8 @@
 //! The core's questions about collections. The answers include the edits of an open batch.
 
 use super::ConcurrentStore;
-use crate::collections::{Collection, Standing};
-use crate::map::Ref;
+use crate::collections::{Collection, CollectionStats};
+use crate::map::ItemRef;
 use crate::record::Record;
 use tombolo_core::{Millis, Store};
 use tombolo_data::encoding::{CollectionType, PartKey};
@@ -12,7 +12,7 @@ impl ConcurrentStore {
     /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
     /// may be busy, and the caller must not read the collection.
     #[inline]
-    pub(super) fn stored_collection(&self, key: &[u8]) -> Option<Ref<'_, Record>> {
+    pub(super) fn stored_collection(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         self.writer.get(key).filter(|entry| entry.is_collection())
     }
 
@@ -30,7 +30,7 @@ impl ConcurrentStore {
         let entry = self.stored_collection(key)?;
         let counted = match self.opened(key) {
             Some(open) => open.collection.counted()?,
-            None => Standing::of_record(&entry),
+            None => CollectionStats::of_record(&entry),
         };
         let has_string = entry.string().is_some_and(Record::has_value);
         let current = || Collection::at(self.current_collection(key)?, now);
@@ -64,7 +64,7 @@ impl ConcurrentStore {
     /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
     fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
         let part = PartKey::parse(record)?;
-        let cutoff = hash.lifetime().map(|lifetime| lifetime.cutoff(time));
+        let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
         let mut counts = false;
         self.entries(record, &mut |entry| {
             counts |= entry.value.is_some_and(|value| !part.is_reset(value))

@@ -1,14 +1,14 @@
 //! The totals of a table: its bytes, its numbers of keys, and the deadlines of its collections.
 //!
 //! Each key contributes to the totals, and [`KeyTotals`] describes that contribution. The commit
-//! passes the totals from before and after the change of a key to `Records::account`.
+//! passes the totals from before and after the change of a key to `TableMemory::account`.
 //!
 //! A key counts once, whatever its entry holds. For example, after `SET hits 10` and `INCR hits`,
 //! the key counts as a string. If the string is then removed, the key counts as a collection.
 
-use crate::collections::{Standing, adjust};
+use crate::collections::{CollectionStats, adjust};
 use crate::record::Record;
-use crate::records::Records;
+use crate::records::TableMemory;
 use tombolo_core::LeaseId;
 use tombolo_data::Announcement;
 
@@ -26,13 +26,13 @@ struct KeyShape {
     has_string: bool,
     has_siblings: bool,
     /// The standing of the collection, with 0 for its bytes.
-    collection: Option<Standing>,
+    collection: Option<CollectionStats>,
 }
 
 impl KeyTotals {
     /// Returns the totals of a key. `collection` is `None` if the key has no collection record.
     #[inline(always)]
-    pub(crate) fn new(string: Option<&Record>, collection: Option<Standing>) -> KeyTotals {
+    pub(crate) fn new(string: Option<&Record>, collection: Option<CollectionStats>) -> KeyTotals {
         let totals = match string {
             None => KeyTotals::default(),
             Some(value) if value.is_single_value() => KeyTotals {
@@ -47,13 +47,13 @@ impl KeyTotals {
     #[inline(never)]
     fn of_any_string(string: &Record) -> KeyTotals {
         let has_string = string.has_value();
-        let has_siblings = string.events().len() > 1;
+        let has_siblings = string.versions().len() > 1;
         let shape = KeyShape { has_string, has_siblings, collection: None };
         KeyTotals { bytes: string.size(), shape }
     }
 
     #[inline]
-    fn with_collection(self, mut collection: Option<Standing>) -> KeyTotals {
+    fn with_collection(self, mut collection: Option<CollectionStats>) -> KeyTotals {
         let bytes = collection.as_mut().map_or(0, |it| std::mem::take(&mut it.bytes));
         KeyTotals { bytes: self.bytes + bytes, shape: KeyShape { collection, ..self.shape } }
     }
@@ -65,7 +65,7 @@ impl KeyTotals {
     }
 }
 
-impl Records {
+impl TableMemory {
     /// Updates the table's totals for a change of `key`. Does not read the map.
     #[inline(always)]
     pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
@@ -83,8 +83,8 @@ impl Records {
             adjust(&self.strings, before.has_string.into(), after.has_string.into());
         }
         if before.collection.is_some() || after.collection.is_some() {
-            let standings = [before.collection, after.collection];
-            self.collections.account(key, standings, [before.has_string, after.has_string]);
+            let stats_change = [before.collection, after.collection];
+            self.collections.account(key, stats_change, [before.has_string, after.has_string]);
         }
     }
 }

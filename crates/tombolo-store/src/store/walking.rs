@@ -1,7 +1,7 @@
 //! The writer's walk over all records, which includes the edits of an open batch.
 
 use super::ConcurrentStore;
-use crate::collections::{OutgoingPage, PageOffer, Parts, Stored};
+use crate::collections::{OutgoingPage, PageOffer, RecordFilter, StoredCollection};
 use crate::record::Record;
 use crate::walk;
 use std::cell::Cell;
@@ -10,16 +10,16 @@ use tombolo_core::{Cursor, EntryRef, PageChoice, SeeEntry};
 use tombolo_data::encoding::PartKey;
 
 /// Minimum number of records that a step of a walk examines, even if it must cross small shards.
-const ENOUGH: usize = 256;
+const MIN_STEP_RECORDS: usize = 256;
 
 /// Number of members in a page that count as one examined record, because only their dots are read.
-const MEMBERS_PER_RECORD: usize = 8;
+const ELEMENTS_PER_RECORD: usize = 8;
 
-type See<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
+type Visitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
 
-fn walk_string(string: Option<&Record>, see: &mut See<'_>) {
-    let versions = string.into_iter().flat_map(Record::events);
-    versions.for_each(|version| see(version.key(), version.entry()));
+fn walk_string(string: Option<&Record>, visit: &mut Visitor<'_>) {
+    let versions = string.into_iter().flat_map(Record::versions);
+    versions.for_each(|version| visit(version.key(), version.entry()));
 }
 
 impl ConcurrentStore {
@@ -28,23 +28,23 @@ impl ConcurrentStore {
         &self,
         from: &Cursor,
         offer: Option<PageOffer<'_, '_>>,
-        see: &mut See<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Option<Cursor> {
         // In a batch, a step must not end within a collection.
         let mut offer = offer.filter(|_| self.batch.is_none());
-        let looked_at = Cell::new(0);
+        let examined = Cell::new(0);
         let mut next = Some(from.clone());
-        while let Some(at) = next.take_if(|_| looked_at.get() < ENOUGH) {
-            next = self.walk_entries(&at, &looked_at, offer.as_deref_mut(), see);
+        while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
+            next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
         }
         // No walk spans a commit, so an open key may be visited at any point of its step.
         for open in &self.open.keys {
-            let place = walk::place(self.records.map.position_of_hash(open.hash));
-            if place >= from.place && next.as_ref().is_none_or(|next| place < next.place) {
-                walk_string(open.string.as_ref(), see);
-                let collection = Stored::of(open.collection.snapshot().as_ref());
-                collection.walk(Parts::All, None, |key, events| {
-                    events.iter().for_each(|event| see(key, event.entry()));
+            let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
+            if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
+                walk_string(open.string.as_ref(), visit);
+                let collection = StoredCollection::of(open.collection.snapshot().as_ref());
+                collection.walk(RecordFilter::All, None, |key, versions| {
+                    versions.iter().for_each(|version| visit(key, version.entry()));
                     ControlFlow::Continue(())
                 });
             }
@@ -53,17 +53,18 @@ impl ConcurrentStore {
     }
 
     /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
-    pub(super) fn walk_records_of(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
+    pub(super) fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
         let open = self.opened(key);
         let entry = if open.is_none() { self.writer.get(key) } else { None };
         let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
-        string.into_iter().flat_map(Record::events).try_for_each(|it| see(key, it.entry()))?;
+        string.into_iter().flat_map(Record::versions).try_for_each(|it| visit(key, it.entry()))?;
         let edited = open.and_then(|open| open.collection.snapshot());
-        let collection = Stored::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
+        let collection =
+            StoredCollection::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
         let mut flow = ControlFlow::Continue(());
-        collection.walk(Parts::All, None, |record, events| {
+        collection.walk(RecordFilter::All, None, |record, versions| {
             flow?;
-            flow = events.iter().try_for_each(|event| see(record, event.entry()));
+            flow = versions.iter().try_for_each(|version| visit(record, version.entry()));
             flow
         });
         flow
@@ -73,26 +74,26 @@ impl ConcurrentStore {
     fn walk_entries(
         &self,
         from: &Cursor,
-        looked_at: &Cell<usize>,
+        examined: &Cell<usize>,
         mut offer: Option<PageOffer<'_, '_>>,
-        see: &mut See<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Option<Cursor> {
         let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
         let step = self.writer.step(walk::position(from.place)?);
         let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
         // Without collections the step is short enough as a whole, and so needs no sorting.
         if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
-            looked_at.update(|count| count + entries.len());
+            examined.update(|count| count + entries.len());
             let closed = entries.iter().filter(|entry| is_closed(entry));
-            closed.for_each(|entry| walk_string(entry.string(), see));
-            return step.next.and_then(walk::next_place).map(Cursor::at);
+            closed.for_each(|entry| walk_string(entry.string(), visit));
+            return step.next.and_then(walk::next_cursor).map(Cursor::at);
         }
         walk::resume(&self.records.map, from, |entry, after| {
             if !is_closed(entry) {
                 return ControlFlow::Continue(());
             }
-            let last = self.walk_entry(entry, after, looked_at, offer.as_deref_mut(), see);
-            if looked_at.get() < ENOUGH {
+            let last = self.walk_entry(entry, after, examined, offer.as_deref_mut(), visit);
+            if examined.get() < MIN_STEP_RECORDS {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(last)
@@ -106,38 +107,43 @@ impl ConcurrentStore {
         &self,
         entry: &Record,
         after: Option<PartKey<'_>>,
-        looked_at: &Cell<usize>,
+        examined: &Cell<usize>,
         offer: Option<PageOffer<'_, '_>>,
-        see: &mut See<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Option<Box<[u8]>> {
         let is_enough_after = |records: usize| {
-            looked_at.update(|count| count + records);
-            looked_at.get() >= ENOUGH
+            examined.update(|count| count + records);
+            examined.get() >= MIN_STEP_RECORDS
         };
         let mut offer = offer.map(|offer| {
             move |page: &OutgoingPage<'_>| {
                 let records = match offer(page) {
                     PageChoice::VisitRecords => return PageChoice::VisitRecords,
-                    PageChoice::Skip => 1 + page.len() / MEMBERS_PER_RECORD,
-                    PageChoice::SkipAndPause => ENOUGH,
+                    PageChoice::Skip => 1 + page.len() / ELEMENTS_PER_RECORD,
+                    PageChoice::SkipAndPause => MIN_STEP_RECORDS,
                 };
                 if is_enough_after(records) { PageChoice::SkipAndPause } else { PageChoice::Skip }
             }
         });
         if after.is_none() && entry.string().is_some() {
             is_enough_after(1);
-            walk_string(entry.string(), see);
+            walk_string(entry.string(), visit);
         } else if let Some(offer) = offer.as_mut().filter(|_| after.is_none())
-            && let Some(page) = entry.collection().and_then(Stored::entire_page)
+            && let Some(page) = entry.collection().and_then(StoredCollection::entire_page)
             && offer(&page) != PageChoice::VisitRecords
         {
             return None;
         }
         let offer = offer.as_mut().map(|offer| offer as PageOffer<'_, '_>);
-        Stored::of(entry.collection()).walk_leaves(Parts::All, after, offer, |key, events| {
-            events.iter().for_each(|event| see(key, event.entry()));
-            let stops = is_enough_after(1) && self.batch.is_none();
-            if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
+        StoredCollection::of(entry.collection()).walk_leaves(
+            RecordFilter::All,
+            after,
+            offer,
+            |key, versions| {
+                versions.iter().for_each(|version| visit(key, version.entry()));
+                let stops = is_enough_after(1) && self.batch.is_none();
+                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            },
+        )
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
 use tombolo_data::{BagSnapshot, Objects, Records as _};
-use tombolo_store::{Order, Reader, Records, Shown, View};
+use tombolo_store::{KeyOrder, Reader, SiblingView, TableMemory, ViewResult};
 
 const NOW: Millis = Millis(1_000);
 
@@ -28,8 +28,8 @@ fn count(bag: &dyn BagSnapshot) -> usize {
 }
 
 #[test]
-fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
-    let (mut store, reader) = Records::open(Order::Bag, 0);
+fn a_count_sees_complete_batches_and_never_lags_behind_the_records() {
+    let (mut store, reader) = TableMemory::open(KeyOrder::Bag, 0);
     let is_done = AtomicBool::new(false);
     // Small batches change the index in place, and large ones change a copy.
     let ends = [2, 4, 2_004, 2_006, 2_600, 2_602];
@@ -63,9 +63,9 @@ fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
 /// A policy that identifies an object by its first byte, and chooses the oldest version.
 struct OldestVersion;
 
-impl View for OldestVersion {
-    fn view(&self, _: &[u8], _: &[EntryRef<'_>]) -> Shown {
-        Shown::Sibling(0)
+impl SiblingView for OldestVersion {
+    fn view(&self, _: &[u8], _: &[EntryRef<'_>]) -> ViewResult {
+        ViewResult::Sibling(0)
     }
 
     fn objects(&self) -> Option<Objects> {
@@ -75,7 +75,7 @@ impl View for OldestVersion {
 
 #[test]
 fn a_bag_with_a_second_key_lists_the_version_that_its_policy_chooses() {
-    let (mut store, reader) = Records::open(Order::Bag, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Bag, 0);
     reader.set_view(Arc::new(OldestVersion));
     let form = OldestVersion.objects().unwrap();
     for (origin, object) in [(1, b"a1"), (2, b"a2"), (3, b"b1")] {

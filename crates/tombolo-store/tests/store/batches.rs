@@ -5,7 +5,7 @@ use std::ops::{Bound, ControlFlow};
 use tombolo_core::{BatchKind, Store, VisibleOwners};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 use tombolo_data::{OpenKeys, Records};
-use tombolo_store::{Grain, Order, Reader};
+use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
 const KEYS: [&[u8]; 5] = [b"a", b"b", b"c", b"a key that is too long to lie in the entry", b"z"];
 
@@ -30,7 +30,7 @@ fn in_order(reader: &Reader) -> Vec<Vec<u8>> {
 
 #[test]
 fn the_visible_owners_change_with_the_commit() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"old");
     let version = Records::version(&reader);
     writer.store.begin(BatchKind::Short);
@@ -43,7 +43,7 @@ fn the_visible_owners_change_with_the_commit() {
 
 #[test]
 fn a_batch_is_invisible_before_its_commit() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"old");
     writer.put(b"b", b"old");
     writer.store.begin(BatchKind::Short);
@@ -57,7 +57,7 @@ fn a_batch_is_invisible_before_its_commit() {
     assert_eq!(in_order(&reader), [b"a", b"b"]);
     assert_eq!(reader.siblings(b"a", NOW).len(), 1);
     assert!(
-        (0..20).all(|dice| reader.any_key(dice << 40, NOW, &|_| true).as_deref() != Some(b"c"))
+        (0..20).all(|random| reader.any_key(random << 40, NOW, &|_| true).as_deref() != Some(b"c"))
     );
     let mut walked = 0;
     reader.for_each(NOW, |_, entry| {
@@ -72,11 +72,11 @@ fn a_batch_is_invisible_before_its_commit() {
 
 #[test]
 fn a_reader_of_a_committed_record_never_sees_an_older_one_beside_it() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
-    let mut write = |round: u64| {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
+    let mut write = |pass: u64| {
         writer.store.begin(BatchKind::Short);
         for key in KEYS {
-            writer.put(key, &round.to_be_bytes());
+            writer.put(key, &pass.to_be_bytes());
         }
         writer.store.commit();
     };
@@ -94,16 +94,16 @@ fn a_reader_of_a_committed_record_never_sees_an_older_one_beside_it() {
 
 #[test]
 fn keys_added_and_removed_in_a_batch_change_together_in_ranges_too() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     // Each batch removes the key of the previous one and adds its own. `last` names the present
     // one.
-    let key = |round: u64| [b"k", &round.to_be_bytes()[..]].concat();
-    let mut write = |round: u64| {
+    let key = |pass: u64| [b"k", &pass.to_be_bytes()[..]].concat();
+    let mut write = |pass: u64| {
         writer.store.begin(BatchKind::Short);
-        writer.put(b"last", &round.to_be_bytes());
-        writer.put(&key(round), b"");
-        if round > 0 {
-            writer.remove(&key(round - 1));
+        writer.put(b"last", &pass.to_be_bytes());
+        writer.put(&key(pass), b"");
+        if pass > 0 {
+            writer.remove(&key(pass - 1));
         }
         writer.store.commit();
     };
@@ -119,10 +119,10 @@ fn keys_added_and_removed_in_a_batch_change_together_in_ranges_too() {
 
 #[test]
 fn a_key_that_stays_through_batches_is_never_missed() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
-    let mut write = |round: u64| {
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
+    let mut write = |pass: u64| {
         writer.store.begin(BatchKind::Short);
-        writer.put(b"stays", &round.to_be_bytes());
+        writer.put(b"stays", &pass.to_be_bytes());
         writer.remove(b"goes");
         writer.put(b"goes", b"and comes back in the same batch");
         writer.store.commit();
@@ -154,7 +154,7 @@ fn count(reader: &Reader, key: &[u8]) -> usize {
 #[test]
 fn readers_do_not_wait_for_the_collections_of_a_long_batch() {
     for size in SIZES {
-        let (mut writer, reader) = Writer::open(Order::Hashed);
+        let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
         put_fields(&mut writer, b"grows", size);
         put_fields(&mut writer, b"goes", size);
         writer.store.begin(BatchKind::Long);
@@ -170,7 +170,7 @@ fn readers_do_not_wait_for_the_collections_of_a_long_batch() {
 fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
     let kinds = [BatchKind::Short, BatchKind::Long, BatchKind::Direct];
     for (size, kind) in SIZES.into_iter().flat_map(|size| kinds.map(|kind| (size, kind))) {
-        let (mut writer, _) = Writer::open(Order::Hashed);
+        let (mut writer, _) = Writer::open(KeyOrder::Hashed);
         // More keys than a search compares one by one.
         let keys: Vec<_> = (0..20_u8).map(|number| [number]).collect();
         put_fields(&mut writer, &keys[0], size);
@@ -195,11 +195,11 @@ fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
 #[test]
 fn a_key_that_a_batch_turns_from_a_string_into_a_hash_is_never_missing() {
     for (size, kind) in SIZES.into_iter().zip([BatchKind::Long, BatchKind::Short]) {
-        let (mut writer, reader) = Writer::open(Order::Hashed);
-        let mut write = |round: u64| {
+        let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
+        let mut write = |pass: u64| {
             writer.store.begin(kind);
             writer.put(b"other", b"");
-            if round.is_multiple_of(2) {
+            if pass.is_multiple_of(2) {
                 writer.put(b"key", b"text");
                 (0..size).for_each(|name| writer.remove(&field(b"key", name)));
             } else {
@@ -219,17 +219,17 @@ fn a_key_that_a_batch_turns_from_a_string_into_a_hash_is_never_missing() {
 }
 
 #[test]
-fn a_rollback_leaves_a_capture_and_the_ordered_index_as_they_were() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+fn a_rollback_leaves_a_snapshot_and_the_ordered_index_as_they_were() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"old");
     put_fields(&mut writer, b"hash", 1);
     let before = in_order(&reader);
-    let capture = writer.store.capture(Grain::Keys, usize::MAX);
+    let snapshot = writer.store.cow_snapshot(SnapshotUnit::Keys, usize::MAX);
     writer.store.begin(BatchKind::Direct);
     writer.remove(b"a");
     writer.remove(&field(b"hash", 0));
     writer.put(b"b", b"new");
-    assert_eq!(capture.map(Result::unwrap).count(), 2, "a capture does not wait for open keys");
+    assert_eq!(snapshot.map(Result::unwrap).count(), 2, "a capture does not wait for open keys");
     writer.store.roll_back(0);
     writer.store.commit();
     assert_eq!(in_order(&reader), before);

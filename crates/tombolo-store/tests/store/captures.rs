@@ -9,7 +9,9 @@ use tombolo_core::{BatchKind, EntryRef, Incarnation, Store, VisibleOwners};
 use tombolo_data::encoding::{Objects, PartKey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
-use tombolo_store::{Capture, Captured, Grain, Order, Overrun, Shown, View};
+use tombolo_store::{
+    CowSnapshot, KeyOrder, SiblingView, SnapshotKey, SnapshotOverrun, SnapshotUnit, ViewResult,
+};
 
 /// Values by the keys of their records.
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -23,14 +25,14 @@ fn string(key: u16) -> Vec<u8> {
     format!("string {key}").into_bytes()
 }
 
-fn begin(writer: &mut Writer, grain: Grain, room: usize) -> Capture {
-    writer.store.capture(grain, room)
+fn begin(writer: &mut Writer, grain: SnapshotUnit, room: usize) -> CowSnapshot {
+    writer.store.cow_snapshot(grain, room)
 }
 
 /// Adds what a capture has yielded to `content`, which must not have it yet.
-fn add(capture: &Capture, captured: Captured, content: &mut Content) {
+fn add(snapshot: &CowSnapshot, key: SnapshotKey, content: &mut Content) {
     let mut add = |key: Vec<u8>, value: &[u8]| assert_eq!(content.insert(key, value.into()), None);
-    capture.show(captured, NOW, ClockOffset::NONE, |key, value| match value {
+    snapshot.for_each_value(key, NOW, ClockOffset::NONE, |key, value| match value {
         Value::String(text) => add(key.into(), text.bytes()),
         list => {
             for element in list.members().unwrap().iter() {
@@ -42,10 +44,10 @@ fn add(capture: &Capture, captured: Captured, content: &mut Content) {
 }
 
 /// Reads at most `count` keys of a capture.
-fn read(capture: &mut Capture, count: usize, content: &mut Content) {
+fn read(snapshot: &mut CowSnapshot, count: usize, content: &mut Content) {
     for _ in 0..count {
-        let Some(captured) = capture.next() else { return };
-        add(capture, captured.unwrap(), content);
+        let Some(key) = snapshot.next() else { return };
+        add(snapshot, key.unwrap(), content);
     }
 }
 
@@ -60,14 +62,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn captures_that_overlap_each_yield_the_table_of_their_beginning(
+    fn snapshots_that_overlap_each_yield_the_table_of_their_beginning(
         steps in prop::collection::vec((writes(), 0..8u8, 0..3usize), 1..80),
     ) {
-        let (mut writer, _) = Writer::open(Order::Hashed);
+        let (mut writer, _) = Writer::open(KeyOrder::Hashed);
         let mut model = Content::new();
         let mut open = Vec::new();
-        for (number, (writes, dice, count)) in steps.into_iter().enumerate() {
-            if let Some(grain) = [Grain::Keys, Grain::Records].get(usize::from(dice)) {
+        for (number, (writes, random, count)) in steps.into_iter().enumerate() {
+            if let Some(grain) = [SnapshotUnit::Keys, SnapshotUnit::Records].get(usize::from(random)) {
                 open.push((begin(&mut writer, *grain, usize::MAX), Content::new(), model.clone()));
             }
             if writes.len() > 1 {
@@ -84,18 +86,18 @@ proptest! {
                 }
             }
             writer.store.commit();
-            open.iter_mut().for_each(|(capture, content, _)| read(capture, count, content));
+            open.iter_mut().for_each(|(snapshot, content, _)| read(snapshot, count, content));
         }
-        for (mut capture, mut content, expected) in open {
-            read(&mut capture, usize::MAX, &mut content);
+        for (mut snapshot, mut content, expected) in open {
+            read(&mut snapshot, usize::MAX, &mut content);
             prop_assert_eq!(content, expected);
         }
     }
 }
 
 #[test]
-fn a_large_table_is_captured_beside_a_thread_that_rewrites_it() {
-    let (mut writer, _) = Writer::open(Order::Hashed);
+fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
+    let (mut writer, _) = Writer::open(KeyOrder::Hashed);
     let mut expected = Content::new();
     for key in 0..20_000 {
         // Every tenth collection is too large for a page.
@@ -103,7 +105,8 @@ fn a_large_table_is_captured_beside_a_thread_that_rewrites_it() {
         expected.extend([(string(key), vec![0]), (member(key, 0), vec![0; length])]);
     }
     expected.iter().for_each(|(key, value)| writer.put(key, value));
-    let captures = [Grain::Keys, Grain::Records].map(|grain| begin(&mut writer, grain, usize::MAX));
+    let snapshots = [SnapshotUnit::Keys, SnapshotUnit::Records]
+        .map(|grain| begin(&mut writer, grain, usize::MAX));
     let is_over = AtomicBool::new(false);
     let contents = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -113,9 +116,9 @@ fn a_large_table_is_captured_beside_a_thread_that_rewrites_it() {
             }
         });
         let reader = scope.spawn(|| {
-            captures.map(|mut capture| {
+            snapshots.map(|mut snapshot| {
                 let mut content = Content::new();
-                read(&mut capture, usize::MAX, &mut content);
+                read(&mut snapshot, usize::MAX, &mut content);
                 content
             })
         });
@@ -127,10 +130,12 @@ fn a_large_table_is_captured_beside_a_thread_that_rewrites_it() {
 }
 
 #[test]
-fn a_capture_fails_only_if_its_reader_falls_behind() {
+fn a_snapshot_fails_only_if_its_reader_falls_behind() {
     let keys: [fn(u16) -> Vec<u8>; 2] = [string, |name| member(name % 4, name)];
-    for (key, grain) in keys.into_iter().flat_map(|it| [(it, Grain::Keys), (it, Grain::Records)]) {
-        let (mut writer, _) = Writer::open(Order::Hashed);
+    for (key, grain) in
+        keys.into_iter().flat_map(|it| [(it, SnapshotUnit::Keys), (it, SnapshotUnit::Records)])
+    {
+        let (mut writer, _) = Writer::open(KeyOrder::Hashed);
         (0..1_000).for_each(|number| writer.put(&key(number), &[0; 1_000]));
         let mut stalled = begin(&mut writer, grain, 100_000);
         let mut quick = begin(&mut writer, grain, 100_000);
@@ -141,33 +146,33 @@ fn a_capture_fails_only_if_its_reader_falls_behind() {
         }
         read(&mut quick, usize::MAX, &mut content);
         assert_eq!(content.values().filter(|value| value.len() == 1_000).count(), 1_000);
-        assert_eq!(stalled.next().unwrap().err(), Some(Overrun), "{grain:?}");
+        assert_eq!(stalled.next().unwrap().err(), Some(SnapshotOverrun), "{grain:?}");
     }
 }
 
 #[test]
-fn keys_that_come_and_go_count_against_the_room_of_a_capture() {
-    let (mut writer, _) = Writer::open(Order::Hashed);
-    let mut stalled = begin(&mut writer, Grain::Records, 10_000);
+fn keys_that_come_and_go_count_against_the_memory_limit_of_a_snapshot() {
+    let (mut writer, _) = Writer::open(KeyOrder::Hashed);
+    let mut stalled = begin(&mut writer, SnapshotUnit::Records, 10_000);
     for key in (0..1_000).map(string) {
         writer.put(&key, b"brief");
         writer.remove(&key);
     }
-    assert_eq!(stalled.next().unwrap().err(), Some(Overrun));
+    assert_eq!(stalled.next().unwrap().err(), Some(SnapshotOverrun));
 }
 
 #[test]
-fn a_capture_keeps_the_owners_of_its_moment() {
-    let (mut writer, _) = Writer::open(Order::Hashed);
+fn a_snapshot_keeps_the_owners_of_its_moment() {
+    let (mut writer, _) = Writer::open(KeyOrder::Hashed);
     writer.put(b"key", b"value");
     let owner = Incarnation(1);
     writer.store.show_owners(Some(&VisibleOwners::from_iter([owner])), &[]);
-    let while_shown = begin(&mut writer, Grain::Records, usize::MAX);
+    let while_shown = begin(&mut writer, SnapshotUnit::Records, usize::MAX);
     writer.store.show_owners(Some(&VisibleOwners::default()), &[owner]);
-    let while_hidden = begin(&mut writer, Grain::Records, usize::MAX);
-    for (mut capture, keys) in [(while_shown, 1), (while_hidden, 0)] {
+    let while_hidden = begin(&mut writer, SnapshotUnit::Records, usize::MAX);
+    for (mut snapshot, keys) in [(while_shown, 1), (while_hidden, 0)] {
         let mut content = Content::new();
-        read(&mut capture, usize::MAX, &mut content);
+        read(&mut snapshot, usize::MAX, &mut content);
         assert_eq!(content.len(), keys);
         writer.store.show_owners(None, &[]);
     }
@@ -176,9 +181,9 @@ fn a_capture_keeps_the_owners_of_its_moment() {
 /// The view of a bag without a second key.
 struct BagView;
 
-impl View for BagView {
-    fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
-        Shown::Sibling(siblings.len() - 1)
+impl SiblingView for BagView {
+    fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
+        ViewResult::Sibling(siblings.len() - 1)
     }
 
     fn objects(&self) -> Option<Objects> {
@@ -188,13 +193,13 @@ impl View for BagView {
 
 #[test]
 fn the_export_of_a_bag_fails_when_writers_replace_too_much_of_what_it_has_read() {
-    for (removed, expected) in [(50, Ok(999)), (1_000, Err(Overrun))] {
-        let (mut writer, reader) = Writer::open(Order::Ordered);
+    for (removed, expected) in [(50, Ok(999)), (1_000, Err(SnapshotOverrun))] {
+        let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
         reader.set_view(Arc::new(BagView));
         let object = |key: u16| Objects(None).place(&key.to_be_bytes(), &[7; 1_000]).0;
         (0..1_000).for_each(|key| writer.put(&object(key), b""));
-        let capture = begin(&mut writer, Grain::Records, 100_000);
-        let mut export = capture.into_export(NOW, ClockOffset::NONE);
+        let snapshot = begin(&mut writer, SnapshotUnit::Records, 100_000);
+        let mut export = snapshot.into_export(NOW, ClockOffset::NONE);
         // The first key comes only after the export has a handle of every object.
         let mut has_begun = false;
         while !has_begun {

@@ -7,7 +7,7 @@ use tombolo_core::{
 };
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 use tombolo_data::{Collection, Records};
-use tombolo_store::{Order, Reader, visits};
+use tombolo_store::{KeyOrder, Reader, visited_records};
 
 /// More fields than a page holds.
 const MANY: usize = 400;
@@ -23,7 +23,7 @@ fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
 
 #[test]
 fn a_collection_shows_the_same_in_a_page_and_outside() {
-    for order in [Order::Hashed, Order::Ordered] {
+    for order in [KeyOrder::Hashed, KeyOrder::Ordered] {
         let (mut writer, reader) = Writer::open(order);
         let mut names = BTreeSet::new();
         for number in 0..MANY {
@@ -51,8 +51,8 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
 }
 
 #[test]
-fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+fn the_elements_keep_their_order_when_the_collection_outgrows_its_page() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let names = || {
         let found = reader.collections().get(b"key", NOW).expect("it has members");
         let members = found.range(0..found.count());
@@ -67,7 +67,7 @@ fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
 
 #[test]
 fn a_collection_has_the_same_fingerprint_in_a_page_and_outside() {
-    let fingerprints = [Order::Hashed, Order::Ordered].map(|order| {
+    let fingerprints = [KeyOrder::Hashed, KeyOrder::Ordered].map(|order| {
         let (mut writer, reader) = Writer::open(order);
         (0..5_u8).for_each(|name| writer.put(&field(b"key", &[name]), b"value"));
         let fingerprint = || reader.collections().get(b"key", NOW).unwrap().fingerprint();
@@ -82,7 +82,7 @@ fn a_collection_has_the_same_fingerprint_in_a_page_and_outside() {
 
 #[test]
 fn a_scan_shows_small_and_large_collections() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     for number in 0..100 {
         let key = format!("key {number}").into_bytes();
         let fields = if number % 10 == 0 { MANY } else { 3 };
@@ -101,17 +101,17 @@ fn a_scan_shows_small_and_large_collections() {
         }
         assert_eq!(keys.len(), 100);
     }
-    let drawn = (0..2_000_u64).filter_map(|dice| {
+    let drawn = (0..2_000_u64).filter_map(|random| {
         // The generator's step spreads the dice over all bits.
-        Records::any_key(&reader, dice.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true)
+        Records::any_key(&reader, random.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true)
     });
     let drawn: BTreeSet<Vec<u8>> = drawn.map(Vec::from).collect();
     assert!(drawn.len() > 80, "{}", drawn.len());
 }
 
 #[test]
-fn a_walk_misses_no_member_of_a_collection_that_outgrows_its_page() {
-    let (mut writer, _reader) = Writer::open(Order::Hashed);
+fn a_walk_misses_no_element_of_a_collection_that_outgrows_its_page() {
+    let (mut writer, _reader) = Writer::open(KeyOrder::Hashed);
     let keys: Vec<[u8; 2]> = (0..2_000_u16).map(u16::to_be_bytes).collect();
     keys.iter().for_each(|key| writer.put(&field(key, b"stays"), b"value"));
     let mut seen = BTreeSet::new();
@@ -129,14 +129,14 @@ fn a_walk_misses_no_member_of_a_collection_that_outgrows_its_page() {
 }
 
 #[test]
-fn a_member_that_stays_is_seen_while_its_collection_outgrows_the_page() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
-    let mut write = |round: u64| {
-        let key = round.to_be_bytes();
+fn a_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
+    let mut write = |pass: u64| {
+        let key = pass.to_be_bytes();
         writer.put(&field(&key, b"stays"), b"value");
         writer.put(b"last", &key);
         writer.put(&field(&key, b"long"), &[0; 3_000]);
-        if let Some(old) = round.checked_sub(100) {
+        if let Some(old) = pass.checked_sub(100) {
             writer.remove(&field(&old.to_be_bytes(), b"stays"));
             writer.remove(&field(&old.to_be_bytes(), b"long"));
         }
@@ -156,25 +156,25 @@ fn a_member_that_stays_is_seen_while_its_collection_outgrows_the_page() {
 
 /// So it is on a follower that nobody has read since the deadline.
 #[test]
-fn a_collection_that_begins_again_after_its_expiry_visits_no_old_member() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
     let lifetime = PartKey::lifetime(b"key").to_bytes();
     let expiring = Lifetime { deadline: NOW, ..Lifetime::default() };
     writer.put(&lifetime, &expiring.to_bytes());
-    let before = visits();
+    let before = visited_records();
     writer.put(&lifetime, &expiring.renewed(NOW, None).to_bytes());
     let dot = Dot { origin: Incarnation(2), seq: 1 };
     let stamp = Stamp(NOW.0 << 16);
     let new = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: Some(b"") };
     writer.store.replace(&field(b"key", b"new"), &[], Some(new));
     assert_eq!(reader.collections().get(b"key", NOW).unwrap().count(), 1);
-    assert!(visits() - before < 10);
+    assert!(visited_records() - before < 10);
 }
 
 #[test]
-fn the_members_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+fn the_elements_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
     let later = Lifetime { floor: NOW, ..Lifetime::default() };
     writer.put(&PartKey::lifetime(b"key").to_bytes(), &later.to_bytes());
@@ -182,12 +182,12 @@ fn the_members_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
 }
 
 #[test]
-fn members_change_together_with_the_other_keys_of_a_batch() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
-    let mut write = |round: u64| {
-        let value = round.to_be_bytes();
+fn elements_change_together_with_the_other_keys_of_a_batch() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
+    let mut write = |pass: u64| {
+        let value = pass.to_be_bytes();
         let stored = CollectionType::Hash.stored(1, &value);
-        writer.store.begin([BatchKind::Short, BatchKind::Long][round as usize % 2]);
+        writer.store.begin([BatchKind::Short, BatchKind::Long][pass as usize % 2]);
         writer.put(&field(b"one", b"a"), &stored);
         writer.put(b"string", &value);
         writer.put(&field(b"other", b"a"), &stored);
@@ -208,7 +208,7 @@ fn members_change_together_with_the_other_keys_of_a_batch() {
 }
 
 #[test]
-fn the_growth_by_several_members_is_known_before_they_come() {
+fn the_growth_by_several_elements_is_known_before_they_come() {
     let entry = |seq, value| EntryRef {
         dot: Dot { origin: Incarnation(2), seq },
         stamp: Stamp(seq),
@@ -220,7 +220,7 @@ fn the_growth_by_several_members_is_known_before_they_come() {
     let keys: Vec<_> = (0..5).map(|name| field(b"key", &[b'n', name])).collect();
     // Somewhere in this range the page becomes a tree, but only by all five.
     for before in 0..80 {
-        let (mut writer, reader) = Writer::open(Order::Hashed);
+        let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
         (0..before).for_each(|name| writer.put(&field(b"key", &[name]), &value));
         let change = |(seq, key)| Replacement { key, gone: vec![], new: vec![entry(seq, &value)] };
         let changes: Vec<_> = (1..).zip(keys.iter().map(Vec::as_slice)).map(change).collect();

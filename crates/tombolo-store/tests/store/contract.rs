@@ -11,20 +11,20 @@ use tombolo_core::{
     RecordKey, Stamp, Store,
 };
 use tombolo_data::encoding::{CollectionType, PartKey};
-use tombolo_store::{ConcurrentStore, Order, Records, SHARDS};
+use tombolo_store::{ConcurrentStore, KeyOrder, SHARDS, TableMemory};
 
 /// A concurrent store with an ordered index.
 struct OrderedStore(ConcurrentStore);
 
 impl Default for OrderedStore {
     fn default() -> Self {
-        OrderedStore(Records::open(Order::Ordered, 0).0)
+        OrderedStore(TableMemory::open(KeyOrder::Ordered, 0).0)
     }
 }
 
 impl Store for OrderedStore {
-    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.0.entries(key, see);
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.0.entries(key, visit);
     }
 
     fn locate(encoded: &[u8]) -> RecordKey<'_> {
@@ -43,8 +43,8 @@ impl Store for OrderedStore {
         self.0.commit();
     }
 
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
-        self.0.walk(from, see)
+    fn walk(&self, from: &Cursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        self.0.walk(from, visit)
     }
 }
 

@@ -9,7 +9,7 @@ use tombolo_data::{Collection, Keyspace, Order, Outbox, Pressure, Records, Rules
 use tombolo_data::{End, Transaction, TransactionError, Writer};
 use tombolo_store::{ConcurrentStore, Reader};
 
-type Done = Result<(), TransactionError>;
+type WriteResult = Result<(), TransactionError>;
 
 /// Numbers of fields that make a small hash and a large one.
 const SMALL: usize = 2;
@@ -48,7 +48,7 @@ struct State {
 impl Database {
     fn new() -> Database {
         let config = TableConfig::database(Consistency::Eventual);
-        let (store, reader) = tombolo_store::Records::open(tombolo_store::Order::Hashed, 0);
+        let (store, reader) = tombolo_store::TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let table =
             Table::new(Incarnation(1), store, Limits::default(), &config, Epochs::default());
         Database { table, keyspace: Keyspace::new(Rules::of(&config)), reader, now: NOW }
@@ -80,7 +80,10 @@ impl Database {
     }
 
     /// Runs a transaction, which must stay direct.
-    fn try_write(&mut self, mut run: impl FnMut(&mut Transaction<'_>) -> Done) -> Done {
+    fn try_write(
+        &mut self,
+        mut run: impl FnMut(&mut Transaction<'_>) -> WriteResult,
+    ) -> WriteResult {
         let done = self.writer(&mut NoPeers).transact(Order::Table, |at| {
             let done = run(at);
             assert!(at.is_direct());
@@ -89,7 +92,7 @@ impl Database {
         done.map(|committed| assert!(committed.is_ok()))
     }
 
-    fn write(&mut self, run: impl FnMut(&mut Transaction<'_>) -> Done) {
+    fn write(&mut self, run: impl FnMut(&mut Transaction<'_>) -> WriteResult) {
         self.try_write(run).unwrap();
     }
 
@@ -108,12 +111,12 @@ impl Database {
     }
 }
 
-fn put_fields(at: &mut Transaction<'_>, key: &[u8], count: usize, value: &[u8]) -> Done {
+fn put_fields(at: &mut Transaction<'_>, key: &[u8], count: usize, value: &[u8]) -> WriteResult {
     let mut hash = at.hash_mut(key)?;
     (0..count).try_for_each(|name| hash.insert(&name.to_be_bytes(), value, None).map(drop))
 }
 
-fn remove_fields(at: &mut Transaction<'_>, key: &[u8], count: usize) -> Done {
+fn remove_fields(at: &mut Transaction<'_>, key: &[u8], count: usize) -> WriteResult {
     let mut hash = at.hash_mut(key)?;
     (0..count).try_for_each(|name| hash.remove(&name.to_be_bytes()).map(drop))
 }
@@ -127,7 +130,7 @@ fn stored_values(reader: &Reader, key: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Changes, creates and deletes keys of a [filled](Database::filled) table.
-fn change_all(at: &mut Transaction<'_>, fields: usize) -> Done {
+fn change_all(at: &mut Transaction<'_>, fields: usize) -> WriteResult {
     put_fields(at, b"hash", fields + 1, b"newer")?;
     at.set_expiry(b"hash", Some(at.now() + std::time::Duration::from_secs(60)))?;
     remove_fields(at, b"hash", fields)?;
@@ -166,7 +169,7 @@ fn check_rollback(fields: usize) {
 
 /// Undoes writes to a hash, one of which makes it large. The range tombstone that would delete the
 /// hash must not name them.
-fn check_reach_after_rollback(fields: usize) {
+fn check_tombstone_range_after_rollback(fields: usize) {
     let mut database = Database::new();
     database.write(|at| put_fields(at, b"hash", fields, &[1; 64]));
     let undone = database.try_write(|at| {
@@ -183,10 +186,10 @@ fn check_reach_after_rollback(fields: usize) {
 }
 
 #[test]
-fn a_rollback_restores_the_reach_of_a_collection() {
+fn a_rollback_restores_the_tombstone_range_of_a_collection() {
     // The first hash is small, but has too many bytes to become small again.
-    check_reach_after_rollback(20);
-    check_reach_after_rollback(LARGE);
+    check_tombstone_range_after_rollback(20);
+    check_tombstone_range_after_rollback(LARGE);
 }
 
 /// Seeks a missing field after edits that keep the length of its page, undoes these edits, and then
@@ -199,7 +202,7 @@ fn check_cursor_after_rollback(fields: usize) {
         let add = |at: &mut Transaction<'_>| at.hash_mut(b"hash")?.add(&name, 1).map(drop);
         expected.write(add);
         database.write(|at| {
-            let undone: Done = at.attempt(|at| {
+            let undone: WriteResult = at.attempt(|at| {
                 let mut hash = at.hash_mut(b"hash")?;
                 assert!(hash.remove(&(number % fields).to_be_bytes())?);
                 assert!(hash.insert(&(!number).to_be_bytes(), b"new", None)?);
@@ -216,7 +219,7 @@ fn check_cursor_after_rollback(fields: usize) {
 }
 
 #[test]
-fn an_edit_after_a_rollback_does_not_use_the_place_of_an_earlier_seek() {
+fn an_edit_after_a_rollback_does_not_use_the_position_of_an_earlier_seek() {
     check_cursor_after_rollback(20);
     check_cursor_after_rollback(LARGE);
 }
@@ -282,7 +285,7 @@ fn pushes_and_pops_in_place_keep_the_order_of_a_list() {
 }
 
 #[test]
-fn a_survey_does_not_wait_for_its_own_transaction() {
+fn a_size_estimate_does_not_wait_for_its_own_transaction() {
     let mut database = Database::filled(LARGE);
     let mut outbox = NoPeers;
     let done = database.writer(&mut outbox).transact(Order::Table, |at| {
@@ -303,7 +306,7 @@ fn check_snapshot(fields: usize) {
 fn check_panic(fields: usize) {
     let mut database = Database::filled(fields);
     let before = database.state();
-    let panics = |at: &mut Transaction<'_>| -> Done {
+    let panics = |at: &mut Transaction<'_>| -> WriteResult {
         change_all(at, fields).unwrap();
         std::panic::panic_any(fields)
     };
@@ -318,13 +321,13 @@ fn check_panic(fields: usize) {
 fn check_readers(fields: usize) {
     let mut database = Database::new();
     let reader = database.reader.clone();
-    let mut write = |round: u64| {
+    let mut write = |pass: u64| {
         let put = |at: &mut Transaction<'_>, value: u64| {
             put_fields(at, b"first", fields, &value.to_be_bytes())?;
             at.put(b"text", &value.to_be_bytes(), None)?;
             put_fields(at, b"last", fields, &value.to_be_bytes())
         };
-        database.write(|at| put(at, round));
+        database.write(|at| put(at, pass));
         let undone = database.try_write(|at| put(at, u64::MAX).and(Err(TransactionError::Halted)));
         assert!(undone.is_err());
     };
@@ -335,9 +338,9 @@ fn check_readers(fields: usize) {
             let text = crate::common::read(&reader, key);
             let all = text.map_or_else(|| stored_values(&reader, key), |text| vec![text; fields]);
             assert_eq!(all, vec![all[0].clone(); fields]);
-            let round = u64::from_be_bytes(all[0][..].try_into().unwrap());
-            assert!((latest..u64::MAX).contains(&round), "{round} after {latest}");
-            latest = round;
+            let pass = u64::from_be_bytes(all[0][..].try_into().unwrap());
+            assert!((latest..u64::MAX).contains(&pass), "{pass} after {latest}");
+            latest = pass;
         }
     });
 }
@@ -436,12 +439,12 @@ fn counters_take_no_more_memory_after_further_increments() {
 fn a_string_that_a_transaction_moves_to_another_key_is_never_seen_under_both() {
     let mut database = Database::new();
     let reader = database.reader.clone();
-    let key = |round: u64| [b"key", &round.to_be_bytes()[..]].concat();
-    let mut write = |round: u64| {
+    let key = |pass: u64| [b"key", &pass.to_be_bytes()[..]].concat();
+    let mut write = |pass: u64| {
         database.write(|at| {
-            at.put(b"last", &round.to_be_bytes(), None)?;
-            at.put(&key(round + 1), b"", None)?;
-            at.delete(&key(round)).map(drop)
+            at.put(b"last", &pass.to_be_bytes(), None)?;
+            at.put(&key(pass + 1), b"", None)?;
+            at.delete(&key(pass)).map(drop)
         });
     };
     write(0);

@@ -7,7 +7,7 @@ use tombolo_core::{BatchKind, Cursor, Store};
 use tombolo_data::Records;
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::time::ClockOffset;
-use tombolo_store::{Grain, Order, Reader};
+use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
 /// Numbers of fields that make a small collection and a large one.
 const SIZES: [usize; 2] = [2, 600];
@@ -36,7 +36,7 @@ fn parts(reader: &Reader, key: &[u8]) -> (Option<Vec<u8>>, usize) {
 fn a_key_with_both_parts_counts_once_and_each_part_changes_by_itself() {
     let batches = [None, Some(BatchKind::Short), Some(BatchKind::Long)];
     for (size, batch) in SIZES.into_iter().flat_map(|size| batches.map(|batch| (size, batch))) {
-        let (mut writer, reader) = Writer::open(Order::Hashed);
+        let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
         let mut change = |change: &dyn Fn(&mut Writer)| {
             if let Some(kind) = batch {
                 writer.store.begin(kind);
@@ -78,7 +78,7 @@ fn a_key_with_both_parts_counts_once_and_each_part_changes_by_itself() {
 
 #[test]
 fn walks_pass_both_parts_of_a_key_once_although_they_stop_within_it() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let mut expected = Vec::new();
     for (key, size) in (0..6_u8).map(|number| [number]).zip(SIZES.into_iter().cycle()) {
         writer.put(&key, b"text");
@@ -105,22 +105,24 @@ fn walks_pass_both_parts_of_a_key_once_although_they_stop_within_it() {
 }
 
 #[test]
-fn a_capture_keeps_both_parts_of_a_key_when_one_changes() {
-    let (mut writer, _reader) = Writer::open(Order::Hashed);
+fn a_snapshot_keeps_both_parts_of_a_key_when_one_changes() {
+    let (mut writer, _reader) = Writer::open(KeyOrder::Hashed);
     let mut expected = BTreeSet::new();
     for key in [b"a", b"b", b"c"] {
         writer.put(key, b"text");
         put_fields(&mut writer, key, 1);
         expected.extend([key.to_vec(), field(key, 0)]);
     }
-    let mut capture = writer.store.capture(Grain::Records, usize::MAX);
+    let mut snapshot = writer.store.cow_snapshot(SnapshotUnit::Records, usize::MAX);
     writer.remove(b"a");
     writer.remove(&field(b"b", 0));
-    let all: Vec<_> = capture.by_ref().map(Result::unwrap).collect();
+    let all: Vec<_> = snapshot.by_ref().map(Result::unwrap).collect();
     assert_eq!(all.len(), 3);
     let mut seen = BTreeSet::new();
-    for captured in all {
-        capture.show(captured, NOW, ClockOffset::NONE, |key, _| assert!(seen.insert(key.to_vec())));
+    for content in all {
+        snapshot.for_each_value(content, NOW, ClockOffset::NONE, |key, _| {
+            assert!(seen.insert(key.to_vec()))
+        });
     }
     assert_eq!(seen, expected);
 }
@@ -128,7 +130,7 @@ fn a_capture_keeps_both_parts_of_a_key_when_one_changes() {
 #[test]
 fn scans_among_many_strings_have_full_pages_and_bounded_steps() {
     const STRINGS: usize = 30_000;
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..STRINGS).for_each(|number| writer.put(format!("{number}").as_bytes(), b""));
     put_fields(&mut writer, b"hash", 1);
     let count_calls = |step: &mut dyn FnMut(u64) -> u64| {
@@ -137,9 +139,9 @@ fn scans_among_many_strings_have_full_pages_and_bounded_steps() {
     };
 
     let mut keys = [0, 0];
-    let mut see = |_: &[u8], has_string: bool| keys[usize::from(has_string)] += 1;
+    let mut visit = |_: &[u8], has_string: bool| keys[usize::from(has_string)] += 1;
     let pages =
-        count_calls(&mut |cursor| Records::scan_keys(&reader, cursor, 1_000, NOW, &mut see));
+        count_calls(&mut |cursor| Records::scan_keys(&reader, cursor, 1_000, NOW, &mut visit));
     assert_eq!((keys, pages), ([1, STRINGS], 31));
 
     for (count, calls) in [(1, 2..10), (4_096, 1..2)] {

@@ -9,14 +9,14 @@ use tombolo_data::{
     End, Keyspace, Neighbours, Order, Pressure, Refusal, Rules, Start, Transaction,
     TransactionError, Writer,
 };
-use tombolo_store::{ConcurrentStore, Reader, Records};
+use tombolo_store::{ConcurrentStore, Reader, TableMemory};
 
 const VALUE: &[u8] = &[7; 100];
 
 /// Bytes of a string with [`VALUE`] and a key of [`key`].
 const RECORD: u64 = 36 + 5 + 100;
 
-type Done = Result<(), TransactionError>;
+type WriteResult = Result<(), TransactionError>;
 
 struct Cache {
     table: Table<ConcurrentStore>,
@@ -26,8 +26,8 @@ struct Cache {
 }
 
 impl Neighbours for Cache {
-    fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn tombolo_data::Records)) {
-        see(TableId(1), self.keyspace.rules().evict, &self.reader);
+    fn for_each(&self, visit: &mut dyn FnMut(TableId, Evict, &dyn tombolo_data::Records)) {
+        visit(TableId(1), self.keyspace.rules().evict, &self.reader);
     }
 }
 
@@ -39,8 +39,8 @@ impl Cache {
     fn new(evict: Evict, max_memory: Option<u64>) -> Cache {
         let declaration =
             TableConfig { evict, max_memory, ..TableConfig::database(Consistency::Eventual) };
-        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
-        reader.set_notes_use(evict.goes_by_use());
+        let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
+        reader.set_tracks_usage(evict.goes_by_use());
         let limits = Limits::default();
         let table = Table::new(Incarnation(1), store, limits, &declaration, Epochs::default());
         let keyspace = Keyspace::new(Rules::of(&declaration));
@@ -71,7 +71,7 @@ impl Cache {
         })
     }
 
-    fn write(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> Done) {
+    fn write(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) {
         self.with(Pressure::None, &(), |writer| {
             let mut transaction = writer.begin();
             run(&mut transaction).unwrap();
@@ -212,7 +212,7 @@ fn a_walk_over_the_keys_is_no_use_of_them() {
 }
 
 #[test]
-fn a_report_of_uses_is_bounded_and_empty_under_other_policies() {
+fn a_list_of_uses_is_bounded_and_empty_under_other_policies() {
     for (evict, expected) in [(Evict::AllKeysLru, 8_000..8_193), (Evict::AllKeysRandom, 0..1)] {
         let mut cache = Cache::new(evict, None);
         cache.fill_hot();
@@ -239,7 +239,7 @@ fn a_write_displaces_the_old_keys_of_another_table() {
 }
 
 #[test]
-fn a_flood_of_one_table_spares_the_keys_that_are_read_in_another() {
+fn a_flood_of_one_table_keeps_the_keys_that_are_read_in_another() {
     let mut small = Cache::new(Evict::AllKeysLru, None);
     small.fill_hot();
     small.fill(b'c', 0..100);

@@ -9,7 +9,7 @@ use tombolo_core::{
 };
 use tombolo_data::time::moment;
 use tombolo_data::{Call, End, Entry, Start, Transaction, TransactionError, Value};
-use tombolo_store::Recording;
+use tombolo_store::SnapshotStream;
 
 const START: Millis = Millis(1_800_000_000_000);
 const KEYS: u8 = 3;
@@ -101,7 +101,7 @@ impl Node {
     fn install(&mut self, from: &mut Node) {
         let table = &mut self.database.table;
         let mut installed = table.begin_install();
-        for body in Recording::begin(&mut from.database.table, usize::MAX) {
+        for body in SnapshotStream::begin(&mut from.database.table, usize::MAX) {
             let SyncBody::Chunk(chunk) = body.unwrap() else { continue };
             for found in &chunk.without_pages::<tombolo_store::ConcurrentStore>().unwrap().keys {
                 table.install(&mut installed, &found.key, found.entries[0].as_ref());
@@ -147,22 +147,22 @@ fn lead(
     let clock = Millis(leader.time().max(START).0.saturating_add_signed(ahead));
     let reader = leader.database.reader.clone();
     let mut writer = tombolo_data::Writer { records: &reader, ..leader.database.at(clock) };
-    let mut round = writer.begin_entry(clock, Vec::new());
-    writer.clean_in(&mut round);
+    let mut pass = writer.begin_entry(clock, Vec::new());
+    writer.clean_in(&mut pass);
     let mut answers = Vec::new();
     let mut expected = Vec::new();
     for (number, request) in (0..).zip(requests) {
         let id = RequestId { origin: Incarnation(1), number };
         let call = Call { argument: request, ..Call::default() };
-        answers.extend(round.execute(id, &call, &answer).map(|it| (number, it.unwrap())));
+        answers.extend(pass.execute(id, &call, &answer).map(|it| (number, it.unwrap())));
         let serially = |at: &mut Transaction<'_>| {
-            assert_eq!(at.now(), moment(round.time()));
+            assert_eq!(at.now(), moment(pass.time()));
             expected.push((number, answer(at, request).unwrap()));
             Ok(())
         };
-        oracle.write(round.time(), serially).unwrap();
+        oracle.write(pass.time(), serially).unwrap();
     }
-    log.push(round.finish());
+    log.push(pass.finish());
     answers.extend(leader.catch_up(log));
     answers.sort();
     assert_eq!(answers, expected);
@@ -174,7 +174,7 @@ proptest! {
     ))]
 
     #[test]
-    fn rounds_equal_single_requests_and_all_nodes_agree(events in events()) {
+    fn batches_equal_single_requests_and_all_nodes_agree(events in events()) {
         let strict = TableConfig::database(Consistency::Strict);
         let mut nodes = [(); 3].map(|()| Node { database: Database::new(&strict), applied: 0 });
         let mut oracle = Database::new(&TableConfig::database(Consistency::Eventual));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::ops::ControlFlow;
 use tombolo_core::Millis;
-use tombolo_store::{Order, Reader};
+use tombolo_store::{KeyOrder, Reader};
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -123,7 +123,7 @@ proptest! {
         history in vec(run(), 1..20),
         bounds in vec((bound(), bound(), 1usize..200), 1..20),
     ) {
-        let (mut writer, reader) = Writer::open(Order::Ordered);
+        let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
         let mut model = BTreeMap::new();
         for run in &history {
             apply(&mut writer, &mut model, run);
@@ -144,13 +144,13 @@ proptest! {
 
 #[test]
 fn a_hashed_table_has_no_order() {
-    assert!(Writer::open(Order::Hashed).1.ordered().is_none());
-    assert!(Writer::open(Order::Ordered).1.ordered().is_some());
+    assert!(Writer::open(KeyOrder::Hashed).1.ordered().is_none());
+    assert!(Writer::open(KeyOrder::Ordered).1.ordered().is_some());
 }
 
 #[test]
 fn invisible_keys_are_skipped() {
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     writer.put(b"a", b"one");
     writer.event(b"b", None, None);
     writer.event(b"c", Some(b"past"), Some(NOW));
@@ -166,10 +166,10 @@ fn invisible_keys_are_skipped() {
 #[test]
 fn the_order_is_kept_while_a_table_grows_and_empties() {
     const COUNT: usize = 20_000;
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     // 7919 and the count have no common factor, so that every number occurs once, out of order.
     let key = |step: usize| (((step * 7_919) % COUNT) as u32).to_be_bytes();
-    for round in 0..2 {
+    for pass in 0..2 {
         for step in 0..COUNT {
             writer.put(&key(step), b"x");
         }
@@ -178,7 +178,7 @@ fn the_order_is_kept_while_a_table_grows_and_empties() {
         assert!(shown.is_sorted());
         for left in (0..COUNT).rev() {
             // Remove the keys out of order the first time, and from last to first the second time.
-            let number = if round == 0 { key(left) } else { (left as u32).to_be_bytes() };
+            let number = if pass == 0 { key(left) } else { (left as u32).to_be_bytes() };
             writer.remove(&number);
             if left % 1_000 == 0 {
                 let shown = range(&reader, Unbounded, Unbounded, usize::MAX);
@@ -200,16 +200,16 @@ fn assert_stays(shown: &Pairs, from: &Owned, to: &Owned, stays: &BTreeMap<Vec<u8
 }
 
 /// A pseudo-random number. The sequence is the same in every run.
-fn dice(state: &mut u64) -> usize {
+fn random(state: &mut u64) -> usize {
     *state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
     (*state >> 40) as usize
 }
 
 /// Reads the table in every possible way, and checks each result.
-fn look_at(reader: &Reader, stays: &BTreeMap<Vec<u8>, Vec<u8>>, state: &mut u64) {
+fn check_range(reader: &Reader, stays: &BTreeMap<Vec<u8>, Vec<u8>>, state: &mut u64) {
     let mut bound = || {
-        let key = staying(dice(state) % (stays.len() + 5));
-        match dice(state) % 8 {
+        let key = staying(random(state) % (stays.len() + 5));
+        match random(state) % 8 {
             0 => Unbounded,
             // Some bounds lie before and after all keys.
             1 => Included(Vec::new()),
@@ -245,32 +245,34 @@ fn stays(count: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
 fn staying_keys_are_returned_once_and_in_order_beside_a_writer() {
     let stays = stays(500);
     let mut state = 1;
-    beside_a_writer(Order::Ordered, stays.len(), |reader| look_at(reader, &stays, &mut state));
+    beside_a_writer(KeyOrder::Ordered, stays.len(), |reader| {
+        check_range(reader, &stays, &mut state)
+    });
 }
 
 /// Adds and removes many keys around a few that stay, so that the tree grows, and shrinks back to
 /// its root.
 fn beside_waves(count: usize, wave: usize) {
     let stays = stays(count);
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     for key in stays.keys() {
         writer.put(key, b"x");
     }
     let mut thrown = 7;
-    let write = |round: u64| {
+    let write = |pass: u64| {
         let coming = |_| {
-            let mut key = staying(dice(&mut thrown) % (count + 5));
-            key.push(dice(&mut thrown) as u8);
-            key.extend_from_slice(&dice(&mut thrown).to_be_bytes());
+            let mut key = staying(random(&mut thrown) % (count + 5));
+            key.push(random(&mut thrown) as u8);
+            key.extend_from_slice(&random(&mut thrown).to_be_bytes());
             // Some keys come before and after all that stay.
-            key[0] = b's' - 1 + (dice(&mut thrown) % 3) as u8;
+            key[0] = b's' - 1 + (random(&mut thrown) % 3) as u8;
             key
         };
         let mut come: Vec<Vec<u8>> = (0..wave).map(coming).collect();
         for key in &come {
             writer.put(key, b"new");
         }
-        if round.is_multiple_of(2) {
+        if pass.is_multiple_of(2) {
             come.sort();
         }
         for key in &come {
@@ -278,7 +280,7 @@ fn beside_waves(count: usize, wave: usize) {
         }
     };
     let mut state = 1;
-    beside(write, || look_at(&reader, &stays, &mut state));
+    beside(write, || check_range(&reader, &stays, &mut state));
 }
 
 #[test]
@@ -296,13 +298,13 @@ fn staying_keys_are_never_missed_beside_waves() {
 #[test]
 fn a_key_that_is_overwritten_constantly_is_in_every_range() {
     let stays = stays(3);
-    let (mut writer, reader) = Writer::open(Order::Ordered);
+    let (mut writer, reader) = Writer::open(KeyOrder::Ordered);
     for key in stays.keys() {
         writer.put(key, b"first");
     }
     let mut state = 1;
     beside(
-        |round| writer.put(&staying(1), &round.to_be_bytes()),
-        || look_at(&reader, &stays, &mut state),
+        |pass| writer.put(&staying(1), &pass.to_be_bytes()),
+        || check_range(&reader, &stays, &mut state),
     );
 }

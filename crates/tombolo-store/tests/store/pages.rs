@@ -10,7 +10,9 @@ use tombolo_core::{PageRecords, Replayed, Stamp, Store, StoredPage, SyncBody, Ta
 use tombolo_data::Collection;
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet, Stream};
 use tombolo_data::encoding::{Lifetime, PartKey, STREAM_ENTRY, Sum, Total};
-use tombolo_store::{ConcurrentStore, Order, Reader, Recording, Records, visits};
+use tombolo_store::{
+    ConcurrentStore, KeyOrder, Reader, SnapshotStream, TableMemory, visited_records,
+};
 
 const TYPES: [CollectionType; 6] = [Counter, Hash, SortedSet, Set, List, Stream];
 const KEY: &[u8] = b"key";
@@ -19,31 +21,32 @@ const KEY: &[u8] = b"key";
 type Entries = BTreeMap<Vec<u8>, Entry>;
 
 /// Returns the encoded key and the value of the element `number`, which `writer` has written.
-fn element(of: CollectionType, number: u64, writer: u64, dice: u16) -> (Vec<u8>, Vec<u8>) {
+fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8>, Vec<u8>) {
     let numbers = |numbers: &[u64]| numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
-    let text = vec![b'v'; usize::from(dice % 40)];
-    let shard = || Sum::default().increased(Total::from(i64::from(dice)), 1, 3).to_bytes().to_vec();
+    let text = vec![b'v'; usize::from(random % 40)];
+    let shard =
+        || Sum::default().increased(Total::from(i64::from(random)), 1, 3).to_bytes().to_vec();
     let digits = number.to_string().into_bytes();
     let (name, value): (Vec<u8>, Vec<u8>) = match of {
-        Hash | SortedSet if dice.is_multiple_of(7) => {
+        Hash | SortedSet if random.is_multiple_of(7) => {
             let name = [digits, numbers(&[0, writer, 1])].concat();
             return (PartKey::increments(of, KEY, &name).to_bytes(), shard());
         }
         Counter => (numbers(&[0, writer, number]), shard()),
         List => (numbers(&[1 << 63, 1, number]), text),
         Stream => ([vec![STREAM_ENTRY], numbers(&[number, 1])].concat(), text),
-        SortedSet => (digits, f64::from(dice).to_be_bytes().to_vec()),
+        SortedSet => (digits, f64::from(random).to_be_bytes().to_vec()),
         Hash | Set => (digits, of.stored(0, if of == Set { &[] } else { &text }).to_vec()),
     };
     (PartKey::member(of, KEY, &name).to_bytes(), value)
 }
 
-/// Returns elements with these numbers. The `dice` give some of them other writers and marks.
+/// Returns elements with these numbers. The `random` give some of them other writers and marks.
 fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
-    let entries = numbers.iter().zip(1..).map(|(&(number, dice), seq)| {
-        let sometimes = |divisor: u16| dice % divisor == 1;
+    let entries = numbers.iter().zip(1..).map(|(&(number, random), seq)| {
+        let sometimes = |divisor: u16| random % divisor == 1;
         let origin = Incarnation(1 + u64::from(sometimes(5)));
-        let stamp = Stamp((500 + u64::from(dice % 3)) << 16 | seq);
+        let stamp = Stamp((500 + u64::from(random % 3)) << 16 | seq);
         let mark = Mark {
             owner: sometimes(11).then_some(Incarnation(3)),
             original: sometimes(13).then_some(Original { stamp, origin: Incarnation(4) }),
@@ -51,7 +54,7 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
             outcome: sometimes(19),
         };
         let expires = (of == Hash && sometimes(23)).then_some(Millis(5_000));
-        let (record, value) = element(of, number, origin.0, dice);
+        let (record, value) = element(of, number, origin.0, random);
         (
             record,
             Entry { dot: Dot { origin, seq }, stamp, mark, expires, value: Some(value.into()) },
@@ -75,7 +78,7 @@ struct TestStore {
 
 impl TestStore {
     fn with(entries: &Entries) -> TestStore {
-        let (mut store, reader) = Records::open(Order::Hashed, 0);
+        let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
         entries.iter().for_each(|(key, entry)| store.replace(key, &[], Some(entry.as_ref())));
         TestStore { store, reader }
     }
@@ -312,7 +315,7 @@ fn an_initial_sync_moves_pages_and_no_single_records() {
     let mut responder = full_table();
     let mut requester = table(2);
     let mut single_records = 0;
-    let before = visits();
+    let before = visited_records();
     let finished = sync(&mut requester, &mut responder, |body| {
         if let SyncBody::Chunk(chunk) = body {
             single_records += chunk.keys.len();
@@ -320,7 +323,11 @@ fn an_initial_sync_moves_pages_and_no_single_records() {
     });
     assert!(matches!(finished, Finished::Complete(report) if report.brought == LENGTH + 5_000));
     assert_eq!(single_records, 0);
-    assert!(visits() - before < LENGTH as usize / 4, "{} visits", visits() - before);
+    assert!(
+        visited_records() - before < LENGTH as usize / 4,
+        "{} visits",
+        visited_records() - before
+    );
     assert_eq!(requester.fingerprint(), responder.fingerprint());
     assert_eq!(requester.store().bytes(), responder.store().bytes());
 }
@@ -330,7 +337,7 @@ fn a_snapshot_has_pages_and_restores_the_same_table() {
     let mut recorded = full_table();
     let mut restored = table(2);
     let mut last = Replayed::More;
-    for body in Recording::begin(&mut recorded, usize::MAX).map(Result::unwrap) {
+    for body in SnapshotStream::begin(&mut recorded, usize::MAX).map(Result::unwrap) {
         assert!(!matches!(&body, SyncBody::Chunk(chunk) if !chunk.keys.is_empty()));
         last = restored.replay(NOW, body);
     }

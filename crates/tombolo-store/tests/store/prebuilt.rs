@@ -7,7 +7,7 @@ use tombolo_data::encoding::PartKey;
 use tombolo_data::time::moment;
 use tombolo_data::{CollectionType, Draft, NewRows, Order, Outbox, Records as _, StreamId};
 use tombolo_data::{Transaction, TransactionError, Writer};
-use tombolo_store::Records;
+use tombolo_store::TableMemory;
 
 use CollectionType::{Hash, List, Set, SortedSet, Stream};
 
@@ -16,7 +16,7 @@ const ME: Incarnation = Incarnation(1);
 const KEY: &[u8] = b"key";
 const TYPES: [CollectionType; 5] = [List, Stream, Hash, Set, SortedSet];
 
-type Done = Result<(), TransactionError>;
+type WriteResult = Result<(), TransactionError>;
 
 fn config() -> TableConfig {
     TableConfig::database(Consistency::Eventual)
@@ -28,7 +28,7 @@ struct Peer(Database);
 impl Peer {
     fn new() -> Peer {
         let mut peer = Database::new(&config());
-        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let limits = Limits::default();
         peer.table = Table::new(Incarnation(2), store, limits, &config(), Epochs::default());
         peer.reader = reader;
@@ -47,7 +47,11 @@ impl Outbox for Peer {
 }
 
 /// Adds the members with these numbers to `KEY`, as `RESTORE` does.
-fn load(at: &mut Transaction<'_>, of: CollectionType, numbers: std::ops::Range<u64>) -> Done {
+fn load(
+    at: &mut Transaction<'_>,
+    of: CollectionType,
+    numbers: std::ops::Range<u64>,
+) -> WriteResult {
     // A few values are longer than a page.
     let text = |number: u64| format!("{number}").repeat(if number % 997 == 5 { 1_500 } else { 1 });
     let last = StreamId { ms: numbers.end, seq: 1 };
@@ -82,7 +86,7 @@ fn load(at: &mut Transaction<'_>, of: CollectionType, numbers: std::ops::Range<u
 /// Runs a transaction without the lock. Returns its draft, and the number of rows in its pages.
 fn draft(
     database: &mut Database,
-    run: impl FnOnce(&mut Transaction<'_>) -> Done,
+    run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
 ) -> (Draft, usize) {
     let start = database.at(NOW).start();
     let mut transaction = Transaction::optimistic(&database.reader, start);
@@ -92,7 +96,7 @@ fn draft(
 }
 
 /// Runs and commits a transaction. Returns the number of rows in its pages.
-fn write(database: &mut Database, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> usize {
+fn write(database: &mut Database, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> usize {
     let (draft, rows) = draft(database, run);
     database.at(NOW).commit(draft, Order::Table).unwrap();
     rows
@@ -162,7 +166,7 @@ fn offer(database: &mut Database, numbers: std::ops::Range<u32>, mark: Mark, own
 }
 
 #[test]
-fn pages_are_adopted_until_one_meets_a_stored_member_or_has_the_wrong_mark() {
+fn pages_are_adopted_until_one_meets_a_stored_element_or_has_the_wrong_mark() {
     let mut database = Database::new(&config());
     let own = Mark::default();
     let forwarded = Mark { owner: Some(Incarnation(7)), ..own };
@@ -176,7 +180,7 @@ fn pages_are_adopted_until_one_meets_a_stored_member_or_has_the_wrong_mark() {
 }
 
 #[test]
-fn a_transaction_reads_and_rolls_back_the_members_that_wait_for_their_pages() {
+fn a_transaction_reads_and_rolls_back_the_elements_that_wait_for_their_pages() {
     for of in [List, Hash] {
         let mut database = Database::new(&config());
         let rows = write(&mut database, |at| {
@@ -185,7 +189,7 @@ fn a_transaction_reads_and_rolls_back_the_members_that_wait_for_their_pages() {
             load(at, of, 3_000..6_000)?;
             assert_eq!(count(at, of), 6_000);
             load(at, of, 6_000..9_000)?;
-            let failing = |at: &mut Transaction<'_>| -> Done {
+            let failing = |at: &mut Transaction<'_>| -> WriteResult {
                 load(at, of, 9_000..12_000)?;
                 Err(TransactionError::Halted)
             };

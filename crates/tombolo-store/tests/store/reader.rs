@@ -4,7 +4,7 @@ use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp};
-use tombolo_store::{Kept, Order, Reader, Records};
+use tombolo_store::{KeyOrder, OwnedRecord, Reader, TableMemory};
 
 /// Scans the whole table. Returns how often each key was passed.
 fn scan_all(reader: &Reader, at_least: usize) -> BTreeMap<Vec<u8>, usize> {
@@ -33,7 +33,7 @@ fn walk(reader: &Reader) -> BTreeMap<Vec<u8>, usize> {
 }
 
 /// Checks that each staying key was passed once, and each other key at most once.
-fn assert_whole(shown: &BTreeMap<Vec<u8>, usize>, count: usize) {
+fn assert_complete(shown: &BTreeMap<Vec<u8>, usize>, count: usize) {
     for number in 0..count {
         let key = staying(number);
         assert_eq!(shown.get(&key), Some(&1), "{}", String::from_utf8_lossy(&key));
@@ -41,13 +41,13 @@ fn assert_whole(shown: &BTreeMap<Vec<u8>, usize>, count: usize) {
 }
 
 #[test]
-fn a_kept_record_does_not_change_with_later_writes() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+fn an_owned_record_does_not_change_with_later_writes() {
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     assert_eq!(reader.get(b"a", || NOW), None);
     writer.event(b"a", Some(b"one"), Some(NOW.plus(5)));
     let got = reader.get(b"a", || NOW).unwrap();
     let again = reader.get(b"a", || NOW).unwrap();
-    let bytes = |kept: &Kept| kept.entry().value.map(<[u8]>::as_ptr);
+    let bytes = |kept: &OwnedRecord| kept.entry().value.map(<[u8]>::as_ptr);
     assert_eq!(bytes(&got), bytes(&again), "not copied");
     assert_eq!((got.entry().expires, reader.get(b"a", || NOW.plus(5))), (Some(NOW.plus(5)), None));
     writer.put(b"a", b"two");
@@ -56,13 +56,13 @@ fn a_kept_record_does_not_change_with_later_writes() {
 
 #[test]
 fn a_scan_stops_at_the_requested_number() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..500).for_each(|number| writer.put(&staying(number), b"value"));
     let mut shown = BTreeMap::new();
     let mut cursor = 0;
     loop {
         let mut left = 7;
-        cursor = reader.scan_while(cursor, tombolo_store::Parts::All, NOW, |key, _| {
+        cursor = reader.scan_while(cursor, tombolo_store::RecordFilter::All, NOW, |key, _| {
             *shown.entry(key.to_vec()).or_default() += 1;
             left -= 1;
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -72,19 +72,19 @@ fn a_scan_stops_at_the_requested_number() {
             break;
         }
     }
-    assert_whole(&shown, 500);
+    assert_complete(&shown, 500);
     assert_eq!(shown.len(), 500);
 }
 
 #[test]
 fn a_reader_sees_the_last_write() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     assert_eq!(read(&reader, b"a"), None);
     writer.put(b"a", b"one");
     assert_eq!(read(&reader, b"a").as_deref(), Some(&b"one"[..]));
     let other = reader.clone();
     writer.put(b"a", b"two");
-    other.touch([&b"a"[..]]);
+    other.prefetch_keys([&b"a"[..]]);
     assert_eq!(read(&other, b"a").as_deref(), Some(&b"two"[..]));
     writer.event(b"a", None, None);
     assert_eq!(read(&reader, b"a"), None);
@@ -95,7 +95,7 @@ fn a_reader_sees_the_last_write() {
 
 #[test]
 fn the_newest_sibling_is_read_even_beside_a_tombstone() {
-    let (mut store, reader) = Records::open(Order::Hashed, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
     let event = |origin, stamp, value| EntryRef {
         dot: Dot { origin: Incarnation(origin), seq: 1 },
         stamp: Stamp(stamp),
@@ -118,7 +118,7 @@ fn the_newest_sibling_is_read_even_beside_a_tombstone() {
 
 #[test]
 fn an_expired_value_is_hidden_from_every_kind_of_read() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     writer.event(b"past", Some(b"x"), Some(Millis(NOW.0 - 1)));
     writer.event(b"present", Some(b"x"), Some(NOW));
     writer.event(b"deleted", None, None);
@@ -127,8 +127,8 @@ fn an_expired_value_is_hidden_from_every_kind_of_read() {
     let visible = BTreeMap::from([(b"future".to_vec(), 1)]);
     assert_eq!(walk(&reader), visible);
     assert_eq!(scan_all(&reader, 1), visible);
-    for dice in 0..100 {
-        let key = reader.any_key(dice << 40 | dice, NOW, &|_| true);
+    for random in 0..100 {
+        let key = reader.any_key(random << 40 | random, NOW, &|_| true);
         assert_eq!(key.as_deref(), Some(&b"future"[..]));
     }
     for hidden in [&b"past"[..], b"present", b"deleted"] {
@@ -139,7 +139,7 @@ fn an_expired_value_is_hidden_from_every_kind_of_read() {
 
 #[test]
 fn a_scan_returns_each_key_once_for_any_step_size() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     assert_eq!(scan_all(&reader, 10), BTreeMap::new());
     for number in 0..3_000 {
         writer.put(&staying(number), b"x");
@@ -147,15 +147,15 @@ fn a_scan_returns_each_key_once_for_any_step_size() {
     for at_least in [1, 2, 10, 1_000, 2_999, 3_000, 100_000] {
         let shown = scan_all(&reader, at_least);
         assert_eq!(shown.len(), 3_000);
-        assert_whole(&shown, 3_000);
+        assert_complete(&shown, 3_000);
     }
 }
 
 #[test]
 fn a_scan_can_change_between_tables_with_the_same_seed() {
     const COUNT: usize = 3_000;
-    let (mut small, one) = Writer::open(Order::Hashed);
-    let (mut large, other) = Writer::open(Order::Hashed);
+    let (mut small, one) = Writer::open(KeyOrder::Hashed);
+    let (mut large, other) = Writer::open(KeyOrder::Hashed);
     for number in 0..COUNT {
         small.put(&staying(number), b"x");
         large.put(&staying(COUNT - 1 - number), b"x");
@@ -168,13 +168,13 @@ fn a_scan_can_change_between_tables_with_the_same_seed() {
         let mut shown: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
         let mut cursor = 0;
         for reader in [&one, &other].into_iter().cycle() {
-            let see = |key: &[u8], _: EntryRef<'_>| *shown.entry(key.to_vec()).or_default() += 1;
-            cursor = reader.scan(cursor, at_least, NOW, see);
+            let visit = |key: &[u8], _: EntryRef<'_>| *shown.entry(key.to_vec()).or_default() += 1;
+            cursor = reader.scan(cursor, at_least, NOW, visit);
             if cursor == 0 {
                 break;
             }
         }
-        assert_whole(&shown, COUNT);
+        assert_complete(&shown, COUNT);
     }
 }
 
@@ -182,7 +182,7 @@ fn a_scan_can_change_between_tables_with_the_same_seed() {
 /// change with a new version of the hash function.
 #[test]
 fn the_order_of_a_scan_is_the_same_in_every_build() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     ["a", "b", "c", "d", "e", "a longer key than sixteen bytes", "user:1000"]
         .iter()
         .for_each(|key| writer.put(key.as_bytes(), b"x"));
@@ -194,7 +194,7 @@ fn the_order_of_a_scan_is_the_same_in_every_build() {
 
 #[test]
 fn a_scan_from_any_cursor_ends() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     writer.put(b"a", b"x");
     for cursor in [1, 1 << 45, (1 << 53) - 1, 1 << 53, u64::MAX] {
         let next = reader.scan(cursor, usize::MAX, NOW, |_, _| {});
@@ -204,15 +204,15 @@ fn a_scan_from_any_cursor_ends() {
 
 #[test]
 fn any_key_can_return_every_visible_key() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     for number in 0..20 {
         writer.put(&staying(number), b"x");
     }
-    let mut dice = 1u64;
+    let mut random = 1u64;
     let mut found: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for _ in 0..5_000 {
-        dice = dice.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        let key = reader.any_key(dice, NOW, &|_| true).expect("twenty are visible");
+        random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+        let key = reader.any_key(random, NOW, &|_| true).expect("twenty are visible");
         *found.entry(key.into_vec()).or_default() += 1;
     }
     assert_eq!(found.len(), 20);
@@ -221,15 +221,15 @@ fn any_key_can_return_every_visible_key() {
 
 #[test]
 fn any_key_gives_the_keys_of_a_large_table_like_chances() {
-    let (mut writer, reader) = Writer::open(Order::Hashed);
+    let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     for number in 0..100_000 {
         writer.put(&staying(number), b"x");
     }
-    let mut dice = 1u64;
+    let mut random = 1u64;
     let mut found: BTreeMap<Box<[u8]>, usize> = BTreeMap::new();
     for _ in 0..100_000 {
-        dice = dice.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        let key = reader.any_key(dice.rotate_left(32), NOW, &|_| true).expect("all are visible");
+        random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
+        let key = reader.any_key(random.rotate_left(32), NOW, &|_| true).expect("all are visible");
         *found.entry(key).or_default() += 1;
     }
     // With exactly like chances for all, 63 % would be found.
@@ -239,38 +239,38 @@ fn any_key_gives_the_keys_of_a_large_table_like_chances() {
 #[test]
 fn a_scan_beside_a_writer_returns_staying_keys_exactly_once() {
     let mut at_least = [1, 10, 100, 5_000].into_iter().cycle();
-    beside_a_writer(Order::Hashed, 1_000, |reader| {
+    beside_a_writer(KeyOrder::Hashed, 1_000, |reader| {
         let shown = scan_all(reader, at_least.next().expect("a cycle has no end"));
-        assert_whole(&shown, 1_000);
+        assert_complete(&shown, 1_000);
         assert!(shown.values().all(|times| *times == 1));
     });
 }
 
 #[test]
 fn a_walk_beside_a_writer_returns_staying_keys_exactly_once() {
-    beside_a_writer(Order::Hashed, 1_000, |reader| assert_whole(&walk(reader), 1_000));
+    beside_a_writer(KeyOrder::Hashed, 1_000, |reader| assert_complete(&walk(reader), 1_000));
 }
 
 #[test]
 fn an_overwritten_key_is_never_absent_and_never_goes_back() {
     const COUNT: usize = 64;
     let mut last = [0u64; COUNT];
-    beside_a_writer(Order::Hashed, COUNT, |reader| {
+    beside_a_writer(KeyOrder::Hashed, COUNT, |reader| {
         for number in (0..COUNT).step_by(2) {
             let value = read(reader, &staying(number)).expect("it is never deleted");
-            let round = value.try_into().map_or(0, u64::from_be_bytes);
-            assert!(round >= last[number], "round {round} came after {}", last[number]);
-            last[number] = round;
+            let pass = value.try_into().map_or(0, u64::from_be_bytes);
+            assert!(pass >= last[number], "round {pass} came after {}", last[number]);
+            last[number] = pass;
         }
     });
-    assert!(last.iter().any(|round| *round > 0), "the writer never came to write");
+    assert!(last.iter().any(|pass| *pass > 0), "the writer never came to write");
 }
 
 #[test]
 fn any_key_beside_a_writer_always_finds_one() {
-    let mut dice = 0u64;
-    beside_a_writer(Order::Hashed, 64, |reader| {
-        dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        assert!(reader.any_key(dice, NOW, &|_| true).is_some());
+    let mut random = 0u64;
+    beside_a_writer(KeyOrder::Hashed, 64, |reader| {
+        random = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        assert!(reader.any_key(random, NOW, &|_| true).is_some());
     });
 }

@@ -9,28 +9,30 @@ use tombolo_core::{
     Consistency, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store, TableConfig, VisibleOwners,
 };
 use tombolo_data::{Rules, Start, Transaction};
-use tombolo_store::{ConcurrentStore, Newest, Order, Reader, Records, Shown, View};
+use tombolo_store::{
+    ConcurrentStore, KeyOrder, NewestSibling, Reader, SiblingView, TableMemory, ViewResult,
+};
 
 const NOW: Millis = Millis(1_000);
 
 /// A key with the values of its siblings.
-type Asked = (Vec<u8>, Vec<Vec<u8>>);
+type RecordingView = (Vec<u8>, Vec<Vec<u8>>);
 
 /// A view that always returns the same result, and records its calls.
 struct Always {
-    answer: Shown,
-    asked: Mutex<Vec<Asked>>,
+    answer: ViewResult,
+    asked: Mutex<Vec<RecordingView>>,
     calls: AtomicUsize,
 }
 
 impl Always {
-    fn new(answer: Shown) -> Arc<Always> {
+    fn new(answer: ViewResult) -> Arc<Always> {
         Arc::new(Always { answer, asked: Mutex::default(), calls: AtomicUsize::new(0) })
     }
 }
 
-impl View for Always {
-    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+impl SiblingView for Always {
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let values = siblings.iter().map(|entry| entry.value.expect("it is visible").to_vec());
         self.asked.lock().expect("no test poisons it").push((key.to_vec(), values.collect()));
@@ -84,8 +86,8 @@ fn assert_shown(reader: &Reader, value: Option<&[u8]>) {
 
 #[test]
 fn a_view_is_not_called_for_one_entry_or_equal_values() {
-    let (mut store, reader) = Records::open(Order::Ordered, 0);
-    let view = Always::new(Shown::Nothing);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
+    let view = Always::new(ViewResult::Nothing);
     reader.set_view(view.clone());
     add(&mut store, b"a", event(1, 1, Some(b"same")));
     assert_shown(&reader, Some(b"same"));
@@ -103,8 +105,8 @@ fn a_view_is_not_called_for_one_entry_or_equal_values() {
 
 #[test]
 fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
-    let (mut store, reader) = Records::open(Order::Hashed, 0);
-    let view = Always::new(Shown::Sibling(1));
+    let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
+    let view = Always::new(ViewResult::Sibling(1));
     reader.set_view(view.clone());
     add(&mut store, b"a", event(2, 7, Some(b"third")));
     add(&mut store, b"a", event(9, 8, None));
@@ -129,20 +131,20 @@ fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
 
 #[test]
 fn every_read_returns_the_result_of_the_view() {
-    let (mut store, reader) = Records::open(Order::Ordered, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
     add(&mut store, b"a", event(1, 1, Some(b"old")));
     add(&mut store, b"a", event(2, 2, Some(b"new")));
     assert_shown(&reader, Some(b"new"));
-    let made = |expires| Shown::Value { value: b"made".as_slice().into(), expires };
+    let made = |expires| ViewResult::Value { value: b"made".as_slice().into(), expires };
     let other = reader.clone();
     for (answer, shown) in [
-        (Shown::Sibling(0), Some(&b"old"[..])),
-        (Shown::Sibling(1), Some(b"new")),
-        (Shown::Sibling(9), Some(b"new")),
+        (ViewResult::Sibling(0), Some(&b"old"[..])),
+        (ViewResult::Sibling(1), Some(b"new")),
+        (ViewResult::Sibling(9), Some(b"new")),
         (made(None), Some(b"made")),
         (made(Some(Millis(NOW.0 + 1))), Some(b"made")),
         (made(Some(NOW)), None),
-        (Shown::Nothing, None),
+        (ViewResult::Nothing, None),
     ] {
         reader.set_view(Always::new(answer));
         assert_shown(&other, shown);
@@ -152,14 +154,14 @@ fn every_read_returns_the_result_of_the_view() {
     let dot = other.read(b"a", || NOW, |entry| entry.map(|entry| (entry.dot, entry.stamp)));
     assert_eq!(dot, Some((event(2, 2, None).dot, Stamp(2))));
     assert_eq!(reader.siblings(b"a", NOW).len(), 2);
-    reader.set_view(Arc::new(Newest));
+    reader.set_view(Arc::new(NewestSibling));
     assert_shown(&other, Some(b"new"));
 }
 
 #[test]
 fn any_key_skips_keys_that_the_view_hides() {
-    let (mut store, reader) = Records::open(Order::Hashed, 0);
-    reader.set_view(Always::new(Shown::Nothing));
+    let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
+    reader.set_view(Always::new(ViewResult::Nothing));
     for number in 0..2_000u32 {
         let key = number.to_be_bytes();
         add(&mut store, &key, event(1, 1, Some(b"one")));
@@ -167,8 +169,8 @@ fn any_key_skips_keys_that_the_view_hides() {
             add(&mut store, &key, event(2, 2, Some(b"two")));
         }
     }
-    for dice in 0..20u64 {
-        let key = reader.any_key(dice.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true);
+    for random in 0..20u64 {
+        let key = reader.any_key(random.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true);
         assert_eq!(key.as_deref(), Some(&77u32.to_be_bytes()[..]));
     }
 }
@@ -179,7 +181,7 @@ fn up(owners: &[u64]) -> Option<VisibleOwners> {
 
 #[test]
 fn entries_of_hidden_owners_disappear_and_return_at_once() {
-    let (mut store, reader) = Records::open(Order::Ordered, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
     add(&mut store, b"a", event(1, 1, Some(b"one")));
     for (owners, shown) in [
         (None, Some(&b"one"[..])),
@@ -196,8 +198,8 @@ fn entries_of_hidden_owners_disappear_and_return_at_once() {
 
 #[test]
 fn a_view_is_not_called_for_siblings_of_hidden_owners() {
-    let (mut store, reader) = Records::open(Order::Ordered, 0);
-    let view = Always::new(Shown::Sibling(0));
+    let (mut store, reader) = TableMemory::open(KeyOrder::Ordered, 0);
+    let view = Always::new(ViewResult::Sibling(0));
     reader.set_view(view.clone());
     for origin in 1..=3u8 {
         add(&mut store, b"a", event(origin.into(), origin.into(), Some(&[origin])));
@@ -213,14 +215,14 @@ fn a_view_is_not_called_for_siblings_of_hidden_owners() {
 
 #[test]
 fn views_and_owners_change_beside_a_reader() {
-    let (mut store, reader) = Records::open(Order::Hashed, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
     add(&mut store, b"a", event(1, 1, Some(b"old")));
     add(&mut store, b"a", event(2, 2, Some(b"new")));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            for round in 0..5_000 {
-                reader.set_view(Always::new(Shown::Sibling(round % 2)));
-                let owners = up(&[1, 2][..1 + round % 2]).filter(|_| round % 3 != 0);
+            for pass in 0..5_000 {
+                reader.set_view(Always::new(ViewResult::Sibling(pass % 2)));
+                let owners = up(&[1, 2][..1 + pass % 2]).filter(|_| pass % 3 != 0);
                 store.show_owners(owners.as_ref(), &[]);
             }
         });
@@ -234,13 +236,13 @@ fn views_and_owners_change_beside_a_reader() {
 fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
     struct Count;
 
-    impl View for Count {
-        fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
-            Shown::Value { value: [siblings.len() as u8].into(), expires: None }
+    impl SiblingView for Count {
+        fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
+            ViewResult::Value { value: [siblings.len() as u8].into(), expires: None }
         }
     }
 
-    let (mut store, reader) = Records::open(Order::Hashed, 0);
+    let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
     reader.set_view(Arc::new(Count));
     let mut add = |number: u64| {
         let dot = Dot { origin: Incarnation(number), seq: 1 };

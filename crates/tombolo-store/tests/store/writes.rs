@@ -9,12 +9,12 @@ use tombolo_data::{
     Call, Draft, Keyspace, NewId, Order, Outbox, Pressure, Rules, StreamId, Transaction,
     TransactionError, Writer,
 };
-use tombolo_store::{ConcurrentStore, Reader, Records};
+use tombolo_store::{ConcurrentStore, Reader, TableMemory};
 
 const START: Millis = Millis(1_800_000_000_000);
 const DEADLINE: Millis = Millis(START.0 + 10);
 
-type Done = Result<(), TransactionError>;
+type WriteResult = Result<(), TransactionError>;
 
 pub struct NoPeers;
 
@@ -33,7 +33,7 @@ pub struct Database {
 
 impl Database {
     pub fn new(declaration: &TableConfig) -> Database {
-        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let limits = Limits::default();
         let table = Table::new(Incarnation(1), store, limits, declaration, Epochs::default());
         Database { table, reader, keyspace: Keyspace::new(Rules::of(declaration)), outbox: NoPeers }
@@ -54,7 +54,11 @@ impl Database {
         }
     }
 
-    pub fn write(&mut self, now: Millis, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Done {
+    pub fn write(
+        &mut self,
+        now: Millis,
+        run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
+    ) -> WriteResult {
         let mut writer = self.at(now);
         let mut transaction = writer.begin();
         run(&mut transaction)?;
@@ -63,7 +67,7 @@ impl Database {
     }
 
     /// Runs a transaction without the lock, and leaves its commit to the caller.
-    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> Done) -> Draft {
+    fn draft(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> Draft {
         let start = self.at(START).start();
         let mut transaction = Transaction::optimistic(&self.reader, start);
         run(&mut transaction).unwrap();
@@ -150,13 +154,13 @@ proptest! {
 }
 
 /// Writes a set and a counter that expire at the deadline.
-fn expiring(at: &mut Transaction<'_>) -> Done {
+fn expiring(at: &mut Transaction<'_>) -> WriteResult {
     extend(at, b"first")?;
     at.set_expiry(b"set", Some(moment(DEADLINE)))?;
     at.set_expiry(b"counter", Some(moment(DEADLINE)))
 }
 
-fn extend(at: &mut Transaction<'_>, member: &[u8]) -> Done {
+fn extend(at: &mut Transaction<'_>, member: &[u8]) -> WriteResult {
     at.set_mut(b"set")?.insert(member)?;
     at.add(b"counter", 1).map(drop)
 }
@@ -179,7 +183,7 @@ fn a_proposal_that_reaches_the_leader_after_its_own_deadline_revives_no_collecti
 }
 
 #[test]
-fn a_commit_whose_last_stamps_pass_the_deadline_revives_no_collection() {
+fn a_commit_whose_last_timestamps_pass_the_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
     database.write(START, expiring).unwrap();
     // A millisecond has 65,536 stamps.
@@ -224,7 +228,7 @@ fn a_late_commit_replaces_a_field_until_the_deadline() {
 }
 
 /// Adds an entry and a group to a stream.
-fn fill_stream(at: &mut Transaction<'_>, ms: u64) -> Done {
+fn fill_stream(at: &mut Transaction<'_>, ms: u64) -> WriteResult {
     let mut stream = at.stream_mut(b"stream")?;
     stream.add(NewId::At(ms), [&b"field"[..], b"value"].into_iter())?;
     stream.create_group(b"group", StreamId::default(), None).map(drop)
@@ -274,7 +278,7 @@ fn with_peer() -> (Database, Peer) {
     peer.0.table.attach(Incarnation(2));
     peer.0.table.on_attach(Incarnation(2), 0);
     let mut own = Database::new(&declaration);
-    let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+    let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
     own.table =
         Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
     own.reader = reader;
@@ -282,7 +286,7 @@ fn with_peer() -> (Database, Peer) {
 }
 
 #[test]
-fn the_newest_sibling_wins_although_an_older_one_has_a_later_epoch() {
+fn the_newest_sibling_wins_although_an_older_one_has_a_later_config_version() {
     let (mut own, mut peer) = with_peer();
     let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
     let before = TableConfig::database(Consistency::Eventual);
@@ -302,16 +306,16 @@ fn the_newest_sibling_wins_although_an_older_one_has_a_later_epoch() {
 }
 
 #[test]
-fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collections() {
-    const MEMBERS: usize = 1_000;
+fn a_node_that_never_gets_to_garbage_collection_does_not_fill_up_with_deleted_collections() {
+    const ELEMENTS: usize = 1_000;
     let (mut own, mut peer) = with_peer();
-    for round in 0..20 {
+    for pass in 0..20 {
         let mut writer = Writer { outbox: &mut peer, ..own.at(START) };
         let mut transaction = writer.begin();
         transaction.delete(b"set").unwrap();
         let mut set = transaction.set_mut(b"set").unwrap();
-        (0..MEMBERS).for_each(|at| _ = set.insert(format!("{round} {at}").as_bytes()).unwrap());
+        (0..ELEMENTS).for_each(|at| _ = set.insert(format!("{pass} {at}").as_bytes()).unwrap());
         writer.commit(transaction.finish(), Order::Table).unwrap();
     }
-    assert!((MEMBERS..3 * MEMBERS).contains(&peer.0.table.len()), "{}", peer.0.table.len());
+    assert!((ELEMENTS..3 * ELEMENTS).contains(&peer.0.table.len()), "{}", peer.0.table.len());
 }

@@ -4,10 +4,12 @@
 //! can tell each other why they do not link: the magic bytes, the version after the kind of a hello
 //! and a welcome, and the refusal because of the version.
 
-use super::{Handshake, Hello, Lane, MAGIC, MAX_ACCEPTED, Refusal, Welcome, check_level};
-use crate::frame::{MAX_HELLO_FRAME, framed, split};
-use crate::parts::{read_members, read_name, read_start, write_members, write_names, write_node};
-use crate::read::{Read, Reader};
+use super::{
+    ConnectionKind, Handshake, Hello, MAGIC, MAX_ACCEPTED, Refusal, Welcome, check_protocol,
+};
+use crate::frame::{MAX_HELLO_FRAME, framed, split_frame};
+use crate::parts::{read_name, read_nodes, read_start, write_names, write_node_id, write_nodes};
+use crate::read::{DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::ops::RangeInclusive;
 use tombolo_core::{Millis, NodeId};
@@ -38,7 +40,8 @@ const DAMAGED: u8 = 13;
 const NO_CERTIFICATE: u8 = 15;
 const BARRED: u8 = 16;
 
-const LANES: Tags<Lane> = &[(1, Lane::Data), (2, Lane::Control), (3, Lane::Topics)];
+const CONNECTION_KINDS: Tags<ConnectionKind> =
+    &[(1, ConnectionKind::Data), (2, ConnectionKind::Control), (3, ConnectionKind::Topics)];
 
 /// Appends the first message on a connection: the magic bytes and a frame.
 pub fn encode_opening(out: &mut Vec<u8>, message: &Handshake) {
@@ -55,22 +58,23 @@ pub fn encode_handshake(out: &mut Vec<u8>, message: &Handshake) {
         Handshake::Prove { proofs } => framed(out, PROVE, |out| {
             write::list(out, proofs, |out, proof| out.extend_from_slice(proof));
         }),
-        Handshake::Accepted { members } => framed(out, ACCEPTED, |out| write_members(out, members)),
-        Handshake::Confirm { members } => framed(out, CONFIRM, |out| write_members(out, members)),
+        Handshake::Accepted { nodes } => framed(out, ACCEPTED, |out| write_nodes(out, nodes)),
+        Handshake::Confirm { nodes } => framed(out, CONFIRM, |out| write_nodes(out, nodes)),
         Handshake::Refuse(refusal) => framed(out, REFUSE, |out| write_refusal(out, refusal)),
         Handshake::Sealed { records } => framed(out, SEALED, |out| out.extend_from_slice(records)),
     }
 }
 
-/// Like [`split`], for the first frame on a connection, which follows the magic bytes. Refuses
-/// other protocols at their first wrong byte.
+/// Like [`split_frame`], for the first frame on a connection, which follows the magic bytes.
+/// Refuses other protocols at their first wrong byte.
 pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
     let common = buffer.len().min(MAGIC.len());
     if buffer[..common] != MAGIC[..common] {
         return Err(Refusal::NotTombolo);
     }
-    // `split` finds no frame before all magic bytes have arrived, because nothing follows them yet.
-    let frame = split(&buffer[common..], MAX_HELLO_FRAME)?;
+    // `split_frame` finds no frame before all magic bytes have arrived, because nothing follows
+    // them yet.
+    let frame = split_frame(&buffer[common..], MAX_HELLO_FRAME)?;
     Ok(frame.map(|(frame, length)| (frame, MAGIC.len() + length)))
 }
 
@@ -79,18 +83,20 @@ pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
 /// `speaks` has the protocol versions of this node. A hello or a welcome in any other version is
 /// refused for that reason, whatever its other content.
 pub fn decode_handshake(frame: &[u8], speaks: &RangeInclusive<u16>) -> Result<Handshake, Refusal> {
-    let mut reader = Reader::new("unknown handshake", frame);
+    let mut reader = FieldReader::new("unknown handshake", frame);
     let message = match reader.u8("kind")? {
-        HELLO => Handshake::Hello(read_hello(reader.rename("hello"), speaks)?),
-        WELCOME => Handshake::Welcome(read_welcome(reader.rename("welcome"), speaks)?),
+        HELLO => Handshake::Hello(read_hello(reader.name_frame("hello"), speaks)?),
+        WELCOME => Handshake::Welcome(read_welcome(reader.name_frame("welcome"), speaks)?),
         PROVE => Handshake::Prove {
-            proofs: read_few(reader.rename("prove"), "proofs", |reader| reader.array("proof"))?,
+            proofs: read_short_list(reader.name_frame("prove"), "proofs", |reader| {
+                reader.array("proof")
+            })?,
         },
-        ACCEPTED => Handshake::Accepted { members: read_members(reader.rename("accepted"))? },
-        CONFIRM => Handshake::Confirm { members: read_members(reader.rename("confirm"))? },
-        REFUSE => Handshake::Refuse(read_refusal(reader.rename("refuse"))?),
+        ACCEPTED => Handshake::Accepted { nodes: read_nodes(reader.name_frame("accepted"))? },
+        CONFIRM => Handshake::Confirm { nodes: read_nodes(reader.name_frame("confirm"))? },
+        REFUSE => Handshake::Refuse(read_refusal(reader.name_frame("refuse"))?),
         // The caller has the key, and decrypts the records.
-        SEALED => Handshake::Sealed { records: reader.rename("sealed").remainder().to_vec() },
+        SEALED => Handshake::Sealed { records: reader.name_frame("sealed").remainder().to_vec() },
         other => return Err(reader.unknown("kind", other).into()),
     };
     reader.end()?;
@@ -98,8 +104,11 @@ pub fn decode_handshake(frame: &[u8], speaks: &RangeInclusive<u16>) -> Result<Ha
 }
 
 /// Reads the version, which comes first: the remaining fields may differ in another version.
-fn read_protocol(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
-    check_level(reader.u16("protocol")?, speaks)
+fn read_protocol(
+    reader: &mut FieldReader<'_>,
+    speaks: &RangeInclusive<u16>,
+) -> Result<u16, Refusal> {
+    check_protocol(reader.u16("protocol")?, speaks)
 }
 
 pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
@@ -107,29 +116,32 @@ pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
     write::u16(out, *hello.speaks.start());
     write::u16(out, *hello.speaks.end());
     write_names(out, &hello.clusters);
-    write_node(out, &hello.id);
+    write_node_id(out, &hello.id);
     write::string(out, &hello.address);
-    write::tag(out, LANES, &hello.lane);
+    write::tag(out, CONNECTION_KINDS, &hello.connection);
     write::u64(out, hello.link);
     out.extend_from_slice(&hello.key);
     write::flag(out, hello.encrypts);
     write::u64(out, hello.clock.0);
-    write::bytes(out, &hello.more);
+    write::bytes(out, &hello.extensions);
 }
 
-fn read_hello(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<Hello, Refusal> {
+fn read_hello(
+    reader: &mut FieldReader<'_>,
+    speaks: &RangeInclusive<u16>,
+) -> Result<Hello, Refusal> {
     Ok(Hello {
         protocol: read_protocol(reader, speaks)?,
         speaks: reader.u16("lowest")?..=reader.u16("highest")?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
-        lane: reader.tag("lane", LANES)?,
+        connection: reader.tag("lane", CONNECTION_KINDS)?,
         link: reader.u64("link")?,
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,
         clock: Millis(reader.u64("clock")?),
-        more: reader.bytes("more")?.to_vec(),
+        extensions: reader.bytes("more")?.to_vec(),
     })
 }
 
@@ -138,15 +150,18 @@ pub(super) fn write_welcome(out: &mut Vec<u8>, welcome: &Welcome) {
     write::u16(out, *welcome.speaks.start());
     write::u16(out, *welcome.speaks.end());
     write_names(out, &welcome.clusters);
-    write_node(out, &welcome.id);
+    write_node_id(out, &welcome.id);
     write::string(out, &welcome.address);
     out.extend_from_slice(&welcome.key);
     write::flag(out, welcome.encrypts);
     write::u64(out, welcome.clock.0);
-    write::bytes(out, &welcome.more);
+    write::bytes(out, &welcome.extensions);
 }
 
-fn read_welcome(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<Welcome, Refusal> {
+fn read_welcome(
+    reader: &mut FieldReader<'_>,
+    speaks: &RangeInclusive<u16>,
+) -> Result<Welcome, Refusal> {
     Ok(Welcome {
         protocol: read_protocol(reader, speaks)?,
         speaks: reader.u16("lowest")?..=reader.u16("highest")?,
@@ -156,26 +171,26 @@ fn read_welcome(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,
         clock: Millis(reader.u64("clock")?),
-        more: reader.bytes("more")?.to_vec(),
+        extensions: reader.bytes("more")?.to_vec(),
     })
 }
 
-fn read_id(reader: &mut Reader<'_>) -> Read<NodeId> {
+fn read_id(reader: &mut FieldReader<'_>) -> DecodeResult<NodeId> {
     Ok(NodeId { name: read_name(reader, "name")?, started: read_start(reader, "start")? })
 }
 
-fn read_names(reader: &mut Reader<'_>, field: &'static str) -> Read<Vec<String>> {
-    read_few(reader, field, |reader| read_name(reader, field))
+fn read_names(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<Vec<String>> {
+    read_short_list(reader, field, |reader| read_name(reader, field))
 }
 
 /// Reads a list of proofs or cluster names, with at most [`MAX_ACCEPTED`] items.
-fn read_few<'a, T>(
-    reader: &mut Reader<'a>,
+fn read_short_list<'a, T>(
+    reader: &mut FieldReader<'a>,
     field: &'static str,
-    item: impl FnMut(&mut Reader<'a>) -> Read<T>,
-) -> Read<Vec<T>> {
+    item: impl FnMut(&mut FieldReader<'a>) -> DecodeResult<T>,
+) -> DecodeResult<Vec<T>> {
     let items = reader.list(field, 1, item)?;
-    reader.at_most(field, items.len(), MAX_ACCEPTED).map(|()| items)
+    reader.check_count(field, items.len(), MAX_ACCEPTED).map(|()| items)
 }
 
 fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
@@ -195,12 +210,12 @@ fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
         }
         Refusal::Secret => out.push(OTHER_SECRET),
         Refusal::Certificate => out.push(NO_CERTIFICATE),
-        Refusal::NameTaken { name, started, address, heard_millis_ago } => {
+        Refusal::NameTaken { name, started, address, last_seen_millis_ago } => {
             out.push(NAME_TAKEN);
             write::string(out, name);
             write::u64(out, *started);
             write::string(out, address);
-            write::u64(out, *heard_millis_ago);
+            write::u64(out, *last_seen_millis_ago);
         }
         Refusal::Superseded { name, by } => {
             out.push(SUPERSEDED);
@@ -230,7 +245,7 @@ fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
     }
 }
 
-fn read_refusal(reader: &mut Reader<'_>) -> Read<Refusal> {
+fn read_refusal(reader: &mut FieldReader<'_>) -> DecodeResult<Refusal> {
     Ok(match reader.u8("reason")? {
         NOT_TOMBOLO => Refusal::NotTombolo,
         OTHER_PROTOCOL => {
@@ -247,7 +262,7 @@ fn read_refusal(reader: &mut Reader<'_>) -> Read<Refusal> {
             name: read_name(reader, "name")?,
             started: reader.u64("start")?,
             address: read_name(reader, "address")?,
-            heard_millis_ago: reader.u64("heard")?,
+            last_seen_millis_ago: reader.u64("heard")?,
         },
         SUPERSEDED => {
             Refusal::Superseded { name: read_name(reader, "name")?, by: reader.u64("by")? }

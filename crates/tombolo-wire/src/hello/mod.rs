@@ -6,10 +6,10 @@
 //! 2. The acceptor checks the hello ([`check_hello`]). It sends [`MAGIC`] and a [`Welcome`].
 //! 3. The dialer checks the welcome ([`check_welcome`]). It sends [`Handshake::Prove`] with a proof
 //!    for each secret that it accepts.
-//! 4. The acceptor looks for a proof of one of its own secrets ([`recognise`]). It sends
+//! 4. The acceptor looks for a proof of one of its own secrets ([`verify_proofs`]). It sends
 //!    [`Handshake::Prove`] with its proof under that secret, and [`Handshake::Accepted`] with its
 //!    members.
-//! 5. The dialer checks the proof ([`recognise`]). It sends [`Handshake::Confirm`] with its
+//! 5. The dialer checks the proof ([`verify_proofs`]). It sends [`Handshake::Confirm`] with its
 //!    members.
 //!
 //! As soon as a side has verified the other's proof, it checks the other process and its clock
@@ -40,7 +40,7 @@ mod proof;
 mod refusal;
 
 pub use codec::{decode_handshake, encode_handshake, encode_opening, split_opening};
-pub use proof::{Proof, Role, Secret, proof, prove, recognise};
+pub use proof::{Proof, Role, Secret, proof, prove, verify_proofs};
 pub use refusal::{FIRST_UPGRADABLE_PROTOCOL, MOVE_DATA_BY_BACKUP, Refusal};
 
 pub use crate::parts::MAX_NAME;
@@ -73,7 +73,7 @@ pub type AcceptorKey = [u8; 48];
 
 /// Purpose of a connection in its link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Lane {
+pub enum ConnectionKind {
     /// Ops, acknowledgements and syncs.
     Data,
     /// Control messages, which must not wait behind ops and syncs.
@@ -82,9 +82,10 @@ pub enum Lane {
     Topics,
 }
 
-impl Lane {
+impl ConnectionKind {
     /// Every lane. A link has one connection for each.
-    pub const ALL: [Lane; 3] = [Lane::Data, Lane::Control, Lane::Topics];
+    pub const ALL: [ConnectionKind; 3] =
+        [ConnectionKind::Data, ConnectionKind::Control, ConnectionKind::Topics];
 }
 
 /// The first message of a dialer.
@@ -101,7 +102,7 @@ pub struct Hello {
     /// Address at which the dialer can be dialled.
     pub address: String,
     /// The lane that this connection will carry.
-    pub lane: Lane,
+    pub connection: ConnectionKind,
     /// Number of the link, chosen by the dialer. All lanes of a link have the same number.
     pub link: u64,
     /// The dialer's key for this connection.
@@ -112,7 +113,7 @@ pub struct Hello {
     pub clock: Millis,
     /// Settings of the sender, which the caller encodes. A later release may append fields here
     /// without a new protocol version. The proofs cover these bytes too.
-    pub more: Vec<u8>,
+    pub extensions: Vec<u8>,
 }
 
 /// The first message of an acceptor.
@@ -136,7 +137,7 @@ pub struct Welcome {
     pub clock: Millis,
     /// Settings of the sender, which the caller encodes. A later release may append fields here
     /// without a new protocol version. The proofs cover these bytes too.
-    pub more: Vec<u8>,
+    pub extensions: Vec<u8>,
 }
 
 /// A message of the handshake.
@@ -155,12 +156,12 @@ pub enum Handshake {
     /// The acceptor agrees to the link.
     Accepted {
         /// Members that the acceptor knows.
-        members: Vec<Member>,
+        nodes: Vec<Member>,
     },
     /// End of the handshake. The connection is a lane from here on.
     Confirm {
         /// The members that the dialer knows.
-        members: Vec<Member>,
+        nodes: Vec<Member>,
     },
     /// A refusal, after which the connection is closed.
     Refuse(Refusal),
@@ -175,8 +176,8 @@ pub enum Handshake {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The version of the protocol that the node writes.
-    pub level: u16,
-    /// The versions that the node's release speaks. They include `level`.
+    pub protocol: u16,
+    /// The versions that the node's release speaks. They include `protocol`.
     pub speaks: RangeInclusive<u16>,
     /// Cluster names that the node accepts, the preferred one first.
     pub clusters: Vec<String>,
@@ -186,32 +187,38 @@ pub struct Identity {
     pub address: String,
     /// True if the node wants its links encrypted.
     pub encrypts: bool,
-    /// See [`Hello::more`].
-    pub more: Vec<u8>,
+    /// See [`Hello::extensions`].
+    pub extensions: Vec<u8>,
 }
 
 impl Identity {
     /// Creates the hello of this node.
-    pub fn hello(&self, lane: Lane, link: u64, key: DialerKey, clock: Millis) -> Hello {
+    pub fn hello(
+        &self,
+        connection: ConnectionKind,
+        link: u64,
+        key: DialerKey,
+        clock: Millis,
+    ) -> Hello {
         Hello {
-            protocol: self.level,
+            protocol: self.protocol,
             speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
-            lane,
+            connection,
             link,
             key,
             encrypts: self.encrypts,
             clock,
-            more: self.more.clone(),
+            extensions: self.extensions.clone(),
         }
     }
 
     /// Creates the welcome of this node in response to a hello, which must have been checked.
     pub fn welcome(&self, key: AcceptorKey, clock: Millis) -> Welcome {
         Welcome {
-            protocol: self.level,
+            protocol: self.protocol,
             speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
@@ -219,7 +226,7 @@ impl Identity {
             key,
             encrypts: self.encrypts,
             clock,
-            more: self.more.clone(),
+            extensions: self.extensions.clone(),
         }
     }
 }
@@ -227,20 +234,20 @@ impl Identity {
 /// Checks a dialer's hello: each node must speak the level of the other, and at least one cluster
 /// name must be shared.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
-    check_level(theirs.protocol, &mine.speaks)?;
-    check_range(mine.level, &theirs.speaks)?;
+    check_protocol(theirs.protocol, &mine.speaks)?;
+    check_range(mine.protocol, &theirs.speaks)?;
     check_cluster(mine, &theirs.clusters)
 }
 
 /// Checks an acceptor's welcome in the same way as [`check_hello`].
 pub fn check_welcome(mine: &Identity, theirs: &Welcome) -> Result<(), Refusal> {
-    check_level(theirs.protocol, &mine.speaks)?;
-    check_range(mine.level, &theirs.speaks)?;
+    check_protocol(theirs.protocol, &mine.speaks)?;
+    check_range(mine.protocol, &theirs.speaks)?;
     check_cluster(mine, &theirs.clusters)
 }
 
 /// Checks that this release speaks the level of another node.
-fn check_level(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
+fn check_protocol(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
     let ours = theirs.clamp(*speaks.start(), *speaks.end());
     if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
 }
@@ -271,8 +278,8 @@ pub fn common_cluster<'a>(dialer: &'a [String], acceptor: &[String]) -> Option<&
 /// process must not be this node itself, and the clocks must not differ by more than `max_drift`
 /// milliseconds.
 ///
-/// Call this only after [`recognise`]. These refusals may make a node adjust its time, or treat an
-/// address as its own. So a process without the secret must not be able to cause them.
+/// Call this only after [`verify_proofs`]. These refusals may make a node adjust its time, or treat
+/// an address as its own. So a process without the secret must not be able to cause them.
 ///
 /// Does not check if the name of the process is taken, because that depends on the members.
 pub fn check_node(

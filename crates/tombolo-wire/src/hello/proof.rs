@@ -101,7 +101,7 @@ pub fn prove(secrets: &[Secret], role: Role, hello: &Hello, welcome: &Welcome) -
 /// made the first valid proof in `claimed`.
 ///
 /// Compares in constant time, so that the duration does not reveal how much of a proof is right.
-pub fn recognise(
+pub fn verify_proofs(
     secrets: &[Secret],
     role: Role,
     hello: &Hello,

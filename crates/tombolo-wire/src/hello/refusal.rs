@@ -66,7 +66,7 @@ pub enum Refusal {
     /// Another running node has the refused node's name.
     #[error(
         "the name {name:?} is taken by a node at {address:?} that started at {} and was last \
-         seen {heard_millis_ago} ms ago: give the refused node another name (--name, or \
+         seen {last_seen_millis_ago} ms ago: give the refused node another name (--name, or \
          NodeBuilder::name in Rust), or stop the other node",
         utc(*.started)
     )]
@@ -78,7 +78,7 @@ pub enum Refusal {
         /// Address of the other node.
         address: String,
         /// Milliseconds since the other node was last heard.
-        heard_millis_ago: u64,
+        last_seen_millis_ago: u64,
     },
     /// A newer process has the refused node's name.
     #[error(

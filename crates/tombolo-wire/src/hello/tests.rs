@@ -4,9 +4,9 @@ use super::*;
 
 fn identity(name: &str) -> Identity {
     Identity {
-        level: PROTOCOL,
+        protocol: PROTOCOL,
         speaks: PROTOCOLS,
-        more: Vec::new(),
+        extensions: Vec::new(),
         clusters: vec!["prod".to_owned()],
         id: NodeId { name: name.to_owned(), started: 1_000_000 },
         address: format!("{name}:7381"),
@@ -15,7 +15,7 @@ fn identity(name: &str) -> Identity {
 }
 
 fn hello() -> Hello {
-    identity("a").hello(Lane::Data, 7, [1; 32], Millis(5_000))
+    identity("a").hello(ConnectionKind::Data, 7, [1; 32], Millis(5_000))
 }
 
 fn welcome() -> Welcome {
@@ -50,8 +50,8 @@ fn another_protocol_or_cluster_is_refused_with_both_values() {
 }
 
 #[test]
-fn a_release_links_only_if_it_speaks_the_level() {
-    let next = Hello { speaks: PROTOCOL..=PROTOCOL + 1, more: vec![1, 2], ..hello() };
+fn a_release_links_only_if_it_speaks_the_protocol_version() {
+    let next = Hello { speaks: PROTOCOL..=PROTOCOL + 1, extensions: vec![1, 2], ..hello() };
     assert_eq!(check(&next), Ok(()));
     for (speaks, theirs) in [(1..=2, 2), (PROTOCOL + 1..=PROTOCOL + 2, PROTOCOL + 1)] {
         let refusal = Refusal::Protocol { ours: PROTOCOL, theirs };
@@ -89,7 +89,7 @@ fn a_proof_is_only_valid_for_its_secret_role_and_connection() {
     let secret = Secret::from("shibboleth");
     let good = proof(&secret, Role::Acceptor, &hello(), &welcome());
     let check = |secret: &Secret, role, proof: Proof| {
-        recognise(std::slice::from_ref(secret), role, &hello(), &welcome(), &[proof])
+        verify_proofs(std::slice::from_ref(secret), role, &hello(), &welcome(), &[proof])
     };
     assert_eq!(check(&secret, Role::Acceptor, good), Ok(0));
     assert_eq!(check(&secret, Role::Dialer, good), Err(Refusal::Secret));
@@ -108,14 +108,14 @@ fn one_secret_in_common_is_enough_and_the_prover_prefers() {
     let secrets = |secrets: &str| secrets.split(' ').map(Secret::from).collect::<Vec<_>>();
     let found = |dialer: &str, acceptor: &str| {
         let proofs = prove(&secrets(dialer), Role::Dialer, &hello(), &welcome());
-        recognise(&secrets(acceptor), Role::Dialer, &hello(), &welcome(), &proofs)
+        verify_proofs(&secrets(acceptor), Role::Dialer, &hello(), &welcome(), &proofs)
     };
     assert_eq!(found("new old", "old new"), Ok(1));
     assert_eq!(found("new old", "old"), Ok(0));
     assert_eq!(found("old", "new old"), Ok(1));
     assert_eq!(found("new", "old"), Err(Refusal::Secret));
     assert_eq!(
-        recognise(&secrets("a"), Role::Dialer, &hello(), &welcome(), &[]),
+        verify_proofs(&secrets("a"), Role::Dialer, &hello(), &welcome(), &[]),
         Err(Refusal::Secret)
     );
 }
@@ -135,13 +135,13 @@ fn a_proof_covers_every_field_of_both_sides() {
     let hellos: [fn(&mut Hello); 13] = [
         |hello| hello.protocol += 1,
         |hello| hello.speaks = 1..=99,
-        |hello| hello.more.push(0),
+        |hello| hello.extensions.push(0),
         |hello| hello.clusters[0].push('x'),
         |hello| hello.clusters.push("x".to_owned()),
         |hello| hello.id.name.push('x'),
         |hello| hello.id.started += 1,
         |hello| hello.address.push('x'),
-        |hello| hello.lane = Lane::Control,
+        |hello| hello.connection = ConnectionKind::Control,
         |hello| hello.link += 1,
         |hello| hello.key[0] ^= 1,
         |hello| hello.encrypts = true,
@@ -155,7 +155,7 @@ fn a_proof_covers_every_field_of_both_sides() {
     let welcomes: [fn(&mut Welcome); 11] = [
         |welcome| welcome.protocol += 1,
         |welcome| welcome.speaks = 1..=99,
-        |welcome| welcome.more.push(0),
+        |welcome| welcome.extensions.push(0),
         |welcome| welcome.clusters[0].push('x'),
         |welcome| welcome.clusters.push("x".to_owned()),
         |welcome| welcome.id.name.push('x'),

@@ -13,16 +13,16 @@
 //! allocations. Only the encoding that the encoder would have chosen is accepted.
 
 use super::layout::{
-    AFTER, ALL_RARE, BEGINS, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,
-    ORIGINAL, OUTCOME, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, SAME_OP, STAMP, distance,
-    may_continue_op,
+    AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT,
+    NEW_OP, OPS, ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, SAME_OP,
+    TIMESTAMP, distance, may_continue_op,
 };
 use super::record_key::{PartName, RecordKey};
-use crate::answered::read_answered;
-use crate::error::{DecodeError, Problem};
+use crate::answered::read_executed_request;
+use crate::error::{DecodeError, DecodeProblem};
 use crate::frame::MAX_FRAME;
-use crate::parts::{LAST_SEQ, read_dot, read_original, read_table};
-use crate::read::{Read, Reader};
+use crate::parts::{MAX_SEQ, read_dot, read_original, read_table};
+use crate::read::{DecodeResult, FieldReader};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
 
 /// Bytes that each record counts for the limit of [`decode_ops`], besides its key, value and dots.
@@ -51,7 +51,7 @@ impl<'a> OpsFrame<'a> {
     #[inline]
     pub fn parse(frame: &'a [u8]) -> Result<Option<OpsFrame<'a>>, DecodeError> {
         let [kind @ (OPS | RELAYED_OPS), rest @ ..] = frame else { return Ok(None) };
-        let mut reader = Reader::new("ops", rest);
+        let mut reader = FieldReader::new("ops", rest);
         let table = read_table(&mut reader)?;
         let count = reader.u64("records")?;
         let first_seq = reader.u64("sequence numbers")?;
@@ -64,11 +64,11 @@ impl<'a> OpsFrame<'a> {
             return Err(reader.unknown("records", count));
         }
         if count > body.len() as u64 {
-            return Err(reader.error("records", Problem::Count { count }));
+            return Err(reader.error("records", DecodeProblem::Count { count }));
         }
         let last_seq = first_seq.saturating_add(count - 1);
-        if last_seq > LAST_SEQ {
-            return Err(reader.error("sequence numbers", Problem::Beyond(last_seq)));
+        if last_seq > MAX_SEQ {
+            return Err(reader.error("sequence numbers", DecodeProblem::Implausible(last_seq)));
         }
         Ok(Some(OpsFrame { table, records: count as usize, first_seq, relayed_for, body }))
     }
@@ -163,7 +163,8 @@ impl DecodedOps<'_> {
 ///
 /// # Errors
 ///
-/// [`DecodeError`] if any frame is invalid, with [`Problem::Expands`] if it exceeds the limit.
+/// [`DecodeError`] if any frame is invalid, with [`DecodeProblem::Expands`] if it exceeds the
+/// limit.
 pub fn decode_ops<'a>(
     frames: &[OpsFrame<'a>],
     from: Incarnation,
@@ -203,14 +204,14 @@ pub fn decode_ops<'a>(
 /// The state between two records of a frame. It mirrors that of the encoder, and refuses every
 /// choice that the encoder would not have made. So a frame has exactly one encoding.
 struct FrameDecoder<'a, 'b> {
-    reader: Reader<'a>,
+    reader: FieldReader<'a>,
     buffer: &'b mut OpsBuffer,
     limit: usize,
     /// The size of the records so far, as [`decode_ops`] counts it.
     expanded: usize,
     next_dot: Dot,
-    last_stamp: Stamp,
-    last_epoch: u8,
+    last_timestamp: Stamp,
+    last_config_version: u8,
     /// The [`BEGINS`] bits of the previous record.
     last_begins: u8,
     op_key: &'a [u8],
@@ -228,13 +229,13 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         buffer: &'b mut OpsBuffer,
     ) -> FrameDecoder<'a, 'b> {
         FrameDecoder {
-            reader: Reader::new("ops", frame.body),
+            reader: FieldReader::new("ops", frame.body),
             buffer,
             limit,
             expanded: 0,
             next_dot: Dot { origin: frame.relayed_for.unwrap_or(from), seq: frame.first_seq },
-            last_stamp: Stamp(0),
-            last_epoch: 0,
+            last_timestamp: Stamp(0),
+            last_config_version: 0,
             last_begins: SAME_OP,
             op_key: &[],
             op_records: 0,
@@ -244,7 +245,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
 
     /// Reads the next record. What it borrows from the buffer is left out.
     #[inline]
-    fn read_record(&mut self) -> Read<OpRef<'a>> {
+    fn read_record(&mut self) -> DecodeResult<OpRef<'a>> {
         let left_before = self.reader.left();
         let flags = self.reader.u8("flags")?;
         let rare = if flags & RARE == 0 { 0 } else { self.read_rare_flags()? };
@@ -252,10 +253,10 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let part = self.optional(flags & PART, |reader| {
             Ok(PartName { role: reader.u8("role")?, name: reader.bytes("name")? })
         })?;
-        let stamp = self.read_stamp(flags)?;
+        let stamp = self.read_timestamp(flags)?;
         let expires = self.optional(flags & EXPIRES, |reader| reader.u64("expires").map(Millis))?;
         let mark = self.read_mark(rare)?;
-        let request = self.optional(rare & REQUEST, read_answered)?;
+        let request = self.optional(rare & REQUEST, read_executed_request)?;
         if rare & AFTER != 0 {
             self.read_dots("after")?;
         }
@@ -280,12 +281,12 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     fn optional<T>(
         &mut self,
         flag: u8,
-        read: impl FnOnce(&mut Reader<'a>) -> Read<T>,
-    ) -> Read<Option<T>> {
+        read: impl FnOnce(&mut FieldReader<'a>) -> DecodeResult<T>,
+    ) -> DecodeResult<Option<T>> {
         if flag == 0 { Ok(None) } else { read(&mut self.reader).map(Some) }
     }
 
-    fn read_rare_flags(&mut self) -> Read<u8> {
+    fn read_rare_flags(&mut self) -> DecodeResult<u8> {
         match self.reader.u8("rare flags")? {
             rare if rare == 0 || rare & !ALL_RARE != 0 => {
                 Err(self.reader.unknown("rare flags", rare))
@@ -296,7 +297,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
 
     /// Adds a record to the open op, or reads the key of the op that the record `begins`.
     #[inline]
-    fn enter_op(&mut self, begins: u8, left_before: usize) -> Read<()> {
+    fn enter_op(&mut self, begins: u8, left_before: usize) -> DecodeResult<()> {
         if begins >= NEW_COMMIT {
             self.end_commit()?;
         } else if self.op_records == 0 {
@@ -308,12 +309,12 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         if begins == SAME_OP {
             let limit = self.op_records;
             self.op_records += 1;
-            let too_many = Problem::Many { count: self.op_records, limit };
+            let too_many = DecodeProblem::TooManyItems { count: self.op_records, limit };
             return if may_continue { Ok(()) } else { Err(self.reader.error("op", too_many)) };
         }
         let key = self.reader.bytes("key")?;
         if begins == NEW_OP && may_continue && key == self.op_key {
-            return Err(self.reader.error("key", Problem::Redundant));
+            return Err(self.reader.error("key", DecodeProblem::Redundant));
         }
         self.op_key = key;
         self.op_records = 1;
@@ -323,43 +324,48 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
 
     /// Refuses a commit of a single record that is marked as atomic.
     #[inline]
-    fn end_commit(&self) -> Read<()> {
+    fn end_commit(&self) -> DecodeResult<()> {
         match self.last_begins {
-            NEW_ATOMIC_COMMIT => Err(self.reader.error("atomic commit", Problem::Redundant)),
+            NEW_ATOMIC_COMMIT => Err(self.reader.error("atomic commit", DecodeProblem::Redundant)),
             _ => Ok(()),
         }
     }
 
     #[inline]
-    fn read_stamp(&mut self, flags: u8) -> Read<Stamp> {
-        let usual = self.last_stamp.0.wrapping_add(1);
-        let sent = self.optional(flags & STAMP, |reader| reader.u64("stamp"))?;
+    fn read_timestamp(&mut self, flags: u8) -> DecodeResult<Stamp> {
+        let usual = self.last_timestamp.0.wrapping_add(1);
+        let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("stamp"))?;
         if sent == Some(usual) {
-            return Err(self.reader.error("stamp", Problem::Redundant));
+            return Err(self.reader.error("stamp", DecodeProblem::Redundant));
         }
-        self.last_stamp = Stamp(sent.unwrap_or(usual));
-        Ok(self.last_stamp)
+        self.last_timestamp = Stamp(sent.unwrap_or(usual));
+        Ok(self.last_timestamp)
     }
 
     #[inline]
-    fn read_mark(&mut self, rare: u8) -> Read<Mark> {
-        if let Some(epoch) = self.optional(rare & EPOCH, |reader| reader.u8("epoch"))?
-            && epoch == std::mem::replace(&mut self.last_epoch, epoch)
+    fn read_mark(&mut self, rare: u8) -> DecodeResult<Mark> {
+        if let Some(epoch) = self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
+            && epoch == std::mem::replace(&mut self.last_config_version, epoch)
         {
-            return Err(self.reader.error("epoch", Problem::Redundant));
+            return Err(self.reader.error("epoch", DecodeProblem::Redundant));
         }
         let owner = self.optional(rare & OWNER, |reader| reader.u64("owner").map(Incarnation))?;
         let original =
             self.optional(rare & ORIGINAL, |reader| read_original(reader, "original"))?;
-        Ok(Mark { epoch: self.last_epoch, outcome: rare & OUTCOME != 0, owner, original })
+        Ok(Mark {
+            epoch: self.last_config_version,
+            outcome: rare & RESOLUTION != 0,
+            owner,
+            original,
+        })
     }
 
     /// Appends a list of dots to the buffer.
     #[inline]
-    fn read_dots(&mut self, field: &'static str) -> Read<()> {
+    fn read_dots(&mut self, field: &'static str) -> DecodeResult<()> {
         let count = self.reader.count(field, 1)?;
         if count == 0 {
-            return Err(self.reader.error(field, Problem::Redundant));
+            return Err(self.reader.error(field, DecodeProblem::Redundant));
         }
         self.expand(count.saturating_mul(size_of::<Dot>()))?;
         let own = self.next_dot;
@@ -367,7 +373,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
             let dot = match self.reader.varint(field)? {
                 0 => match read_dot(&mut self.reader, field)? {
                     dot if distance(dot, own) == 0 => dot,
-                    _ => return Err(self.reader.error(field, Problem::Redundant)),
+                    _ => return Err(self.reader.error(field, DecodeProblem::Redundant)),
                 },
                 distance if distance <= own.seq => Dot { seq: own.seq - distance, ..own },
                 distance => return Err(self.reader.unknown(field, distance)),
@@ -379,16 +385,18 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
 
     /// Checks the size of a record, and appends its key to the buffer unless it is that of the op.
     #[inline]
-    fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> Read<()> {
+    fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> DecodeResult<()> {
         let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
         if length > MAX_FRAME {
-            return Err(self.reader.error("record", Problem::Length { length, limit: MAX_FRAME }));
+            return Err(self
+                .reader
+                .error("record", DecodeProblem::Length { length, limit: MAX_FRAME }));
         }
         self.expand(RECORD_BYTES + length)?;
         match part {
             Some(part) => part.join(self.op_key, &mut self.buffer.keys),
             None if RecordKey::split(self.op_key).part.is_some() => {
-                return Err(self.reader.error("key", Problem::Redundant));
+                return Err(self.reader.error("key", DecodeProblem::Redundant));
             }
             None => {}
         }
@@ -397,10 +405,12 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
 
     /// Counts `bytes` for the limit, before they are allocated.
     #[inline]
-    fn expand(&mut self, bytes: usize) -> Read<()> {
+    fn expand(&mut self, bytes: usize) -> DecodeResult<()> {
         self.expanded = self.expanded.saturating_add(bytes);
         if self.expanded > self.limit {
-            return Err(self.reader.error("records", Problem::Expands { size: self.expanded }));
+            return Err(self
+                .reader
+                .error("records", DecodeProblem::Expands { size: self.expanded }));
         }
         Ok(())
     }

@@ -12,14 +12,14 @@
 //! a frame that is full takes no further commit, but a single commit may exceed that size.
 
 use super::layout::{
-    AFTER, EPOCH, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS, ORIGINAL,
-    OUTCOME, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, SAME_OP, STAMP, distance,
-    may_continue_op,
+    AFTER, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,
+    ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, SAME_OP, TIMESTAMP,
+    distance, may_continue_op,
 };
 use super::record_key::RecordKey;
-use crate::answered::write_answered;
+use crate::answered::write_executed_request;
 use crate::frame::{LENGTH_BYTES, length_of};
-use crate::packet::{LARGE_PACKET, PACKET_HEAD, seal};
+use crate::packet::{LARGE_PACKET, PACKET_HEAD, fill_header};
 use crate::parts::{write_dot, write_original};
 use crate::write;
 use std::borrow::Cow;
@@ -41,7 +41,7 @@ const COUNT_AT: usize = PACKET_HEAD + LENGTH_BYTES + 1 + 8;
 ///
 /// Call [`add`](Self::add) for each record, and [`end_commit`](Self::end_commit) after each
 /// transaction. Call [`finish`](Self::finish) at the end, and whenever
-/// [`has_room_for`](Self::has_room_for) refuses a record.
+/// [`can_append`](Self::has_room_for) refuses a record.
 #[derive(Debug)]
 pub struct OpsEncoder {
     table: TableId,
@@ -51,8 +51,8 @@ pub struct OpsEncoder {
     /// Number of records in `bytes`. While it is 0, only `table` and `kind` have a meaning.
     records: u64,
     next_dot: Dot,
-    last_stamp: Stamp,
-    last_epoch: u8,
+    last_timestamp: Stamp,
+    last_config_version: u8,
     /// Offset of the flags of the open commit's first record.
     commit_start: usize,
     /// Number of records in the open commit, or 0 if there is none.
@@ -78,8 +78,8 @@ impl OpsEncoder {
             bytes: Vec::new(),
             records: 0,
             next_dot: Dot { origin: Incarnation::NOBODY, seq: 0 },
-            last_stamp: Stamp(0),
-            last_epoch: 0,
+            last_timestamp: Stamp(0),
+            last_config_version: 0,
             commit_start: 0,
             commit_records: 0,
             last_op: OpExtent::default(),
@@ -105,7 +105,7 @@ impl OpsEncoder {
     /// Returns false if `record` should begin a new frame, because this one is full or its dots do
     /// not lead up to that of `record`. A commit is never cut, however large it is.
     #[inline]
-    pub fn has_room_for(&self, record: &OpRef<'_>) -> bool {
+    pub fn can_append(&self, record: &OpRef<'_>) -> bool {
         if self.records == 0 || self.commit_records > 0 {
             return true;
         }
@@ -128,14 +128,14 @@ impl OpsEncoder {
         assert_eq!(entry.dot, self.next_dot, "the dots of a frame have no gap");
         let RecordKey { key, part } = RecordKey::split(record.key);
         let start = self.bytes.len();
-        let begins = self.place_of(key);
+        let begins = self.boundary_before(key);
         let rare = self.rare_flags(record);
-        let has_stamp = entry.stamp.0 != self.last_stamp.0.wrapping_add(1);
+        let has_timestamp = entry.stamp.0 != self.last_timestamp.0.wrapping_add(1);
         let flags = begins
             | flag(HAS_VALUE, entry.value.is_some())
             | flag(PART, part.is_some())
             | flag(REPLACES, !record.replaces.is_empty())
-            | flag(STAMP, has_stamp)
+            | flag(TIMESTAMP, has_timestamp)
             | flag(EXPIRES, entry.expires.is_some())
             | flag(RARE, rare != 0);
 
@@ -152,7 +152,7 @@ impl OpsEncoder {
             out.push(part.role);
             write::bytes(out, part.name);
         }
-        if has_stamp {
+        if has_timestamp {
             write::u64(out, entry.stamp.0);
         }
         if let Some(expires) = entry.expires {
@@ -173,8 +173,8 @@ impl OpsEncoder {
         self.commit_records += 1;
         self.last_op.records += 1;
         self.next_dot.seq += 1;
-        self.last_stamp = entry.stamp;
-        self.last_epoch = entry.mark.epoch;
+        self.last_timestamp = entry.stamp;
+        self.last_config_version = entry.mark.epoch;
     }
 
     fn begin_frame(&mut self, first: Dot) {
@@ -188,13 +188,13 @@ impl OpsEncoder {
             write::u64(&mut self.bytes, first.origin.0);
         }
         self.next_dot = first;
-        self.last_stamp = Stamp(0);
-        self.last_epoch = 0;
+        self.last_timestamp = Stamp(0);
+        self.last_config_version = 0;
     }
 
     /// Returns what the next record begins, if it belongs to `key`.
     #[inline]
-    fn place_of(&self, key: &[u8]) -> u8 {
+    fn boundary_before(&self, key: &[u8]) -> u8 {
         if self.commit_records == 0 {
             return NEW_COMMIT;
         }
@@ -207,8 +207,8 @@ impl OpsEncoder {
     #[inline]
     fn rare_flags(&self, record: &OpRef<'_>) -> u8 {
         let mark = &record.entry.mark;
-        flag(OUTCOME, mark.outcome)
-            | flag(EPOCH, mark.epoch != self.last_epoch)
+        flag(RESOLUTION, mark.outcome)
+            | flag(CONFIG_VERSION, mark.epoch != self.last_config_version)
             | flag(OWNER, mark.owner.is_some())
             | flag(ORIGINAL, mark.original.is_some())
             | flag(REQUEST, record.request.is_some())
@@ -238,7 +238,7 @@ impl OpsEncoder {
         let length = length_of(self.bytes.len() - PACKET_HEAD - LENGTH_BYTES);
         self.bytes[PACKET_HEAD..][..LENGTH_BYTES].copy_from_slice(&length);
         self.bytes[COUNT_AT..][..8].copy_from_slice(&records.to_le_bytes());
-        seal(&mut self.bytes);
+        fill_header(&mut self.bytes);
         if self.bytes.len() <= LARGE_PACKET {
             return Cow::Borrowed(&self.bytes);
         }
@@ -255,7 +255,7 @@ fn flag(bit: u8, is_set: bool) -> u8 {
 
 fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
     let mark = &record.entry.mark;
-    if rare & EPOCH != 0 {
+    if rare & CONFIG_VERSION != 0 {
         out.push(mark.epoch);
     }
     if let Some(owner) = mark.owner {
@@ -265,7 +265,7 @@ fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
         write_original(out, original);
     }
     if let Some(request) = &record.request {
-        write_answered(out, request);
+        write_executed_request(out, request);
     }
     write_nonempty_dots(out, record.after, record.entry.dot);
 }

@@ -22,19 +22,19 @@ pub(super) const HAS_VALUE: u8 = 4;
 pub(super) const PART: u8 = 8;
 pub(super) const REPLACES: u8 = 16;
 /// The HLC timestamp is not that of the previous record plus one.
-pub(super) const STAMP: u8 = 32;
+pub(super) const TIMESTAMP: u8 = 32;
 pub(super) const EXPIRES: u8 = 64;
 /// A second byte of flags follows, with at least one of the flags below.
 pub(super) const RARE: u8 = 128;
 
-pub(super) const OUTCOME: u8 = 1;
+pub(super) const RESOLUTION: u8 = 1;
 /// The epoch is not that of the previous record.
-pub(super) const EPOCH: u8 = 2;
+pub(super) const CONFIG_VERSION: u8 = 2;
 pub(super) const OWNER: u8 = 4;
 pub(super) const ORIGINAL: u8 = 8;
 pub(super) const REQUEST: u8 = 16;
 pub(super) const AFTER: u8 = 32;
-pub(super) const ALL_RARE: u8 = OUTCOME | EPOCH | OWNER | ORIGINAL | REQUEST | AFTER;
+pub(super) const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | AFTER;
 
 /// How many bytes of repeated keys one byte of an op may stand for.
 const MAX_KEY_EXPANSION: usize = 16;

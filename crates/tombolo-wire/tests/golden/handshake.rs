@@ -3,17 +3,19 @@
 use super::{MEMBER, assert_bytes, hex, member};
 use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::hello::{
-    Handshake, Hello, Lane, OLDEST_PROTOCOL, PROTOCOLS, Refusal, Welcome, decode_handshake,
-    encode_handshake, encode_opening, split_opening,
+    ConnectionKind, Handshake, Hello, OLDEST_PROTOCOL, PROTOCOLS, Refusal, Welcome,
+    decode_handshake, encode_handshake, encode_opening, split_opening,
 };
-use tombolo_wire::{Frame, MAX_FRAME, Release, Releases, decode_frame, encode_releases, split};
+use tombolo_wire::{
+    Frame, MAX_FRAME, Release, Releases, decode_frame, encode_releases, split_frame,
+};
 
 #[track_caller]
 fn check_handshake(message: Handshake, golden: &str) {
     let mut out = Vec::new();
     encode_handshake(&mut out, &message);
     assert_bytes(&out, golden);
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
     assert_eq!(decode_handshake(frame, &PROTOCOLS), Ok(message));
 }
 
@@ -25,12 +27,12 @@ fn hello_after_the_magic_bytes() {
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
         address: "h:1".to_owned(),
-        lane: Lane::Control,
+        connection: ConnectionKind::Control,
         link: 7,
         key: [0xee; 32],
         encrypts: true,
         clock: Millis(0x0304),
-        more: vec![0xab],
+        extensions: vec![0xab],
     });
     let mut out = Vec::new();
     encode_opening(&mut out, &hello);
@@ -65,7 +67,7 @@ fn welcome() {
         key: [0xee; 48],
         encrypts: true,
         clock: Millis(0x0304),
-        more: vec![0xab],
+        extensions: vec![0xab],
     });
     let key = "ee".repeat(48);
     check_handshake(
@@ -85,10 +87,10 @@ fn prove_accepted_confirm_and_sealed() {
     let other = "dd".repeat(32);
     check_handshake(Handshake::Prove { proofs }, &format!("42000000 22 02 {proof} {other}"));
     check_handshake(
-        Handshake::Accepted { members: members.clone() },
+        Handshake::Accepted { nodes: members.clone() },
         &format!("1c000000 23 01 {MEMBER}"),
     );
-    check_handshake(Handshake::Confirm { members }, &format!("1c000000 25 01 {MEMBER}"));
+    check_handshake(Handshake::Confirm { nodes: members }, &format!("1c000000 25 01 {MEMBER}"));
     check_handshake(Handshake::Sealed { records: vec![0xab; 3] }, "04000000 26 ababab");
 }
 
@@ -98,7 +100,7 @@ fn every_refusal() {
         name: "n1".to_owned(),
         started: 1,
         address: "h:1".to_owned(),
-        heard_millis_ago: 2,
+        last_seen_millis_ago: 2,
     };
     let cluster = Refusal::Cluster { ours: vec!["a".to_owned()], theirs: vec!["b".to_owned()] };
     let cases = [
@@ -133,9 +135,9 @@ fn every_refusal() {
 }
 
 #[test]
-fn the_level_and_the_releases() {
+fn the_protocol_version_and_the_releases() {
     let release = Release { name: "1.0".to_owned(), lowest: 15, highest: 16 };
-    let releases = Releases { level: 15, processes: vec![(Incarnation(7), release)] };
+    let releases = Releases { protocol: 15, processes: vec![(Incarnation(7), release)] };
     let mut out = Vec::new();
     encode_releases(&mut out, &releases);
     assert_bytes(&out, "14000000 1d 0f00 01 0700000000000000 03 312e30 0f00 1000");

@@ -19,8 +19,9 @@ use tombolo_core::{
     Versioned,
 };
 use tombolo_wire::{
-    DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, decode_frame, encode_dump_ask,
-    encode_dump_part, encode_message, encode_ping, encode_pong, encode_taken, split,
+    DumpPage, DumpPart, DumpRecord, DumpRequest, Frame, MAX_FRAME, decode_frame, encode_dump_part,
+    encode_dump_request, encode_message, encode_ping, encode_pong, encode_sync_processed,
+    split_frame,
 };
 
 const TABLE: TableId = TableId(0xa1);
@@ -48,7 +49,7 @@ fn check(message: Message, golden: &str) {
     let mut out = Vec::new();
     encode_message(&mut out, &message);
     assert_bytes(&out, golden);
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
     assert_eq!(decode_frame(frame), Ok(Frame::Message(message)));
 }
 
@@ -155,7 +156,7 @@ fn every_kind_and_policy() {
 }
 
 #[test]
-fn apart() {
+fn merge_blocked() {
     check(
         Message::Apart { table: TABLE, members: 0x0102, lowest: "n1".to_owned(), must_hold: true },
         "11000000 0b a100000000000000 02010000 02 6e31 01",
@@ -199,7 +200,7 @@ fn declare_zonal() {
 }
 
 #[test]
-fn sync_ask() {
+fn sync_request() {
     let ask = Ask {
         seen: vector(),
         rest: None,
@@ -220,7 +221,7 @@ fn sync_ask() {
 }
 
 #[test]
-fn sync_ask_with_every_purpose() {
+fn sync_request_with_every_purpose() {
     let ask = |purpose| Ask { purpose, ..Ask::default() };
     check(
         sync(SyncBody::Ask(ask(Purpose::Fill { index: 1, of: 0x0203 }))),
@@ -233,7 +234,7 @@ fn sync_ask_with_every_purpose() {
 }
 
 #[test]
-fn sync_ask_with_a_rest() {
+fn sync_request_with_a_rest() {
     let rest = Rest { whole: vec![3, 255], sums: (0..256).collect() };
     let ask = Ask { rest: Some(rest), ..Ask::default() };
     let sums: String = (0..=255).map(|sum| format!("{sum:02x}00000000000000")).collect();
@@ -244,7 +245,7 @@ fn sync_ask_with_a_rest() {
 }
 
 #[test]
-fn sync_ask_more() {
+fn sync_request_more() {
     check(
         sync(SyncBody::AskMore { parts: vec![7, 200] }),
         "0e000000 05 a100000000000000 02 05 02 07c8",
@@ -338,7 +339,7 @@ fn report() {
 }
 
 #[test]
-fn members() {
+fn node_list() {
     check(Message::Members(vec![member()]), &format!("1c000000 07 01 {MEMBER}"));
     let forgotten = Member { left: true, forgotten: 5, ..member() };
     let bytes = MEMBER.replace(" 00 03 01 ", " 03 05 03 01 ");
@@ -351,19 +352,19 @@ fn ping_and_pong() {
     encode_ping(&mut out, 0x0102);
     encode_pong(&mut out, 0x0102);
     assert_bytes(&out, "09000000 09 0201000000000000 09000000 0a 0201000000000000");
-    let (frame, consumed) = split(&out, MAX_FRAME).unwrap().unwrap();
+    let (frame, consumed) = split_frame(&out, MAX_FRAME).unwrap().unwrap();
     assert_eq!(decode_frame(frame), Ok(Frame::Ping { sent: 0x0102 }));
-    let frame = split(&out[consumed..], MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out[consumed..], MAX_FRAME).unwrap().unwrap().0;
     assert_eq!(decode_frame(frame), Ok(Frame::Pong { sent: 0x0102 }));
 }
 
 #[test]
-fn taken() {
+fn sync_processed() {
     let mut out = Vec::new();
-    encode_taken(&mut out, 0x0102);
+    encode_sync_processed(&mut out, 0x0102);
     assert_bytes(&out, "09000000 10 0201000000000000");
-    let (frame, _) = split(&out, MAX_FRAME).unwrap().unwrap();
-    assert_eq!(decode_frame(frame), Ok(Frame::Taken { bytes: 0x0102 }));
+    let (frame, _) = split_frame(&out, MAX_FRAME).unwrap().unwrap();
+    assert_eq!(decode_frame(frame), Ok(Frame::SyncProcessed { bytes: 0x0102 }));
 }
 
 #[test]
@@ -395,22 +396,22 @@ fn busy() {
 }
 
 #[test]
-fn used() {
+fn key_usage() {
     let mut out = Vec::new();
-    tombolo_wire::encode_used(&mut out, TABLE, &[0x0126]);
+    tombolo_wire::encode_key_usage(&mut out, TABLE, &[0x0126]);
     assert_bytes(&out, "12000000 1b a100000000000000 01 2601000000000000");
-    let used = Frame::Used { table: TABLE, uses: vec![0x0126] };
+    let used = Frame::KeyUsage { table: TABLE, uses: vec![0x0126] };
     assert_eq!(decode_frame(&out[4..]), Ok(used));
 }
 
 #[test]
 fn dumps() {
-    let ask = DumpAsk { table: TABLE, call: 300, cursor: 7 };
+    let ask = DumpRequest { table: TABLE, call: 300, cursor: 7 };
     let mut out = Vec::new();
-    encode_dump_ask(&mut out, &ask);
+    encode_dump_request(&mut out, &ask);
     assert_bytes(&out, "0c000000 0e a100000000000000 ac02 07");
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_frame(frame), Ok(Frame::DumpAsk(ask)));
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
+    assert_eq!(decode_frame(frame), Ok(Frame::DumpRequest(ask)));
 
     let record =
         |key: &[u8], expires| DumpRecord { key: key.into(), value: b"v"[..].into(), expires };
@@ -420,7 +421,7 @@ fn dumps() {
     encode_dump_part(&mut out, &part);
     let golden = "1a000000 0f a100000000000000 01 01 08 02 01 6b 01 76 00 02 6b65 01 76 01 ac02";
     assert_bytes(&out, golden);
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
     assert_eq!(decode_frame(frame), Ok(Frame::DumpPart(part)));
 
     let unknown = DumpPart { table: TABLE, call: 1, page: None };

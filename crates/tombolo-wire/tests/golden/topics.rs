@@ -2,7 +2,7 @@
 
 use crate::assert_bytes;
 use tombolo_wire::{
-    Frame, MAX_FRAME, Subscribers, decode_frame, encode_published, encode_subscribers, split,
+    Frame, MAX_FRAME, Subscribers, decode_frame, encode_published, encode_subscribers, split_frame,
 };
 
 #[test]
@@ -10,7 +10,7 @@ fn published() {
     let mut out = Vec::new();
     encode_published(&mut out, b"news", b"hi");
     assert_bytes(&out, "09000000 14 04 6e657773 02 6869");
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
     let expected = Frame::Published { topic: b"news", message: b"hi" };
     assert_eq!(decode_frame(frame), Ok(expected));
 }
@@ -21,7 +21,7 @@ fn subscribers() {
     let mut out = Vec::new();
     encode_subscribers(&mut out, subscribers);
     assert_bytes(&out, "07000000 15 01 02 6e2a ac02");
-    let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
+    let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
     let expected = Frame::Subscribers(subscribers);
     assert_eq!(decode_frame(frame), Ok(expected));
 }

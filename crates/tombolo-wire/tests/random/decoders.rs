@@ -4,14 +4,15 @@ use tombolo_core::{Ask, Epochs, Incarnation, Message, Purpose, SyncBody, TableCo
 use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops,
-    encode_dump_ask, encode_dump_part, encode_message, encode_published, encode_subscribers, split,
+    encode_dump_part, encode_dump_request, encode_message, encode_published, encode_subscribers,
+    split_frame,
 };
 
 /// Passes `bytes` to every decoder. Checks that whatever is accepted has only one encoding, except
 /// for the compressed sets inside.
 pub fn decode_all(bytes: &[u8]) {
     let _ = split_opening(bytes);
-    if let Ok(Some((frame, consumed))) = split(bytes, MAX_FRAME) {
+    if let Ok(Some((frame, consumed))) = split_frame(bytes, MAX_FRAME) {
         assert!(consumed <= bytes.len());
         decode_frames(frame);
     }
@@ -30,7 +31,7 @@ pub fn decode_frames(frame: &[u8]) {
                 assert_eq!(&again[4..], frame);
             }
         }
-        Ok(Frame::Ping { .. } | Frame::Pong { .. } | Frame::Taken { .. }) => {
+        Ok(Frame::Ping { .. } | Frame::Pong { .. } | Frame::SyncProcessed { .. }) => {
             assert_eq!(frame.len(), 9)
         }
         Ok(Frame::Memory { .. }) => assert_eq!(frame.len(), 17),
@@ -44,12 +45,12 @@ pub fn decode_frames(frame: &[u8]) {
             tombolo_wire::encode_releases(&mut again, &releases);
             assert_eq!(&again[4..], frame);
         }
-        Ok(Frame::Used { table, uses }) => {
-            tombolo_wire::encode_used(&mut again, table, &uses);
+        Ok(Frame::KeyUsage { table, uses }) => {
+            tombolo_wire::encode_key_usage(&mut again, table, &uses);
             assert_eq!(&again[4..], frame);
         }
-        Ok(Frame::DumpAsk(ask)) => {
-            encode_dump_ask(&mut again, &ask);
+        Ok(Frame::DumpRequest(ask)) => {
+            encode_dump_request(&mut again, &ask);
             assert_eq!(&again[4..], frame);
         }
         Ok(Frame::DumpPart(part)) => {

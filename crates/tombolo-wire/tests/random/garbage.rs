@@ -2,14 +2,14 @@
 //! memory.
 
 use crate::decoders::{decode_all, decode_frames};
-use crate::strategies::{SENDER, bytes, dump_ask, dump_part, handshake, message, sent_ops};
+use crate::strategies::{SENDER, bytes, dump_part, dump_request, handshake, message, sent_ops};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Epochs, Message, Policy, TableConfig, Versioned};
 use tombolo_wire::hello::{Handshake, PROTOCOLS, decode_handshake, encode_handshake};
 use tombolo_wire::{
-    DecodeError, Frame, OpsBuffer, Problem, Subscribers, decode_frame, decode_ops, encode_dump_ask,
-    encode_dump_part, encode_message, encode_published, encode_subscribers,
+    DecodeError, DecodeProblem, Frame, OpsBuffer, Subscribers, decode_frame, decode_ops,
+    encode_dump_part, encode_dump_request, encode_message, encode_published, encode_subscribers,
 };
 
 /// Policies with unchecked words. Most of them are valid.
@@ -36,10 +36,10 @@ fn sent() -> impl Strategy<Value = Vec<u8>> {
         encode_handshake(&mut out, &handshake);
         out
     });
-    let dump = (dump_ask(), dump_part()).prop_flat_map(|(ask, part)| {
+    let dump = (dump_request(), dump_part()).prop_flat_map(|(ask, part)| {
         let mut asked = Vec::new();
         let mut answered = Vec::new();
-        encode_dump_ask(&mut asked, &ask);
+        encode_dump_request(&mut asked, &ask);
         encode_dump_part(&mut answered, &part);
         prop_oneof![Just(asked), Just(answered)]
     });
@@ -134,9 +134,9 @@ proptest! {
     }
 
     #[test]
-    fn frames_with_bytes_left_over_are_refused(frame in sent(), more in 1usize..5) {
+    fn frames_with_bytes_left_over_are_refused(frame in sent(), extensions in 1usize..5) {
         let mut longer = frame[4..].to_vec();
-        longer.resize(longer.len() + more, 0);
+        longer.resize(longer.len() + extensions, 0);
         if !reaches_to_the_end(&longer) {
             prop_assert!(validate(&longer).is_err());
             prop_assert!(decode_handshake(&longer, &PROTOCOLS).is_err());
@@ -147,7 +147,7 @@ proptest! {
 #[test]
 fn an_error_names_the_kind_the_field_and_the_problem() {
     let mut out = Vec::new();
-    let handshake = Handshake::Confirm { members: Vec::new() };
+    let handshake = Handshake::Confirm { nodes: Vec::new() };
     encode_handshake(&mut out, &handshake);
     let cases: [(&[u8], &str); 6] = [
         (b"", "cannot read a frame (unknown kind): kind: the frame ends too early"),
@@ -190,9 +190,9 @@ fn sets_with_empty_or_duplicate_parts_are_refused() {
         assert_eq!((error.frame, error.field), ("sync done", "live"));
         error.problem
     };
-    assert_eq!(problem(&set(&[part(0, empty)])), Problem::Set);
-    assert_eq!(problem(&set(&[part(1, one), part(1, one)])), Problem::Order);
-    assert_eq!(problem(&done(&[0xff; 8])), Problem::Ends);
+    assert_eq!(problem(&set(&[part(0, empty)])), DecodeProblem::Set);
+    assert_eq!(problem(&set(&[part(1, one), part(1, one)])), DecodeProblem::Order);
+    assert_eq!(problem(&done(&[0xff; 8])), DecodeProblem::Truncated);
 }
 
 /// The encoding of a number of up to 14 bits.
@@ -204,14 +204,14 @@ fn number(number: usize) -> Vec<u8> {
 }
 
 /// The error in the declaration of a table named `t` with these bytes.
-fn declaration_refused(declaration: &[u8]) -> (&'static str, Problem) {
+fn config_refused(declaration: &[u8]) -> (&'static str, DecodeProblem) {
     let error = refusal_of(&[b"\x02\x01t", declaration].concat());
     assert_eq!(error.frame, "declare");
     (error.field, error.problem)
 }
 
 #[test]
-fn unknown_values_in_a_declaration_are_refused() {
+fn unknown_values_in_a_table_config_are_refused() {
     let good = b"\x02\x01t\x01\x01\x01\x01\0\0\0\0\0\0\x01";
     assert!(decode_frame(good).is_ok());
     let cases: [(&[u8], &str); 5] = [
@@ -222,12 +222,12 @@ fn unknown_values_in_a_declaration_are_refused() {
         (b"\x01\x01\x01\x03\0\0\0", "merge"),
     ];
     for (declaration, field) in cases {
-        let (refused, problem) = declaration_refused(declaration);
+        let (refused, problem) = config_refused(declaration);
         assert_eq!(refused, field);
-        assert!(matches!(problem, Problem::Unknown(3 | 4 | 10)));
+        assert!(matches!(problem, DecodeProblem::Unknown(3 | 4 | 10)));
     }
-    let (field, problem) = declaration_refused(b"\x01\x05\x02\x01\x01\0\0\0");
-    assert_eq!((field, problem), ("second key of the policy", Problem::Unknown(2)));
+    let (field, problem) = config_refused(b"\x01\x05\x02\x01\x01\0\0\0");
+    assert_eq!((field, problem), ("second key of the policy", DecodeProblem::Unknown(2)));
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
     let words = ["", " ", "a b", "a,per=b", "a)", "(a", "a=b", "a\n", "\u{2003}", "\u{7f}"];
     for word in words {
         for declaration in [resolve(word), version(word, "p"), version("f", word)] {
-            assert_eq!(declaration_refused(&declaration), ("policy", Problem::Policy), "{word:?}");
+            assert_eq!(config_refused(&declaration), ("policy", DecodeProblem::Policy), "{word:?}");
         }
     }
     let long = "x".repeat(200);
@@ -250,14 +250,14 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
         assert!(decode_frame(&frame).is_ok());
     }
     let longer = "x".repeat(201);
-    let problem = Problem::Length { length: 201, limit: 200 };
+    let problem = DecodeProblem::Length { length: 201, limit: 200 };
     let cases = [
         (resolve(&longer), "argument of the policy"),
         (version(&longer, "p"), "argument of the policy"),
         (version("f", &longer), "second key of the policy"),
     ];
     for (declaration, field) in cases {
-        assert_eq!(declaration_refused(&declaration), (field, problem));
+        assert_eq!(config_refused(&declaration), (field, problem));
     }
     let text = refusal_of(&[b"\x02\x01t", &resolve("a b")[..]].concat()).to_string();
     assert!(text.ends_with(
@@ -273,11 +273,11 @@ fn a_table_with_too_many_alterations_is_refused() {
     };
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
     assert!(decode_frame(&most).is_ok());
-    let problem = Problem::Many { count: 256, limit: 255 };
-    assert_eq!(declaration_refused(&altered(256)), ("epochs", problem));
+    let problem = DecodeProblem::TooManyItems { count: 256, limit: 255 };
+    assert_eq!(config_refused(&altered(256)), ("epochs", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
     let past = b"\x01\x01\x01\x01\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
-    assert_eq!(declaration_refused(past), ("epochs", Problem::Unknown(2)));
+    assert_eq!(config_refused(past), ("epochs", DecodeProblem::Unknown(2)));
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn an_invalid_part_of_a_sync_is_refused() {
     for (frame, field, value) in cases {
         let error = refusal_of(&frame);
         assert_eq!((error.frame, error.field), ("sync ask", field));
-        assert_eq!(error.problem, Problem::Unknown(value));
+        assert_eq!(error.problem, DecodeProblem::Unknown(value));
     }
     assert_eq!(refusal_of(b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\x02").field, "rest");
 }
@@ -314,11 +314,11 @@ fn the_dots_of_a_small_key_are_limited_and_have_one_encoding() {
     let longest = [&[0xff, 0x01][..], &[1; 255]].concat();
     assert!(decode_frame(&chunk(&[&longest])).is_ok());
     assert_eq!(refusal_of(&chunk(&[&longest, &[0]])).field, "rest of a key");
-    assert_eq!(refusal_of(&chunk(&[&[0], &[0]])).problem, Problem::Unknown(1));
+    assert_eq!(refusal_of(&chunk(&[&[0], &[0]])).problem, DecodeProblem::Unknown(1));
 }
 
 #[test]
-fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
+fn an_entry_with_unknown_flags_or_an_explicit_first_config_version_is_refused() {
     // A chunk with one key and one entry. The entry's flags and what they announce come last,
     // except for the flag of a small key and the number of requests.
     let chunk = |flags: &[u8]| {
@@ -332,9 +332,9 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
         let error = refusal_of(&chunk(flags));
         (error.field, error.problem)
     };
-    assert_eq!(refused(&[64]), ("entry's flags", Problem::Unknown(64)));
-    assert_eq!(refused(&[8, 0]), ("entry's epoch", Problem::Unknown(0)));
-    assert_eq!(refused(&[8]), ("entry's epoch", Problem::Unknown(0)));
+    assert_eq!(refused(&[64]), ("entry's flags", DecodeProblem::Unknown(64)));
+    assert_eq!(refused(&[8, 0]), ("entry's epoch", DecodeProblem::Unknown(0)));
+    assert_eq!(refused(&[8]), ("entry's epoch", DecodeProblem::Unknown(0)));
 }
 
 #[test]
@@ -351,13 +351,13 @@ fn the_beginning_of_a_sync_may_have_the_number_0_but_no_duplicate_origin() {
         let error = refusal_of(&begin(&origins));
         assert_eq!(
             (error.frame, error.field, error.problem),
-            ("sync begin", "seen", Problem::Order)
+            ("sync begin", "seen", DecodeProblem::Order)
         );
     }
 }
 
 #[test]
-fn a_name_above_the_limit_is_refused_in_apart() {
+fn a_name_above_the_limit_is_refused_in_merge_blocked() {
     let apart = |length: usize| {
         let head = b"\x0b\0\0\0\0\0\0\0\0\x01\0\0\0";
         [&head[..], &number(length), &vec![b'n'; length], &[0]].concat()
@@ -365,5 +365,5 @@ fn a_name_above_the_limit_is_refused_in_apart() {
     assert!(decode_frame(&apart(512)).is_ok());
     let error = refusal_of(&apart(513));
     assert_eq!((error.frame, error.field), ("apart", "lowest name"));
-    assert_eq!(error.problem, Problem::Length { length: 513, limit: 512 });
+    assert_eq!(error.problem, DecodeProblem::Length { length: 513, limit: 512 });
 }

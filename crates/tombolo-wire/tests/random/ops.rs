@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
 use tombolo_wire::{
-    Commit, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, Problem, decode_ops,
+    Commit, DecodeProblem, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_ops,
 };
 
 const TABLE: TableId = TableId(1);
@@ -108,19 +108,19 @@ fn a_frame_is_full_only_between_commits() {
     for (value, fitting) in [(&large[..0], 256), (&large[..], 1)] {
         let mut encoder = OpsEncoder::new(TABLE);
         for seq in 0..fitting {
-            assert!(encoder.has_room_for(&record(seq, b"k", Some(value))));
+            assert!(encoder.can_append(&record(seq, b"k", Some(value))));
             encoder.end_commit(false);
             encoder.add(&record(seq, b"k", Some(value)));
         }
         let next = record(fitting, b"k", Some(value));
-        assert!(encoder.has_room_for(&next), "the commit is open");
+        assert!(encoder.can_append(&next), "the commit is open");
         encoder.end_commit(true);
-        assert!(!encoder.has_room_for(&next));
+        assert!(!encoder.can_append(&next));
     }
     let mut encoder = OpsEncoder::new(TABLE);
     encoder.add(&record(1, b"k", None));
     encoder.end_commit(false);
-    assert!(!encoder.has_room_for(&record(3, b"k", None)), "the dots would have a gap");
+    assert!(!encoder.can_append(&record(3, b"k", None)), "the dots would have a gap");
 }
 
 #[test]
@@ -136,7 +136,10 @@ fn a_long_key_is_sent_again_instead_of_expanding_without_bound() {
     // The key of 10,000 bytes, and then a million records of one byte.
     let body = [&[3, 0x90, 0x4e][..], &key, &vec![0; 1_000_000]].concat();
     let error = validate(&forged(1_000_001, 1, &body)).unwrap_err();
-    assert_eq!((error.field, error.problem), ("op", Problem::Many { count: 18, limit: 17 }));
+    assert_eq!(
+        (error.field, error.problem),
+        ("op", DecodeProblem::TooManyItems { count: 18, limit: 17 })
+    );
 }
 
 #[test]
@@ -147,16 +150,16 @@ fn records_are_refused_as_soon_as_they_exceed_the_limit() {
     };
     let many_records = forged(1_000, 1, &[&[3, 0][..], &[0; 999]].concat());
     assert_eq!(problem(&many_records, 48_000), None);
-    assert_eq!(problem(&many_records, 100), Some(Problem::Expands { size: 144 }));
+    assert_eq!(problem(&many_records, 100), Some(DecodeProblem::Expands { size: 144 }));
     let many_dots = forged(1, 9, &[&[18, 0, 100][..], &[1; 100]].concat());
     assert_eq!(problem(&many_dots, 1_648), None);
-    assert_eq!(problem(&many_dots, 100), Some(Problem::Expands { size: 1_600 }));
+    assert_eq!(problem(&many_dots, 100), Some(DecodeProblem::Expands { size: 1_600 }));
 }
 
 #[test]
 fn a_record_above_the_largest_size_is_refused() {
     let frame = encode(&[record(1, b"k", Some(&vec![0; MAX_FRAME]))], false);
-    let problem = Problem::Length { length: MAX_FRAME + 1, limit: MAX_FRAME };
+    let problem = DecodeProblem::Length { length: MAX_FRAME + 1, limit: MAX_FRAME };
     assert_eq!(validate(&frame).unwrap_err().problem, problem);
 }
 
@@ -164,29 +167,29 @@ fn a_record_above_the_largest_size_is_refused() {
 fn invalid_and_redundant_fields_are_refused() {
     assert_eq!(validate(&forged(2, 5, b"\x03\x01k\x00")), Ok(()));
     let own_dot_in_full = [&b"\x12\x00\x01\x00"[..], &SENDER.0.to_le_bytes(), b"\x04"].concat();
-    let cases: [(u64, &[u8], &str, Problem); 17] = [
-        (0, b"", "records", Problem::Unknown(0)),
-        (u64::MAX, b"\x02\x00", "records", Problem::Count { count: u64::MAX }),
-        (2, b"\x02\x00", "flags", Problem::Ends),
-        (1, b"\x02\x00\x00", "end", Problem::Trailing(1)),
-        (1, b"\x00", "flags of the first record", Problem::Unknown(0)),
-        (1, b"\x01\x00", "flags of the first record", Problem::Unknown(1)),
-        (1, b"\x03\x00", "atomic commit", Problem::Redundant),
-        (2, b"\x03\x00\x02\x00", "atomic commit", Problem::Redundant),
-        (2, b"\x03\x01k\x01\x01k", "key", Problem::Redundant),
-        (1, b"\x02\x06\xffT\xff\x01\x01h", "key", Problem::Redundant),
-        (1, b"\x82\x00\x00", "rare flags", Problem::Unknown(0)),
-        (1, b"\x82\x40\x00", "rare flags", Problem::Unknown(64)),
-        (1, b"\x82\x02\x00\x00", "epoch", Problem::Redundant),
-        (1, b"\x22\x00\x01\0\0\0\0\0\0\0", "stamp", Problem::Redundant),
-        (1, b"\x12\x00\x00", "replaces", Problem::Redundant),
-        (1, b"\x12\x00\x01\x06", "replaces", Problem::Unknown(6)),
-        (1, &own_dot_in_full, "replaces", Problem::Redundant),
+    let cases: [(u64, &[u8], &str, DecodeProblem); 17] = [
+        (0, b"", "records", DecodeProblem::Unknown(0)),
+        (u64::MAX, b"\x02\x00", "records", DecodeProblem::Count { count: u64::MAX }),
+        (2, b"\x02\x00", "flags", DecodeProblem::Truncated),
+        (1, b"\x02\x00\x00", "end", DecodeProblem::Trailing(1)),
+        (1, b"\x00", "flags of the first record", DecodeProblem::Unknown(0)),
+        (1, b"\x01\x00", "flags of the first record", DecodeProblem::Unknown(1)),
+        (1, b"\x03\x00", "atomic commit", DecodeProblem::Redundant),
+        (2, b"\x03\x00\x02\x00", "atomic commit", DecodeProblem::Redundant),
+        (2, b"\x03\x01k\x01\x01k", "key", DecodeProblem::Redundant),
+        (1, b"\x02\x06\xffT\xff\x01\x01h", "key", DecodeProblem::Redundant),
+        (1, b"\x82\x00\x00", "rare flags", DecodeProblem::Unknown(0)),
+        (1, b"\x82\x40\x00", "rare flags", DecodeProblem::Unknown(64)),
+        (1, b"\x82\x02\x00\x00", "epoch", DecodeProblem::Redundant),
+        (1, b"\x22\x00\x01\0\0\0\0\0\0\0", "stamp", DecodeProblem::Redundant),
+        (1, b"\x12\x00\x00", "replaces", DecodeProblem::Redundant),
+        (1, b"\x12\x00\x01\x06", "replaces", DecodeProblem::Unknown(6)),
+        (1, &own_dot_in_full, "replaces", DecodeProblem::Redundant),
     ];
     for (count, body, field, problem) in cases {
         let error = validate(&forged(count, 5, body)).unwrap_err();
         assert_eq!((error.field, error.problem), (field, problem), "{body:?}");
     }
     let error = validate(&forged(2, u64::MAX, b"\x03\x01k\x00")).unwrap_err();
-    assert_eq!(error.problem, Problem::Beyond(u64::MAX));
+    assert_eq!(error.problem, DecodeProblem::Implausible(u64::MAX));
 }

@@ -1,18 +1,18 @@
 //! Every message survives encoding and decoding.
 
-use crate::strategies::{bytes, dump_ask, dump_part, handshake, message, number, sent_ops};
+use crate::strategies::{bytes, dump_part, dump_request, handshake, message, number, sent_ops};
 use proptest::prelude::*;
 use tombolo_wire::hello::{
     PROTOCOLS, decode_handshake, encode_handshake, encode_opening, split_opening,
 };
 use tombolo_wire::{
-    Frame, MAX_FRAME, Subscribers, decode_frame, encode_dump_ask, encode_dump_part, encode_message,
-    encode_ping, encode_pong, encode_published, encode_subscribers, split,
+    Frame, MAX_FRAME, Subscribers, decode_frame, encode_dump_part, encode_dump_request,
+    encode_message, encode_ping, encode_pong, encode_published, encode_subscribers, split_frame,
 };
 
 /// The only frame in `buffer`.
 fn only(buffer: &[u8]) -> &[u8] {
-    let (frame, consumed) = split(buffer, MAX_FRAME).unwrap().unwrap();
+    let (frame, consumed) = split_frame(buffer, MAX_FRAME).unwrap().unwrap();
     assert_eq!(consumed, buffer.len());
     frame
 }
@@ -43,13 +43,13 @@ proptest! {
     }
 
     #[test]
-    fn a_dump_is_unchanged(ask in dump_ask(), part in dump_part()) {
+    fn a_dump_is_unchanged(ask in dump_request(), part in dump_part()) {
         let mut asked = Vec::new();
         let mut answered = Vec::new();
-        encode_dump_ask(&mut asked, &ask);
+        encode_dump_request(&mut asked, &ask);
         encode_dump_part(&mut answered, &part);
         let frame = decode_frame(only(&asked));
-        prop_assert_eq!(frame, Ok(Frame::DumpAsk(ask)));
+        prop_assert_eq!(frame, Ok(Frame::DumpRequest(ask)));
         let frame = decode_frame(only(&answered));
         prop_assert_eq!(frame, Ok(Frame::DumpPart(part)));
     }
@@ -88,7 +88,7 @@ proptest! {
         let mut rest = &buffer[..];
         let mut tables = Vec::new();
         let mut others = Vec::new();
-        while let Some((frame, consumed)) = split(rest, MAX_FRAME).unwrap() {
+        while let Some((frame, consumed)) = split_frame(rest, MAX_FRAME).unwrap() {
             match decode_frame(frame).unwrap() {
                 Frame::Ops(ops) => tables.push(ops.table()),
                 Frame::Message(message) => others.push(Frame::Message(message)),

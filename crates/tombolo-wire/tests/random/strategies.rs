@@ -12,8 +12,10 @@ use tombolo_core::{
     OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
     Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
 };
-use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
-use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, OpsEncoder, PACKET_HEAD};
+use tombolo_wire::hello::{
+    ConnectionKind, Handshake, Hello, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome,
+};
+use tombolo_wire::{DumpPage, DumpPart, DumpRecord, DumpRequest, OpsEncoder, PACKET_HEAD};
 
 /// A record that owns the data of its `OpRef`.
 #[derive(Clone, Debug)]
@@ -188,8 +190,8 @@ pub fn entry() -> impl Strategy<Value = Entry> {
         .prop_map(|(dot, stamp, mark, expires, value)| Entry { dot, stamp, mark, expires, value })
 }
 
-pub fn dump_ask() -> impl Strategy<Value = DumpAsk> {
-    (number(), number(), number()).prop_map(|(table, call, cursor)| DumpAsk {
+pub fn dump_request() -> impl Strategy<Value = DumpRequest> {
+    (number(), number(), number()).prop_map(|(table, call, cursor)| DumpRequest {
         table: TableId(table),
         call,
         cursor,
@@ -498,17 +500,17 @@ fn names() -> impl Strategy<Value = Vec<String>> {
 }
 
 fn hello() -> impl Strategy<Value = Hello> {
-    let lane = prop::sample::select(&Lane::ALL[..]);
+    let connection = prop::sample::select(&ConnectionKind::ALL[..]);
     let numbers = (any::<u64>(), any::<[u8; 32]>(), any::<bool>(), any::<u64>());
-    (names(), node_id(), r"\PC{0,20}", lane, numbers).prop_map(
-        |(clusters, id, address, lane, (link, key, encrypts, clock))| Hello {
+    (names(), node_id(), r"\PC{0,20}", connection, numbers).prop_map(
+        |(clusters, id, address, connection, (link, key, encrypts, clock))| Hello {
             protocol: PROTOCOL,
             speaks: PROTOCOL..=PROTOCOL + 1,
-            more: address.clone().into_bytes(),
+            extensions: address.clone().into_bytes(),
             clusters,
             id,
             address,
-            lane,
+            connection,
             link,
             key,
             encrypts,
@@ -523,7 +525,7 @@ fn welcome() -> impl Strategy<Value = Welcome> {
         |(clusters, id, address, (public, tag, encrypts, clock))| Welcome {
             protocol: PROTOCOL,
             speaks: PROTOCOL..=PROTOCOL + 1,
-            more: address.clone().into_bytes(),
+            extensions: address.clone().into_bytes(),
             clusters,
             id,
             address,
@@ -542,11 +544,11 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         (names(), names()).prop_map(|(ours, theirs)| Refusal::Cluster { ours, theirs }),
         Just(Refusal::Secret),
         Just(Refusal::Certificate),
-        taken.prop_map(|(name, started, address, heard_millis_ago)| Refusal::NameTaken {
+        taken.prop_map(|(name, started, address, last_seen_millis_ago)| Refusal::NameTaken {
             name,
             started,
             address,
-            heard_millis_ago,
+            last_seen_millis_ago,
         }),
         (r"\PC{0,20}", any::<u64>()).prop_map(|(name, by)| Refusal::Superseded { name, by }),
         any::<(u64, bool, u64)>().prop_map(|(millis, ahead, max)| Refusal::ClockDrift {
@@ -569,8 +571,8 @@ pub fn handshake() -> impl Strategy<Value = Handshake> {
         hello().prop_map(Handshake::Hello),
         welcome().prop_map(Handshake::Welcome),
         vec(any::<[u8; 32]>(), 0..=MAX_ACCEPTED).prop_map(|proofs| Handshake::Prove { proofs }),
-        members().prop_map(|members| Handshake::Accepted { members }),
-        members().prop_map(|members| Handshake::Confirm { members }),
+        members().prop_map(|members| Handshake::Accepted { nodes: members }),
+        members().prop_map(|members| Handshake::Confirm { nodes: members }),
         refusal().prop_map(Handshake::Refuse),
         bytes().prop_map(|records| Handshake::Sealed { records }),
     ]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::collections::{Collection, Slot};
+use crate::collections::{Collection, LargeSlot};
 use proptest::prelude::*;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Mark, Original, Stamp};
@@ -10,7 +10,7 @@ use tombolo_data::encoding::{Sum, Total};
 /// A write of the member with a number, or of the TTL record. It may keep older versions.
 #[derive(Clone, Debug)]
 struct Write {
-    member: Option<u64>,
+    element: Option<u64>,
     keeps_siblings: bool,
     /// `None` adds no version, and `Some(None)` a tombstone.
     value: Option<Option<u64>>,
@@ -20,16 +20,16 @@ fn write() -> impl Strategy<Value = Write> {
     use proptest::option::weighted;
     let value = weighted(0.85, weighted(0.95, 0..40_u64));
     (weighted(0.8, 0..6_u64), prop::bool::weighted(0.05), value)
-        .prop_map(|(member, keeps_siblings, value)| Write { member, keeps_siblings, value })
+        .prop_map(|(element, keeps_siblings, value)| Write { element, keeps_siblings, value })
 }
 
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
     let stamp = Stamp(time << 16);
     // A TTL record mostly has an original, and its page is then read in a quicker way.
-    let is_lifetime = value.as_deref().and_then(Lifetime::parse).is_some();
+    let is_ttl_record = value.as_deref().and_then(Lifetime::parse).is_some();
     let original = Original { stamp: Stamp(1), origin: dot.origin };
-    let original = (is_lifetime && !time.is_multiple_of(5)).then_some(original);
+    let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
     Entry {
         dot,
         stamp,
@@ -41,22 +41,24 @@ fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
 
 /// Returns the role, the name and the new version of the record that `write` changes at `time`.
 fn record_of(of: CollectionType, write: &Write, time: u64) -> (Role, Vec<u8>, Option<Entry>) {
-    let value = |number: u64| match write.member {
+    let value = |number: u64| match write.element {
         None => {
             let floor = Millis(time.saturating_sub(number));
             let deadline = Millis(time + 1 + number);
             Lifetime { version: Millis(time), deadline, floor }.to_bytes().to_vec()
         }
         Some(_) if of == CollectionType::Counter => {
-            let sum = Sum::default().increased(Total::from(number as i64), time, 1);
-            if number == 0 { sum.reset() } else { sum }.to_bytes().to_vec()
+            let shard = Sum::default().increased(Total::from(number as i64), time, 1);
+            if number == 0 { shard.reset() } else { shard }.to_bytes().to_vec()
         }
         Some(_) => vec![number as u8; number as usize % 3],
     };
     let new = write.value.map(|number| version(time, number.map(value)));
-    match write.member {
+    match write.element {
         None => (Role::Lifetime, Vec::new(), new),
-        Some(member) => (Role::Member(of), Sum::name(&[], 0, Incarnation(1), member).to_vec(), new),
+        Some(element) => {
+            (Role::Member(of), Sum::name(&[], 0, Incarnation(1), element).to_vec(), new)
+        }
     }
 }
 
@@ -76,10 +78,15 @@ fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug
 }
 
 /// Edits a large collection in its slot, and leaves it large however few rows it has.
-fn edit_large(record: &Record, part: PartKey<'_>, gone: &mut Gone<'_>, new: Option<EntryRef<'_>>) {
-    let slot = Slot::of(record).unwrap();
+fn edit_large(
+    record: &Record,
+    part: PartKey<'_>,
+    gone: &mut Removal<'_>,
+    new: Option<EntryRef<'_>>,
+) {
+    let slot = LargeSlot::of(record).unwrap();
     let (mut large, counted) = slot.take();
-    Arc::make_mut(&mut large).replace(part, gone, new.as_slice(), &mut Cleared::default());
+    Arc::make_mut(&mut large).replace(part, gone, new.as_slice(), &mut RangeDeletes::default());
     slot.put_back(large, counted);
 }
 
@@ -92,27 +99,27 @@ proptest! {
         writes in prop::collection::vec(write(), 1..40),
     ) {
         let mut record = None;
-        let large = Slot::copy(b"key", None);
+        let large = LargeSlot::copy(b"key", None);
         for (time, write) in (1..).zip(&writes) {
             let (role, name, new) = record_of(of, write, time);
             let part = PartKey { role, key: b"key", name: &name };
             let new = new.as_ref().map(Entry::as_ref);
-            let gone = || if write.keeps_siblings { Gone::These(&[]) } else { Gone::ALL };
+            let gone = || if write.keeps_siblings { Removal::These(&[]) } else { Removal::ALL };
             edit_large(&large, part, &mut gone(), new);
             let mut gone = gone();
             if edit(&mut record, part, &mut gone, new).is_err() {
-                let copy = Slot::copy(b"key", record.as_ref());
+                let copy = LargeSlot::copy(b"key", record.as_ref());
                 edit_large(&copy, part, &mut gone, new);
                 prop_assert_eq!(reading(&copy, time), reading(&large, time));
                 break;
             }
             // Reading may hide members for good, so each reader gets a copy.
             for now in [time, time + 10, time + 50] {
-                let expected = reading(&Slot::copy(b"key", Some(&large)), now);
+                let expected = reading(&LargeSlot::copy(b"key", Some(&large)), now);
                 prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);
             }
-            let small = record.as_ref().map_or(Small::EMPTY, Small::of);
-            let shows = small.to_large().in_state(State::Shown).next().is_some();
+            let small = record.as_ref().map_or(SmallCollection::EMPTY, SmallCollection::of);
+            let shows = small.to_large().in_state(SegmentState::Shown).next().is_some();
             prop_assert_eq!(small.shows(), shows);
         }
     }
@@ -122,17 +129,17 @@ proptest! {
 fn a_counter_is_overwritten_in_place_unless_a_reader_has_it() {
     let mut record = None;
     let increment = |record: &mut Option<Record>, time: u64| {
-        let write = Write { member: Some(1), keeps_siblings: false, value: Some(Some(time)) };
+        let write = Write { element: Some(1), keeps_siblings: false, value: Some(Some(time)) };
         let (role, name, new) = record_of(CollectionType::Counter, &write, time);
         let part = PartKey { role, key: b"key", name: &name };
-        edit(record, part, &mut { Gone::ALL }, new.as_ref().map(Entry::as_ref)).unwrap();
+        edit(record, part, &mut { Removal::ALL }, new.as_ref().map(Entry::as_ref)).unwrap();
         record.as_ref().unwrap().value().as_ptr()
     };
     increment(&mut record, 1);
-    let place = increment(&mut record, 2);
-    assert_eq!([3, 4].map(|time| increment(&mut record, time)), [place; 2]);
+    let position = increment(&mut record, 2);
+    assert_eq!([3, 4].map(|time| increment(&mut record, time)), [position; 2]);
     let snapshot = record.clone().unwrap();
     let before = reading(&snapshot, 5);
-    assert_ne!(increment(&mut record, 5), place);
+    assert_ne!(increment(&mut record, 5), position);
     assert_eq!(reading(&snapshot, 5), before);
 }

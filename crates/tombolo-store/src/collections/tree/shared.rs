@@ -2,7 +2,7 @@
 //!
 //! A write passes several nodes, and must know for each whether a snapshot shares it.
 //! [`Arc::make_mut`] needs an atomic read-modify-write for that, because a `Weak` could be upgraded
-//! meanwhile. A [`Shared`] never has a `Weak`, so reading the count is enough.
+//! meanwhile. A [`CowArc`] never has a `Weak`, so reading the count is enough.
 
 #![allow(unsafe_code, reason = "see above; `Arc` has no safe way to say that it has no `Weak`")]
 
@@ -14,11 +14,11 @@ use std::sync::atomic::{Ordering, fence};
 ///
 /// Invariant: no `Weak` of the `Arc` exists.
 #[derive(Clone)]
-pub(super) struct Shared<T>(Arc<T>);
+pub(super) struct CowArc<T>(Arc<T>);
 
-impl<T: Clone> Shared<T> {
-    pub(super) fn new(value: T) -> Shared<T> {
-        Shared(Arc::new(value))
+impl<T: Clone> CowArc<T> {
+    pub(super) fn new(value: T) -> CowArc<T> {
+        CowArc(Arc::new(value))
     }
 
     /// Does the same as [`Arc::make_mut`].
@@ -36,7 +36,7 @@ impl<T: Clone> Shared<T> {
 
     #[cold]
     fn unshare(&mut self) {
-        *self = Shared::new(T::clone(self));
+        *self = CowArc::new(T::clone(self));
     }
 
     /// Does the same as [`Arc::unwrap_or_clone`].
@@ -45,7 +45,7 @@ impl<T: Clone> Shared<T> {
     }
 }
 
-impl<T> Deref for Shared<T> {
+impl<T> Deref for CowArc<T> {
     type Target = T;
 
     #[inline(always)]

@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 type Model = BTreeMap<(u64, Vec<u8>), Vec<u8>>;
 
 fn put(tree: &mut Tree, order: u64, name: &[u8], value: Option<&[u8]>) {
-    let spot = Spot { order, name };
+    let sort_key = SortKey { order, name };
     match value {
-        Some(value) => tree.insert(spot, None, value),
-        None => tree.remove(spot),
+        Some(value) => tree.insert(sort_key, None, value),
+        None => tree.remove(sort_key),
     };
 }
 
 /// Compares a tree with an ordered map of the same entries.
 fn compare(tree: &Tree, model: &Model) {
-    let rows = Rows::in_tree(Kind::Index, tree);
+    let rows = Rows::in_tree(PageKind::Index, tree);
     let read =
         |row: RowRef<'_>| ((row.order(), row.name().to_vec()), row.value().unwrap().to_vec());
     let expected: Vec<_> = model.clone().into_iter().collect();
@@ -28,8 +28,8 @@ fn compare(tree: &Tree, model: &Model) {
         assert!(rows.range_back(start..end, read).eq(part.iter().rev().cloned()));
     }
     for (rank, entry @ ((order, name), _)) in expected.iter().enumerate() {
-        let spot = Spot { order: *order, name };
-        assert_eq!((rows.rank(spot), rows.get(spot, read).as_ref()), (rank, Some(entry)));
+        let sort_key = SortKey { order: *order, name };
+        assert_eq!((rows.rank(sort_key), rows.get(sort_key, read).as_ref()), (rank, Some(entry)));
     }
 }
 

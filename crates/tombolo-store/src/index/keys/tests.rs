@@ -21,17 +21,17 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Several keys, either like `key` or all of the same length.
-fn keys(most: usize) -> impl Strategy<Value = Vec<Vec<u8>>> {
+fn keys(limit: usize) -> impl Strategy<Value = Vec<Vec<u8>>> {
     let number = any::<u16>().prop_map(|number| number.to_be_bytes().to_vec());
-    prop_oneof![vec(key(), 0..most), vec(number, 0..most)]
+    prop_oneof![vec(key(), 0..limit), vec(number, 0..limit)]
 }
 
-fn packed(model: &Model) -> Keys {
-    let runs: Vec<Run<'_>> = model.iter().map(|key| Run::one(key)).collect();
-    Keys::pack(&runs)
+fn packed(model: &Model) -> KeyBlock {
+    let runs: Vec<KeyRun<'_>> = model.iter().map(|key| KeyRun::one(key)).collect();
+    KeyBlock::pack(&runs)
 }
 
-fn whole(run: Run<'_>) -> Vec<Vec<u8>> {
+fn complete_keys(run: KeyRun<'_>) -> Vec<Vec<u8>> {
     run.suffixes().map(|suffix| [run.prefix(), suffix].concat()).collect()
 }
 
@@ -40,16 +40,16 @@ fn listed(model: &Model) -> Vec<Vec<u8>> {
 }
 
 /// The result of an insertion, or `None` if the key exists.
-fn with(keys: &Keys, key: &[u8]) -> Option<Keys> {
+fn with(keys: &KeyBlock, key: &[u8]) -> Option<KeyBlock> {
     let at = keys.all().below(key);
     let (before, after) = keys.all().split(at);
-    (!keys.all().has(at, key)).then(|| Keys::pack(&[before, Run::one(key), after]))
+    (!keys.all().has(at, key)).then(|| KeyBlock::pack(&[before, KeyRun::one(key), after]))
 }
 
-fn without(keys: &Keys, key: &[u8]) -> Option<Keys> {
+fn without(keys: &KeyBlock, key: &[u8]) -> Option<KeyBlock> {
     let at = keys.all().below(key);
     let (before, after) = keys.all().split(at);
-    keys.all().has(at, key).then(|| Keys::pack(&[before, after.split(1).1]))
+    keys.all().has(at, key).then(|| KeyBlock::pack(&[before, after.split(1).1]))
 }
 
 proptest! {
@@ -60,20 +60,20 @@ proptest! {
         come in keys(40),
         go in vec(any::<Index>(), 0..40),
     ) {
-        let mut keys = Keys::default();
+        let mut keys = KeyBlock::default();
         let mut model = Model::new();
         for key in &come {
             let with = with(&keys, key);
             prop_assert_eq!(with.is_some(), model.insert(key.clone()));
             keys = with.unwrap_or(keys);
-            prop_assert_eq!(whole(keys.all()), listed(&model));
+            prop_assert_eq!(complete_keys(keys.all()), listed(&model));
         }
         for index in go.iter().filter(|_| !come.is_empty()) {
             let key = index.get(&come);
             let without = without(&keys, key);
             prop_assert_eq!(without.is_some(), model.remove(key));
             keys = without.unwrap_or(keys);
-            prop_assert_eq!(whole(keys.all()), listed(&model));
+            prop_assert_eq!(complete_keys(keys.all()), listed(&model));
         }
     }
 
@@ -105,11 +105,11 @@ proptest! {
         let first = cuts[0].index(model.len() + 1);
         let (left, rest) = keys.all().split(first);
         let (middle, right) = rest.split(cuts[1].index(model.len() + 1 - first));
-        let parts = [left, middle, right].map(|run| Keys::pack(&[run]));
-        let apart: Vec<_> = parts.iter().flat_map(|part| whole(part.all())).collect();
+        let parts = [left, middle, right].map(|run| KeyBlock::pack(&[run]));
+        let apart: Vec<_> = parts.iter().flat_map(|part| complete_keys(part.all())).collect();
         prop_assert_eq!(&apart, &listed(&model));
-        let together = Keys::pack(&parts.each_ref().map(Keys::all));
-        prop_assert_eq!(whole(together.all()), apart);
+        let together = KeyBlock::pack(&parts.each_ref().map(KeyBlock::all));
+        prop_assert_eq!(complete_keys(together.all()), apart);
         // The size must not depend on the order of the operations.
         prop_assert_eq!(&together.block, &keys.block);
     }
@@ -121,8 +121,8 @@ proptest! {
         let keys = packed(&model);
         let (left, right) = keys.all().split(1 + cut.index(model.len() - 1));
         let low = separator(left, right);
-        let last = whole(left).pop().unwrap();
-        let first = whole(right).swap_remove(0);
+        let last = complete_keys(left).pop().unwrap();
+        let first = complete_keys(right).swap_remove(0);
         prop_assert!(last < low && low <= first);
         // A separator that is one byte shorter would not lie between the keys.
         prop_assert!(low[..low.len() - 1] <= last[..]);
@@ -132,17 +132,20 @@ proptest! {
 #[test]
 fn a_common_prefix_and_a_common_length_are_stored_once() {
     let numbers: Model = (0..50u8).map(|number| [&[7; 1_000][..], &[number]].concat()).collect();
-    assert_eq!(packed(&numbers).block.len(), (4 + 1_000 + 50 + 8_usize).next_multiple_of(STEP) - 8);
+    assert_eq!(
+        packed(&numbers).block.len(),
+        (4 + 1_000 + 50 + 8_usize).next_multiple_of(SIZE_STEP) - 8
+    );
     let mixed: Model = numbers.into_iter().chain([vec![7; 1_000]]).collect();
     let keys = packed(&mixed);
-    assert_eq!(keys.block.len(), (2 * 51 + 1_000 + 50 + 8_usize).next_multiple_of(STEP) - 8);
+    assert_eq!(keys.block.len(), (2 * 51 + 1_000 + 50 + 8_usize).next_multiple_of(SIZE_STEP) - 8);
     assert_eq!(keys.size(), keys.block.len() - 1_000);
 }
 
 #[test]
 fn empty_sets_need_no_memory_and_large_ones_little_overhead() {
-    assert_eq!(Keys::pack(&[Keys::default().all()]).block.len(), 0);
-    assert_eq!(Keys::default().all().below(b"a"), 0);
-    assert!(!Keys::default().all().has(0, b""));
-    assert_eq!(size_of::<Keys>(), 8 + size_of::<Box<[u8]>>());
+    assert_eq!(KeyBlock::pack(&[KeyBlock::default().all()]).block.len(), 0);
+    assert_eq!(KeyBlock::default().all().below(b"a"), 0);
+    assert!(!KeyBlock::default().all().has(0, b""));
+    assert_eq!(size_of::<KeyBlock>(), 8 + size_of::<Box<[u8]>>());
 }

@@ -10,7 +10,7 @@
 //! Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
 //! new one. For a small collection it can avoid that copy. If no reader has a reference to the
 //! record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
-//! [`Record::resize`] changes the bytes in place. [`Record::give_back`] clears the mark.
+//! [`Record::resize`] changes the bytes in place. [`Record::end_loan`] clears the mark.
 //!
 //! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
 //! The reader then looks the key up again, because the writer may have outgrown the record and
@@ -20,8 +20,10 @@
 //! Invariant: of a collection in the map, readers use only the key, the level of use and the string
 //! until `try_share` has succeeded. These never change in place.
 
-use super::{BUSY, COLLECTION, Extra, Header, REFERENCES, Record, STRING, USE, string_at};
-use crate::record::Rare;
+use super::{
+    BUSY, COLLECTION, Header, OptionalFields, REFERENCES, Record, STRING, USAGE_SHIFT, string_at,
+};
+use crate::record::Indirect;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -29,9 +31,15 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 impl Record {
     /// Creates the record of a collection whose content is not in its value: a large collection,
     /// or the pending change of a batch.
-    pub(crate) fn rare_collection(key: &[u8], rare: Rare) -> Record {
-        let rare = Some(Box::into_raw(Box::new(rare)));
-        Record::allocate(Header::empty(), Extra::Collection { rare, string: None }, key, 0, |_| ())
+    pub(crate) fn indirect_collection(key: &[u8], indirect: Indirect) -> Record {
+        let indirect = Some(Box::into_raw(Box::new(indirect)));
+        Record::allocate(
+            Header::empty(),
+            OptionalFields::Collection { indirect, string: None },
+            key,
+            0,
+            |_| (),
+        )
     }
 
     /// Creates an entry that shows `before` to readers until `is_committed` is set, and then
@@ -44,8 +52,12 @@ impl Record {
     ) -> Record {
         // A scan of collections passes over the entries that are not marked as one.
         let has_collection = before.iter().chain(&after).any(Record::is_collection);
-        let rare = Rare::pending(before, after, is_committed);
-        if has_collection { Record::rare_collection(key, rare) } else { Record::rare(key, rare) }
+        let indirect = Indirect::pending(before, after, is_committed);
+        if has_collection {
+            Record::indirect_collection(key, indirect)
+        } else {
+            Record::indirect(key, indirect)
+        }
     }
 
     /// Returns the entry that takes the place of a pending one, which shows `self`.
@@ -53,7 +65,7 @@ impl Record {
     /// The pending entry owns `self` until its readers have left. A small collection is copied,
     /// because it could not be [lent](Record::lend) meanwhile, and each commit would renew that.
     pub(crate) fn for_map(&self) -> Record {
-        if self.is_collection() && self.as_rare().is_none() {
+        if self.is_collection() && self.as_indirect().is_none() {
             return self.copy_of_collection(self.string().cloned());
         }
         self.clone()
@@ -108,11 +120,12 @@ impl Record {
     pub(crate) fn copy_of_collection(&self, string: Option<Record>) -> Record {
         debug_assert!(self.is_collection());
         let old = self.header();
-        let count = AtomicU32::new(old.count.load(Ordering::Relaxed) >> USE << USE | 1);
+        let count =
+            AtomicU32::new(old.count.load(Ordering::Relaxed) >> USAGE_SHIFT << USAGE_SHIFT | 1);
         let header = Header { version: (*self.anchor()).into(), count, ..Header::empty() };
-        let rare = self.as_rare().map(|rare| Box::into_raw(Box::new(rare.clone())));
+        let indirect = self.as_indirect().map(|indirect| Box::into_raw(Box::new(indirect.clone())));
         let value = self.value();
-        let extra = Extra::Collection { rare, string };
+        let extra = OptionalFields::Collection { indirect, string };
         Record::allocate(header, extra, self.key(), value.len(), |filler| filler.put(value))
     }
 
@@ -138,7 +151,7 @@ impl Record {
     /// Lends the map's record to the writer, and marks it as busy. Returns `None` if the record has
     /// another owner than the map.
     ///
-    /// The writer must pass the result to [`Record::give_back`], or else replace the map's entry.
+    /// The writer must pass the result to [`Record::end_loan`], or else replace the map's entry.
     /// It must not clone the result, and must read the value only through the result.
     #[inline]
     pub(crate) fn lend(&self) -> Option<Record> {
@@ -150,7 +163,7 @@ impl Record {
 
     /// Ends the loan of [`Record::lend`], and shows the edits to readers.
     #[inline]
-    pub(crate) fn give_back(self) {
+    pub(crate) fn end_loan(self) {
         let count = self.header().count.load(Ordering::Relaxed);
         assert!(count & (BUSY | REFERENCES) == BUSY | 2, "a lent record has no other owner");
         // Nobody else can change the references of a lent record. A concurrent use may get lost.

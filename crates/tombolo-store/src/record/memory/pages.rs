@@ -3,7 +3,7 @@
 //! The block of such a record may have free space behind the value. So a page can grow and shrink
 //! by some rows before it needs another block ([`Record::resize`]).
 
-use super::{BUSY, COLLECTION, Extra, HEADER, Header, LONG_KEY, REFERENCES, Record};
+use super::{BUSY, COLLECTION, HEADER, Header, LONG_KEY, OptionalFields, REFERENCES, Record};
 use crate::block;
 use std::mem::MaybeUninit;
 use std::slice;
@@ -35,13 +35,13 @@ impl Anchor {
 }
 
 /// The rest of the value of a new record, which is not written yet.
-pub(super) struct Filler<'a>(&'a mut [MaybeUninit<u8>]);
+pub(super) struct ValueFiller<'a>(&'a mut [MaybeUninit<u8>]);
 
-impl Filler<'_> {
+impl ValueFiller<'_> {
     /// Lets `fill` write all of `value`. Panics if it leaves a part.
     #[inline]
-    pub(super) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut Filler<'_>)) {
-        let mut filler = Filler(value);
+    pub(super) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut ValueFiller<'_>)) {
+        let mut filler = ValueFiller(value);
         fill(&mut filler);
         assert!(filler.0.is_empty(), "the pieces fill the value");
     }
@@ -50,10 +50,12 @@ impl Filler<'_> {
     #[inline(always)]
     pub(super) fn put(&mut self, piece: &[u8]) {
         if !piece.is_empty() {
-            let room = self.0.split_off_mut(..piece.len());
-            let room = room.expect("the pieces are not longer than the value");
-            // SAFETY: `room` has the length of `piece`, and is borrowed exclusively.
-            unsafe { piece.as_ptr().copy_to_nonoverlapping(room.as_mut_ptr().cast(), piece.len()) };
+            let target = self.0.split_off_mut(..piece.len());
+            let target = target.expect("the pieces are not longer than the value");
+            // SAFETY: `target` has the length of `piece`, and is borrowed exclusively.
+            unsafe {
+                piece.as_ptr().copy_to_nonoverlapping(target.as_mut_ptr().cast(), piece.len())
+            };
         }
     }
 }
@@ -61,9 +63,9 @@ impl Filler<'_> {
 /// Returns the size classes that the block of a record with `length` bytes has to spare, if its
 /// memory is a multiple of `step`, a power of two.
 #[inline]
-fn spare_classes(length: usize, step: usize) -> u8 {
+fn slack_classes(length: usize, step: usize) -> u8 {
     // The heap puts 8 bytes before each block.
-    (((length + 8).wrapping_neg() & (step - 1)) / block::STEP) as u8
+    (((length + 8).wrapping_neg() & (step - 1)) / block::CLASS_SPACING) as u8
 }
 
 impl Record {
@@ -72,12 +74,12 @@ impl Record {
     pub(crate) const LEAF_STEP: usize = 128;
 
     /// The largest step for [`Record::resize`].
-    pub(crate) const MAX_STEP: usize = 128 * block::STEP;
+    pub(crate) const MAX_STEP: usize = 128 * block::CLASS_SPACING;
 
     /// Creates the record of the collection `key`, whose value is `head` and then the `pieces`.
     #[inline]
     pub(crate) fn packed(key: &[u8], anchor: Anchor, head: &[u8], pieces: &[&[u8]]) -> Record {
-        Record::with_step(block::STEP, key, anchor, head, pieces)
+        Record::with_step(block::CLASS_SPACING, key, anchor, head, pieces)
     }
 
     /// Creates a leaf of a tree, whose value consists of the `pieces`.
@@ -89,11 +91,11 @@ impl Record {
     #[inline(never)]
     fn with_step(step: usize, key: &[u8], anchor: Anchor, head: &[u8], pieces: &[&[u8]]) -> Record {
         let length = head.len() + pieces.iter().map(|piece| piece.len()).sum::<usize>();
-        let epoch_or_spare = spare_classes(HEADER + key.len() + length, step).into();
-        let header = Header { version: anchor.into(), epoch_or_spare, ..Header::empty() };
+        let config_version_or_slack = slack_classes(HEADER + key.len() + length, step).into();
+        let header = Header { version: anchor.into(), config_version_or_slack, ..Header::empty() };
         Record::allocate(
             header,
-            Extra::Collection { rare: None, string: None },
+            OptionalFields::Collection { indirect: None, string: None },
             key,
             length,
             |to| {
@@ -178,9 +180,10 @@ impl Record {
         let header = self.header();
         let old_length = header.value_length();
         let old_end = self.value_at() + old_length;
-        let block = block::size(header.block_length(old_end));
-        let spare = block.checked_sub(block::size(old_end - old_length + length));
-        let Some(spare) = spare.filter(|it| it * block::STEP < 2 * step && !self.is_shared())
+        let block = block::size_class(header.block_length(old_end));
+        let slack = block.checked_sub(block::size_class(old_end - old_length + length));
+        let Some(slack) =
+            slack.filter(|it| it * block::CLASS_SPACING < 2 * step && !self.is_shared())
         else {
             return self.replace_by_copy(length, step);
         };
@@ -188,7 +191,7 @@ impl Record {
             // SAFETY: The block has room for these bytes, and nothing refers to them.
             unsafe { self.0.cast::<u8>().add(old_end).write_bytes(0, length - old_length) };
         }
-        header.epoch_or_spare.store(spare as u8, Ordering::Relaxed);
+        header.config_version_or_slack.store(slack as u8, Ordering::Relaxed);
         let length = u32::try_from(length).expect("a value is shorter than 4 GiB");
         header.value.store(length, Ordering::Relaxed);
     }
@@ -196,14 +199,16 @@ impl Record {
     #[inline(never)]
     fn replace_by_copy(&mut self, length: usize, step: usize) {
         let kept = &self.value()[..length.min(self.header().value_length())];
-        let epoch_or_spare = spare_classes(HEADER + self.key().len() + length, step).into();
-        let header = Header { version: (*self.anchor()).into(), epoch_or_spare, ..Header::empty() };
-        let extra = Extra::Collection { rare: None, string: None };
+        let config_version_or_slack =
+            slack_classes(HEADER + self.key().len() + length, step).into();
+        let header =
+            Header { version: (*self.anchor()).into(), config_version_or_slack, ..Header::empty() };
+        let extra = OptionalFields::Collection { indirect: None, string: None };
         let copy = Record::allocate(header, extra, self.key(), length, |to| {
             to.put(kept);
             std::mem::take(&mut to.0).fill(MaybeUninit::new(0));
         });
-        copy.continue_use(self);
+        copy.inherit_usage(self);
         *self = copy;
     }
 }
@@ -218,15 +223,15 @@ mod tests {
         let mut model: Vec<u8> = (0..100).collect();
         let mut record = Record::leaf(anchor, &model.chunks(7).collect::<Vec<_>>());
         let mut moves = 0;
-        for round in 0..120_u8 {
-            let kept = (round % 40 == 7).then(|| (record.clone(), model.clone()));
-            let place = record.value().as_ptr();
-            model.resize(if round < 60 { model.len() + 9 } else { model.len() - 10 }, 0);
+        for pass in 0..120_u8 {
+            let kept = (pass % 40 == 7).then(|| (record.clone(), model.clone()));
+            let target = record.value().as_ptr();
+            model.resize(if pass < 60 { model.len() + 9 } else { model.len() - 10 }, 0);
             let value = record.resize(model.len(), Record::LEAF_STEP);
             assert_eq!(*value, model[..]);
-            value[0] = round;
-            model[0] = round;
-            moves += usize::from(record.value().as_ptr() != place);
+            value[0] = pass;
+            model[0] = pass;
+            moves += usize::from(record.value().as_ptr() != target);
             assert!(record.value() == model && *record.anchor() == anchor);
             assert!(kept.is_none_or(|(record, model)| record.value() == model));
             let free = record.header().block_length(0);

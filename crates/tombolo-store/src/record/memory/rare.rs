@@ -1,14 +1,14 @@
 //! What a record owns in place of a single event: siblings, a pending change, or an attachment.
 
 use super::Record;
-use crate::map::Keyed;
+use crate::map::MapItem;
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The content of a key that does not hold exactly one event.
 #[derive(Clone)]
-pub(crate) enum Rare {
+pub(crate) enum Indirect {
     /// Siblings. Each record has one event.
     Siblings(Box<[Record]>),
     /// The entry of a key during the commit of several keys. Readers get one of its two entries.
@@ -42,26 +42,26 @@ impl Pending {
     }
 }
 
-impl Rare {
+impl Indirect {
     pub(crate) fn pending(
         before: Option<Record>,
         after: Option<Record>,
         committed: &Arc<AtomicBool>,
-    ) -> Rare {
-        Rare::Pending(Pending { before, after, committed: Arc::clone(committed) })
+    ) -> Indirect {
+        Indirect::Pending(Pending { before, after, committed: Arc::clone(committed) })
     }
 
     /// An upper estimate of the bytes that dropping this content frees.
     pub(in crate::record) fn owned_bytes(&self) -> usize {
         match self {
-            Rare::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
+            Indirect::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
             // The map gets what `after` owns, but perhaps a copy of the record itself.
-            Rare::Pending(Pending { before, after, .. }) => {
+            Indirect::Pending(Pending { before, after, .. }) => {
                 let collection = after.as_ref().and_then(Record::collection);
                 before.as_ref().map_or(0, Record::owned_bytes)
                     + collection.map_or(0, Record::length)
             }
-            Rare::Attached(attachment) => attachment.bytes(),
+            Indirect::Attached(attachment) => attachment.bytes(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, Mark, Millis, Stamp, Store};
-use tombolo_store::{ConcurrentStore, Order, Reader, Records};
+use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 /// Duration of the tests in which a writer and a reader run concurrently.
 const MEETING: Duration = Duration::from_millis(300);
@@ -34,8 +34,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub fn open(order: Order) -> (Writer, Reader) {
-        let (store, reader) = Records::open(order, 0);
+    pub fn open(order: KeyOrder) -> (Writer, Reader) {
+        let (store, reader) = TableMemory::open(order, 0);
         (Writer { store, seq: 0 }, reader)
     }
 
@@ -62,23 +62,23 @@ pub fn staying(number: usize) -> Vec<u8> {
     format!("stays {number}").into_bytes()
 }
 
-/// Runs `look` repeatedly while another thread calls `write` with the numbers of its rounds, from
-/// 1.
-pub fn beside(mut write: impl FnMut(u64) + Send, mut look: impl FnMut()) {
+/// Runs `inspect` repeatedly while another thread calls `write` with the numbers of its rounds,
+/// from 1.
+pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut round = 0;
+            let mut pass = 0;
             while !over.load(Ordering::Relaxed) {
-                round += 1;
-                write(round);
+                pass += 1;
+                write(pass);
             }
         });
-        // The writer must also end if `look` panics. Otherwise the scope would wait for ever.
+        // The writer must also end if `inspect` panics. Otherwise the scope would wait for ever.
         let end = EndOnDrop(&over);
         let start = Instant::now();
         while start.elapsed() < MEETING {
-            look();
+            inspect();
         }
         drop(end);
     });
@@ -87,33 +87,33 @@ pub fn beside(mut write: impl FnMut(u64) + Send, mut look: impl FnMut()) {
 /// Number of the writer's rounds in which the map grows.
 const GROWING: u64 = 64;
 
-/// Runs `look` repeatedly while a writer overwrites half of the `staying` keys, and adds and
+/// Runs `inspect` repeatedly while a writer overwrites half of the `staying` keys, and adds and
 /// removes so many others that the map has to move to larger arrays.
-pub fn beside_a_writer(order: Order, count: usize, mut look: impl FnMut(&Reader)) {
+pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&Reader)) {
     let (mut writer, reader) = Writer::open(order);
     for number in 0..count {
         writer.put(&staying(number), b"old");
     }
-    let write = |round: u64| {
+    let write = |pass: u64| {
         for number in 0..count {
             // The other half is never written again.
             if number % 2 == 0 {
-                writer.put(&staying(number), &round.to_be_bytes());
+                writer.put(&staying(number), &pass.to_be_bytes());
             }
-            writer.put(&coming(round, number), b"new");
+            writer.put(&coming(pass, number), b"new");
             // In the first rounds, one of eight new keys stays, so that the map grows. Later none
-            // does, so that `look` can catch up.
-            if round > 4 && (number % 8 != 0 || round > GROWING) {
-                writer.remove(&coming(round - 4, number));
+            // does, so that `inspect` can catch up.
+            if pass > 4 && (number % 8 != 0 || pass > GROWING) {
+                writer.remove(&coming(pass - 4, number));
             }
         }
     };
-    beside(write, || look(&reader));
+    beside(write, || inspect(&reader));
 }
 
 /// A key that sorts directly after a staying one.
-fn coming(round: u64, number: usize) -> Vec<u8> {
-    format!("stays {number} while {round} comes").into_bytes()
+fn coming(pass: u64, number: usize) -> Vec<u8> {
+    format!("stays {number} while {pass} comes").into_bytes()
 }
 
 struct EndOnDrop<'a>(&'a AtomicBool);

@@ -27,7 +27,7 @@ fn another_protocol() {
 }
 
 #[test]
-fn a_release_before_0_4_0_on_either_side_is_told_to_use_a_backup() {
+fn a_release_before_0_4_0_on_either_side_is_advised_to_use_a_backup() {
     for (ours, theirs) in [(17, 15), (17, 16), (16, 17)] {
         let text = Refusal::Protocol { ours, theirs }.to_string();
         assert!(text.ends_with(crate::hello::MOVE_DATA_BY_BACKUP), "{text}");
@@ -70,7 +70,7 @@ fn a_name_that_is_taken() {
         name: "n1".to_owned(),
         started: 951_782_399_000_000,
         address: "10.0.0.7:7381".to_owned(),
-        heard_millis_ago: 120,
+        last_seen_millis_ago: 120,
     };
     says(
         taken,
