@@ -10,8 +10,8 @@
 
 #![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
 
-use crate::fetch::{CACHE_LINE, prefetch_line};
 use crate::heap;
+use crate::prefetch::{CACHE_LINE, prefetch_line};
 use std::alloc::Layout;
 use std::cell::RefCell;
 use std::ptr::NonNull;

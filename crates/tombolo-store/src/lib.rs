@@ -16,42 +16,36 @@
 
 mod backoff;
 mod block;
-mod capture;
 mod collections;
-mod fetch;
 mod heap;
-mod index;
-mod kept;
-mod lookup;
+mod key_usage;
 mod map;
+mod ordered_index;
 mod page;
+mod prefetch;
 mod reader;
 mod record;
-mod recording;
-mod records;
 mod resolver;
-mod sampling;
-mod source;
+mod snapshot;
+mod snapshot_stream;
 mod store;
 mod sync;
-mod uses;
+mod table_memory;
 mod view;
-mod visits;
 mod walk;
 
 pub use block::clear_cache;
-pub use capture::export::{ExportLosses, ExportReader, ExportedValue};
-pub use capture::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
 pub use collections::{Collection, Collections, RecordFilter};
 pub use heap::{
     Compaction, CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records,
     set_heap_limit, trim_elsewhere, unallocated,
 };
-pub use kept::OwnedRecord;
 pub use reader::{KeyHash, OrderedKeys, Reader};
-pub use recording::SnapshotStream;
-pub use records::TableMemory;
 pub use resolver::{Resolution, Resolver, Sibling};
+pub use snapshot::export::{ExportLosses, ExportReader, ExportedValue};
+pub use snapshot::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
+pub use snapshot_stream::SnapshotStream;
 pub use store::{ConcurrentStore, KeyOrder, SHARDS};
-pub use view::{NewestSibling, SiblingView, ViewResult};
-pub use visits::visited_records;
+pub use table_memory::TableMemory;
+pub use view::{NewestSibling, OwnedRecord, SiblingView, ViewResult};
+pub use walk::visited_records;

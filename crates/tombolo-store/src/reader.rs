@@ -1,19 +1,24 @@
 //! The read handle of a table.
 
-use crate::collections::{Collection, Collections, RecordFilter, StoredCollection};
-use crate::kept::OwnedRecord;
+use crate::collections::{
+    BagRecords, BagView, ClonedCollection, Collection, Collections, RecordFilter, StoredCollection,
+    build_pages,
+};
+use crate::key_usage::{USAGE_MASK, next_random, used_again};
 use crate::map::POSITIONS;
 use crate::record::Record;
-use crate::records::TableMemory;
-use crate::view::SiblingView;
+use crate::table_memory::TableMemory;
+use crate::view::{OwnedRecord, SiblingView, ViewResult};
 use crate::walk;
 use std::mem::replace;
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{Cursor, EntryRef, Millis};
+use tombolo_core::{ChunkPage, Cursor, Entry, EntryRef, Millis, VisibleOwners};
+use tombolo_data as data;
 use tombolo_data::encoding::PartKey;
+use tombolo_data::{Due, Objects, PLACES, Sampled, TransactionError, Usage};
 
 /// Number of keys of a range that are looked up in parallel.
 const PREFETCH_KEYS: usize = 8;
@@ -462,5 +467,296 @@ impl KeyBatch {
 
     fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.ends.iter().scan(0, |begin, end| Some(&self.bytes[replace(begin, *end)..*end]))
+    }
+}
+
+// MERGED: The reader's part in eviction: it notes uses, and samples keys.
+
+/// Number of positions of a map for each place of a sample.
+const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
+
+impl TableMemory {
+    /// Notes the use of a string, if uses are noted.
+    #[inline]
+    pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
+        if self.uses.is_on.load(Relaxed)
+            && let Some(string) = string
+        {
+            string.change_usage(used_again);
+            self.uses.note(self.map.hash(string.key()));
+        }
+    }
+}
+
+impl Reader {
+    /// Turns the noting of uses on or off.
+    pub fn set_tracks_usage(&self, notes: bool) {
+        self.records.uses.is_on.store(notes, Relaxed);
+    }
+
+    /// Has `call` called by the first reader that notes a use after [`Reader::take_uses`]. Only the
+    /// first function that is given counts.
+    pub fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
+        self.records.uses.on_first_use.get_or_init(|| Box::new(call));
+    }
+
+    /// Notes the use of a string, if uses are noted.
+    #[inline]
+    pub(crate) fn note_use_of_record(&self, record: Option<&Record>) {
+        self.records.note_use_of_string(record);
+    }
+
+    /// Notes the use of a key for the other nodes.
+    pub(crate) fn note_use_of_key(&self, key: &[u8]) {
+        self.records.uses.note(self.records.map.hash(key));
+    }
+
+    /// Returns the uses since the last call, of at most 8,192 keys. Each is the hash of a key, with
+    /// a [`Usage`] in place of the lowest bits.
+    pub fn take_uses(&self) -> Vec<u64> {
+        self.records.uses.take()
+    }
+
+    /// Adds uses that [`Reader::take_uses`] has returned for another table with the same seed.
+    pub fn add_uses(&self, uses: &[u64]) {
+        for used in uses {
+            let more = Usage::from_bits(*used as u8);
+            self.change_usage(*used, |usage| usage.plus(more, next_random()));
+        }
+    }
+
+    /// Changes the levels of the string and the collection whose key has this hash, apart from its
+    /// lowest bits. Returns the highest level before.
+    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
+        let records = &self.records;
+        let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
+        let pin = records.map.pin();
+        let entry = pin.find(hash, |entry| is_meant(entry.key()))?;
+        let parts = entry.string().into_iter().chain(entry.collection());
+        parts.map(|part| part.change_usage(&change)).max()
+    }
+
+    /// Does what [`tombolo_data::Records::sample`] describes.
+    ///
+    /// A busy collection is left out. It is in use, and the caller may be the writer that is
+    /// editing it.
+    pub(crate) fn sample(
+        &self,
+        buckets: Range<u64>,
+        now: Millis,
+        age: &dyn Fn(Usage) -> Usage,
+        visit: &mut dyn FnMut(Sampled<'_>),
+    ) -> u64 {
+        let context = self.records.settings.context(|| now).without_resolver();
+        let mut end = buckets.end * POSITIONS_PER_BUCKET;
+        let mut skipped = 0;
+        let mut from = buckets.start * POSITIONS_PER_BUCKET;
+        while from < end && (self.strings() > 0 || !self.collections().is_empty()) {
+            let pin = self.records.map.pin();
+            let step = pin.step(from);
+            for (_, entry) in step.items.filter(|(position, _)| *position < end) {
+                let key = entry.key();
+                let string = context.with_visible(key, entry.string(), |shown| {
+                    let (shown, string) = shown.zip(entry.string())?;
+                    let usage = string.change_usage(age);
+                    let written = shown.stamp.millis();
+                    let bytes = string.size();
+                    Some(Sampled { key, usage, written, expires: shown.expires, bytes })
+                });
+                let shared = entry.collection().and_then(Record::try_share);
+                let collection = shared
+                    .and_then(|shared| Collection::at(shared, now))
+                    .filter(Collection::has_elements);
+                skipped += usize::from(string.is_none() && collection.is_none());
+                let collection = collection.as_ref().map(|found| found.sampled(age));
+                string.into_iter().chain(collection).for_each(&mut *visit);
+            }
+            from = step.next.unwrap_or(end);
+            if skipped >= MAX_SKIPPED {
+                end = end.min(from.next_multiple_of(POSITIONS_PER_BUCKET));
+            }
+        }
+        end / POSITIONS_PER_BUCKET
+    }
+}
+
+// MERGED: The store as the rules of the data types read it.
+
+impl Reader {
+    /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
+    /// another key.
+    #[cold]
+    fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+        let collection = data::Records::collection(self, key, now);
+        self.read(key, || now, |string| visit(string, collection.as_deref()));
+    }
+}
+
+impl data::Records for Reader {
+    #[inline]
+    fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.read(key, || now, |entry| entry.into_iter().for_each(visit));
+    }
+
+    #[inline]
+    fn key(&self, key: &[u8], now: Millis, visit: &mut data::SeeContent<'_>) {
+        if PartKey::parse(key).is_some() {
+            return self.read_reserved_key(key, now, visit);
+        }
+        let pin = self.records.map.pin();
+        let (entry, collection) = pin.entry_and_snapshot(key, now);
+        let collection = collection.as_ref().map(|found| found as &dyn data::Collection);
+        let string = entry.as_deref().and_then(Record::string);
+        self.note_use_of_record(string);
+        self.records.settings.with_visible(key, string, || now, |string| visit(string, collection));
+    }
+
+    fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>> {
+        self.records.settings.function()?;
+        let siblings = self.siblings(key, now);
+        let differ = siblings.windows(2).any(|two| two[0].entry().value != two[1].entry().value);
+        let is_open = differ && !siblings.iter().all(|kept| kept.entry().mark.outcome);
+        is_open.then(|| siblings.iter().map(|kept| kept.entry().to_entry()).collect())
+    }
+
+    fn has_siblings(&self) -> bool {
+        self.records.keys_with_siblings.load(Relaxed) > 0
+    }
+
+    fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
+        let siblings: Vec<_> = siblings.iter().map(Entry::as_ref).collect();
+        match self.records.settings.function().map(|view| view.view(key, &siblings)) {
+            None | Some(ViewResult::Unresolved) => Err(TransactionError::Unresolved),
+            Some(shown) => Ok(shown.entry(&siblings).map(|entry| entry.to_entry())),
+        }
+    }
+
+    fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry> {
+        let context = self.records.settings.context(|| now).without_resolver();
+        context.with_visible_of(key, siblings.iter().map(Entry::as_ref), |seen| {
+            seen.map(|it| it.to_entry())
+        })
+    }
+
+    fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.records.entries(key, visit);
+    }
+
+    fn owners(&self) -> Option<Arc<VisibleOwners>> {
+        self.records.settings.owners()
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        self.records.settings.objects()
+    }
+
+    fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn data::BagSnapshot>> {
+        let index = self.records.bag.as_ref()?;
+        Some(Box::new(BagView::of(index, Arc::clone(&self.records) as _, may_go_on)?))
+    }
+
+    fn ascend(
+        &self,
+        [from, to]: [Bound<&[u8]>; 2],
+        now: Millis,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) {
+        self.ordered().into_iter().for_each(|ordered| ordered.range(from, to, now, &mut *visit));
+    }
+
+    #[inline]
+    fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn data::Collection>> {
+        Some(Arc::new(self.collections().get(key, now)?))
+    }
+
+    fn clone_of(&self, found: Option<&dyn data::Collection>) -> Box<dyn data::KeyClone> {
+        Box::new(found.map(ClonedCollection::of).unwrap_or_default())
+    }
+
+    fn build_pages(&self, rows: data::NewRows<'_, '_>) -> Vec<ChunkPage> {
+        build_pages(rows)
+    }
+
+    fn note_use(&self, found: &dyn data::Collection) {
+        found.note_use();
+        self.note_use_of_key(found.key());
+    }
+
+    fn usage(&self, key: &[u8]) -> Option<Usage> {
+        self.change_usage(self.records.map.hash(key), |usage| usage)
+    }
+
+    fn scan_keys(
+        &self,
+        cursor: u64,
+        count: usize,
+        now: Millis,
+        visit: &mut dyn FnMut(&[u8], bool),
+    ) -> u64 {
+        self.scan_keys(cursor, count, now, visit)
+    }
+
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = &[u8]>) {
+        self.prefetch_keys(keys);
+    }
+
+    fn scan_collections(
+        &self,
+        cursor: u64,
+        count: usize,
+        visit: &mut dyn FnMut(&dyn data::Collection),
+    ) -> u64 {
+        self.collections().scan(cursor, count, |found| visit(found))
+    }
+
+    fn cursor_of(&self, key: &[u8]) -> u64 {
+        self.cursor_of(key)
+    }
+
+    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+        self.collections().due(after, now, limit)
+    }
+
+    fn sample(
+        &self,
+        buckets: Range<u64>,
+        now: Millis,
+        age: &dyn Fn(Usage) -> Usage,
+        visit: &mut dyn FnMut(Sampled<'_>),
+    ) -> u64 {
+        self.sample(buckets, now, age, visit)
+    }
+
+    fn any_key(
+        &self,
+        random: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+    ) -> Option<Box<[u8]>> {
+        self.any_user_key(random, now, may_go_on)
+    }
+
+    fn version(&self) -> Option<u64> {
+        Some(self.change_count()? + self.batch_count()?)
+    }
+
+    fn is_catching_up(&self) -> bool {
+        self.records.is_catching_up.load(std::sync::atomic::Ordering::SeqCst)
+    }
+
+    fn keys(&self) -> usize {
+        self.strings() + self.collections().len()
+    }
+
+    fn string_keys(&self) -> usize {
+        self.strings()
+    }
+
+    fn hidden_keys(&self) -> Option<usize> {
+        Some(self.records.hidden_keys.load(Relaxed)).filter(|count| *count != usize::MAX)
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes()
     }
 }

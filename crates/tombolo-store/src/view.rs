@@ -1,10 +1,11 @@
 //! Views: what readers see of a key's entries.
 
-use crate::kept::OwnedRecord;
 use crate::record::{Indirect, Record};
 use arc_swap::{ArcSwapOption, Guard};
+use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use tombolo_core::{EntryRef, Mark, Millis, VisibleOwners};
 use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 
@@ -299,4 +300,44 @@ fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
 /// True if entries of this owner are shown. Without a list, those of all are.
 fn is_owner_visible(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
     owners.as_ref().is_none_or(|owners| owners.contains(entry.owner()))
+}
+
+// MERGED: Records that outlive a read.
+
+/// A record that outlives a read. The record is shared with the table and with clones, not copied,
+/// unless a [`SiblingView`](crate::View) built it from siblings.
+#[derive(Clone)]
+pub struct OwnedRecord(pub(crate) Record);
+
+impl OwnedRecord {
+    /// A record that does not belong to any table.
+    pub fn new(key: &[u8], entry: EntryRef<'_>) -> OwnedRecord {
+        OwnedRecord(Record::new(key, entry))
+    }
+
+    /// The key of the record.
+    #[inline]
+    pub fn key(&self) -> &[u8] {
+        self.0.key()
+    }
+
+    /// The content of the record.
+    #[inline]
+    pub fn entry(&self) -> EntryRef<'_> {
+        self.0.entry()
+    }
+}
+
+impl PartialEq for OwnedRecord {
+    fn eq(&self, other: &OwnedRecord) -> bool {
+        self.entry() == other.entry()
+    }
+}
+
+impl Eq for OwnedRecord {}
+
+impl fmt::Debug for OwnedRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.entry().fmt(f)
+    }
 }

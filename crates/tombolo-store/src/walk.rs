@@ -7,7 +7,6 @@
 
 use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
-use crate::visits::note_visits;
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use tombolo_core::Cursor;
@@ -132,4 +131,23 @@ pub(crate) fn resume(
         is_enough
     });
     stopped.or((next > 0).then(|| Cursor::at(next)))
+}
+
+// MERGED: A count of the work of reads, by which tests check that it does not grow with a collection.
+
+thread_local! {
+    static VISITS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Number of records that this thread has passed over in ranges and scans. Always 0 without debug
+/// assertions.
+pub fn visited_records() -> usize {
+    VISITS.get()
+}
+
+#[inline]
+pub(crate) fn note_visits(records: usize) {
+    if cfg!(debug_assertions) {
+        VISITS.set(VISITS.get() + records);
+    }
 }

@@ -7,14 +7,14 @@
 
 #![allow(unsafe_code, reason = "the map's own is tried with it")]
 
-#[path = "../src/fetch.rs"]
-mod fetch;
 #[path = "../src/heap/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "records are not allocated here")]
 mod heap;
 #[path = "../src/map/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "what walks and scans need is not all tried")]
 mod map;
+#[path = "../src/prefetch.rs"]
+mod prefetch;
 mod sync;
 
 use map::{ItemRef, Map, MapItem, MapWriter};

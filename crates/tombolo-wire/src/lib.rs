@@ -16,44 +16,28 @@
 //! bitmaps have several formats for one set. Errors name the kind of frame, the field, and the
 //! problem.
 
-mod answered;
-mod atomic;
-mod declaration;
-mod dump;
-mod error;
-mod fragment;
-mod frame;
+mod fields;
+mod framing;
 pub mod hello;
+mod leader;
 mod message;
 mod ops;
-mod packet;
-mod parts;
 mod read;
-mod releases;
-mod route;
-mod strict;
 mod sync;
-mod topics;
+mod table_config;
 mod write;
 
-pub use declaration::{BackupTable, decode_backup_config, encode_backup_config};
-pub use dump::{
-    DumpPage, DumpPart, DumpRecord, DumpRequest, encode_dump_part, encode_dump_request,
-};
-pub use error::{DecodeError, DecodeProblem};
-pub use fragment::Fragment;
-pub use frame::{
-    FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_NODE_LIST_FRAME, MAX_RECORD,
-    split_frame,
+pub use framing::{
+    Fragment, FrameError, LARGE_PACKET, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME,
+    MAX_NODE_LIST_FRAME, MAX_RECORD, PACKET_HEAD, PacketError, checksum, frames, packet,
+    packet_size, split_frame, split_packet,
 };
 pub use message::{
-    Frame, FrameOrdering, decode_frame, encode_busy, encode_functions, encode_memory,
-    encode_message, encode_ping, encode_pong, encode_sync_processed,
+    DumpPage, DumpPart, DumpRecord, DumpRequest, Frame, FrameOrdering, Release, Releases,
+    Subscribers, decode_frame, encode_busy, encode_dump_part, encode_dump_request,
+    encode_functions, encode_key_usage, encode_memory, encode_message, encode_ping, encode_pong,
+    encode_published, encode_releases, encode_strict, encode_subscribers, encode_sync_processed,
 };
 pub use ops::{Commit, DecodedOps, OpsBuffer, OpsEncoder, OpsFrame, decode_ops};
-pub use packet::{
-    LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
-};
-pub use releases::{Release, Releases, encode_releases};
-pub use strict::encode_strict;
-pub use topics::{Subscribers, encode_key_usage, encode_published, encode_subscribers};
+pub use read::{DecodeError, DecodeProblem};
+pub use table_config::{BackupTable, decode_backup_config, encode_backup_config};

@@ -1,21 +1,17 @@
 //! Encoding of the frames on a link other than ops, and the decoder for all frames.
 
-use crate::atomic::{read_atomic, write_atomic};
-use crate::declaration::{ConfigLayout, DECLARE, read_declare, write_declare};
-use crate::dump::{self, DUMP_PART, DUMP_REQUEST, DumpPart, DumpRequest};
-use crate::frame::framed;
-use crate::ops::{OPS, OpsFrame, RELAYED_OPS};
-use crate::parts::{
-    read_name, read_nodes, read_seq, read_table, read_table_name, read_vector, write_nodes,
-    write_vector,
+use crate::fields::{
+    read_name, read_nodes, read_option, read_seq, read_table, read_table_name, read_vector,
+    write_nodes, write_option, write_vector,
 };
+use crate::framing::framed;
+use crate::leader::{read_atomic, write_atomic};
+use crate::ops::{OPS, OpsFrame, RELAYED_OPS};
 use crate::read::{DecodeResult, FieldReader};
-use crate::releases::{RELEASES, Releases, read_releases};
-use crate::strict::STRICT;
 use crate::sync::{read_sync_body, write_sync_body};
-use crate::topics::{self, KEY_USAGE, PUBLISHED, SUBSCRIBERS, Subscribers};
-use crate::write::Tags;
-use crate::{DecodeError, write};
+use crate::table_config::{ConfigLayout, DECLARE, read_declare, write_declare};
+use crate::write::{self, Tags};
+use crate::{DecodeError};
 use tombolo_core::{Dropped, Incarnation, JoinState, Message, Millis, TableId, is_table_name};
 
 const ATTACH: u8 = 3;
@@ -123,13 +119,13 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
             Frame::Functions(reader.name_frame("functions").list("tables", 8, read_table)?)
         }
         SYNC_PROCESSED => Frame::SyncProcessed { bytes: reader.name_frame("taken").u64("bytes")? },
-        DUMP_REQUEST => dump::read_dump_request(&mut reader)?,
-        DUMP_PART => dump::read_dump_part(&mut reader)?,
+        DUMP_REQUEST => read_dump_request(&mut reader)?,
+        DUMP_PART => read_dump_part(&mut reader)?,
         STRICT => Frame::Strict(reader.remainder()),
         RELEASES => Frame::Releases(read_releases(&mut reader)?),
-        KEY_USAGE => topics::read_key_usage(&mut reader)?,
-        PUBLISHED => topics::read_published(&mut reader)?,
-        SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
+        KEY_USAGE => read_key_usage(&mut reader)?,
+        PUBLISHED => read_published(&mut reader)?,
+        SUBSCRIBERS => read_subscribers(&mut reader)?,
         _ => Frame::Message(read_message(&mut reader, kind)?),
     };
     // Bytes that are left over are an error, so that each message has one encoding.
@@ -308,4 +304,237 @@ impl FrameOrdering {
         };
         table.map_or(FrameOrdering::Everything, FrameOrdering::Table)
     }
+}
+
+// MERGED: Dumps: reading another node's copy of a table in parts.
+
+pub(crate) const DUMP_REQUEST: u8 = 14;
+pub(crate) const DUMP_PART: u8 = 15;
+
+/// Shortest encoding of a record: two lengths and a flag.
+const MIN_RECORD_BYTES: usize = 3;
+
+/// Request for the next part of a node's copy of a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DumpRequest {
+    /// The table to read.
+    pub table: TableId,
+    /// Number of the request, which the response repeats.
+    pub call: u64,
+    /// Cursor at which the part begins: 0, or `next` of the previous part.
+    pub cursor: u64,
+}
+
+/// Response to a [`DumpRequest`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DumpPart {
+    /// The table that was read.
+    pub table: TableId,
+    /// Number of the request that this part answers.
+    pub call: u64,
+    /// The part, or `None` if the node does not have the table.
+    pub page: Option<DumpPage>,
+}
+
+/// Content of a [`DumpPart`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DumpPage {
+    /// Cursor of the next part; 0 after the last part.
+    pub next: u64,
+    /// The records that are visible on the responding node.
+    pub records: Vec<DumpRecord>,
+}
+
+/// A record of a [`DumpPage`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DumpRecord {
+    /// Key of the record.
+    pub key: Box<[u8]>,
+    /// Value of the record.
+    pub value: Box<[u8]>,
+    /// Expiry time, if there is one.
+    pub expires: Option<Millis>,
+}
+
+/// Appends a frame with a dump request.
+pub fn encode_dump_request(out: &mut Vec<u8>, request: &DumpRequest) {
+    framed(out, DUMP_REQUEST, |out| {
+        write::u64(out, request.table.0);
+        write::varint(out, request.call);
+        write::varint(out, request.cursor);
+    });
+}
+
+/// Appends a frame with a dump response.
+pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
+    framed(out, DUMP_PART, |out| {
+        write::u64(out, part.table.0);
+        write::varint(out, part.call);
+        write_option(out, part.page.as_ref(), |out, page| {
+            // The cursor is a position in the store, so the responding node keeps no state between
+            // two parts.
+            write::varint(out, page.next);
+            write::list(out, &page.records, |out, record| {
+                write::bytes(out, &record.key);
+                write::bytes(out, &record.value);
+                write_option(out, record.expires, |out, at| write::varint(out, at.0));
+            });
+        });
+    });
+}
+
+pub(crate) fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+    reader.name_frame("dump ask");
+    Ok(Frame::DumpRequest(DumpRequest {
+        table: read_table(reader)?,
+        call: reader.varint("call")?,
+        cursor: reader.varint("cursor")?,
+    }))
+}
+
+pub(crate) fn read_dump_part(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+    reader.name_frame("dump part");
+    Ok(Frame::DumpPart(DumpPart {
+        table: read_table(reader)?,
+        call: reader.varint("call")?,
+        page: read_option(reader, "page", |reader| {
+            Ok(DumpPage {
+                next: reader.varint("next")?,
+                records: reader.list("records", MIN_RECORD_BYTES, read_dump_record)?,
+            })
+        })?,
+    }))
+}
+
+fn read_dump_record(reader: &mut FieldReader<'_>) -> DecodeResult<DumpRecord> {
+    Ok(DumpRecord {
+        key: Box::from(reader.bytes("key")?),
+        value: Box::from(reader.bytes("value")?),
+        expires: read_option(reader, "expires", |reader| Ok(Millis(reader.varint("expires")?)))?,
+    })
+}
+
+// MERGED: Frames of the topics lane: published messages, subscriber counts, and uses of keys.
+
+pub(crate) const PUBLISHED: u8 = 20;
+pub(crate) const SUBSCRIBERS: u8 = 21;
+pub(crate) const KEY_USAGE: u8 = 27;
+
+/// Number of subscribers that a node has for a topic, or for the topics that match a pattern.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Subscribers<'a> {
+    /// Topic or pattern.
+    pub name: &'a [u8],
+    /// True if the name is a pattern.
+    pub pattern: bool,
+    /// Current number of subscribers; 0 after the last one has gone.
+    pub count: u64,
+}
+
+/// Appends a frame with a published message.
+pub fn encode_published(out: &mut Vec<u8>, topic: &[u8], message: &[u8]) {
+    framed(out, PUBLISHED, |out| {
+        write::bytes(out, topic);
+        write::bytes(out, message);
+    });
+}
+
+/// Appends a frame with a number of subscribers.
+pub fn encode_subscribers(out: &mut Vec<u8>, subscribers: Subscribers<'_>) {
+    framed(out, SUBSCRIBERS, |out| {
+        write::flag(out, subscribers.pattern);
+        write::bytes(out, subscribers.name);
+        write::varint(out, subscribers.count);
+    });
+}
+
+/// Appends a frame with the keys of a table that were used lately.
+pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
+    framed(out, KEY_USAGE, |out| {
+        write::u64(out, table.0);
+        write::list(out, uses, |out, used| write::u64(out, *used));
+    });
+}
+
+pub(crate) fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("used");
+    let table = read_table(reader)?;
+    let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
+    Ok(Frame::KeyUsage { table, uses })
+}
+
+pub(crate) fn read_published<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("published");
+    let topic = reader.bytes("topic")?;
+    let message = reader.bytes("message")?;
+    Ok(Frame::Published { topic, message })
+}
+
+pub(crate) fn read_subscribers<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+    reader.name_frame("subscribers");
+    let pattern = reader.flag("pattern")?;
+    let name = reader.bytes("name")?;
+    let count = reader.varint("count")?;
+    Ok(Frame::Subscribers(Subscribers { name, pattern, count }))
+}
+
+// MERGED: The frame with the cluster's level and the releases of its members. Every version of the
+// protocol must read it, because it says which version is written.
+
+pub(crate) const RELEASES: u8 = 29;
+
+/// Shortest encoding of a process with its release: the name is empty.
+const MIN_RELEASE_BYTES: usize = 13;
+
+/// The release of Tombolo that a process runs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Release {
+    /// Name of the release, such as `0.4.0`.
+    pub name: String,
+    /// Lowest version of the protocol that the release speaks.
+    pub lowest: u16,
+    /// Highest version of the protocol that the release speaks.
+    pub highest: u16,
+}
+
+/// A node's knowledge of the versions in its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Releases {
+    /// Version of the protocol that the sender writes.
+    pub protocol: u16,
+    /// Releases of the sender and of other members.
+    pub processes: Vec<(Incarnation, Release)>,
+}
+
+/// Appends a frame with the level and the releases.
+pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
+    framed(out, RELEASES, |out| {
+        write::u16(out, releases.protocol);
+        write::list(out, &releases.processes, |out, (process, release)| {
+            write::u64(out, process.0);
+            write::string(out, &release.name);
+            write::u16(out, release.lowest);
+            write::u16(out, release.highest);
+        });
+    });
+}
+
+pub(crate) fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
+    let protocol = reader.name_frame("releases").u16("level")?;
+    let processes = reader.list("processes", MIN_RELEASE_BYTES, |reader| {
+        let process = Incarnation(reader.u64("process")?);
+        let name = read_name(reader, "release")?;
+        let lowest = reader.u16("lowest")?;
+        Ok((process, Release { name, lowest, highest: reader.u16("highest")? }))
+    })?;
+    Ok(Releases { protocol, processes })
+}
+
+// MERGED: The frame of the strict tables, whose content only their group understands.
+
+pub(crate) const STRICT: u8 = 28;
+
+/// Appends a frame with the concatenation of `parts`.
+pub fn encode_strict(out: &mut Vec<u8>, parts: &[&[u8]]) {
+    framed(out, STRICT, |out| parts.iter().for_each(|part| out.extend_from_slice(part)));
 }

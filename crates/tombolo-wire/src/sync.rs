@@ -1,11 +1,11 @@
 //! Encoding of the messages of a sync.
 
-use crate::atomic::{read_remembered, write_remembered};
-use crate::parts::{
+use crate::fields::{
     MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,
     read_map, read_option, read_seq, read_set, read_vector, write_dot, write_dots, write_entry,
     write_map, write_option, write_set, write_vector,
 };
+use crate::leader::{read_remembered, write_remembered};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::{

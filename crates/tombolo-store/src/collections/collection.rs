@@ -1,20 +1,21 @@
 //! A consistent snapshot of one collection.
 
-use super::cleared::RangeDeletes;
-use super::large::LargeCollection;
-use super::members::Elements;
+use super::elements::Elements;
+use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
 use super::rows::Rows;
-use super::shelf::{Segment, SegmentState};
 use super::small::{self, NeedsLarge, SmallCollection};
 use super::stored::{LargeSlot, StoredCollection};
+use crate::key_usage::used_again;
 use crate::page::{PageKind, for_type};
 use crate::record::{Record, Removal};
-use crate::uses::used_again;
+use std::borrow::Cow;
+use std::iter;
+use std::ops::Range;
 use std::sync::Arc;
-use std::{borrow::Cow, iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
+use tombolo_data as data;
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
-use tombolo_data::{self as data, Member, Part, Sampled, Usage};
+use tombolo_data::{Member, Part, Sampled, Usage};
 
 /// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
 const OVERHEAD: usize = 24;

@@ -5,51 +5,42 @@
 //! get a collection as a consistent snapshot, and can keep it for as long as they like
 //! (`docs/internals/decisions/elements-are-rows-of-pages.md`).
 
-mod bag_index;
-mod bag_view;
-mod cleared;
-mod cloned;
+mod bag;
 mod collection;
-mod deadlines;
+mod elements;
 mod large;
-mod member;
-mod members;
 mod open;
-mod page_bytes;
-mod prebuilt;
 mod rows;
-mod shelf;
 mod small;
 mod stored;
 mod transfer;
 mod tree;
 
-pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
-pub(crate) use bag_view::BagView;
-pub(crate) use cleared::RangeDeletes;
-pub(crate) use cloned::ClonedCollection;
+pub(crate) use bag::{BagChanges, BagIndex, BagRecords, BagView, owners_in};
 pub use collection::Collection;
-pub(crate) use large::UndoBounds;
-pub(crate) use open::{ClosedCollection, OpenCollection};
-pub(crate) use prebuilt::build_pages;
+pub(crate) use large::{RangeDeletes, UndoBounds};
+pub(crate) use open::{ClonedCollection, ClosedCollection, OpenCollection};
 pub use stored::RecordFilter;
 pub(crate) use stored::{
     CollectionStats, LargeSlot, PageOffer, StoredCollection, growth, versions,
 };
-pub(crate) use transfer::{IncomingPage, OutgoingPage, rebase_page};
+pub(crate) use transfer::{IncomingPage, OutgoingPage, build_pages, rebase_page};
 
 use crate::heap::Compaction;
 use crate::map::Map;
+use crate::page::{PageKind, SortKey};
 use crate::record::{Record, Removal};
 use crate::walk;
-use deadlines::Deadlines;
 use parking_lot::RwLock;
+use rows::Rows;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::Millis;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::{Collection as _, Due};
+use tree::Tree;
 
 /// The collections of one table.
 pub struct Collections {
@@ -237,4 +228,51 @@ pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
 #[inline]
 pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
     total.store(total.load(Ordering::Relaxed) + after - before, Ordering::Relaxed);
+}
+
+// MERGED: The deadlines of a table's collections.
+
+#[derive(Default)]
+struct Deadlines {
+    /// The keys that have a deadline, sorted by it.
+    keys: Tree,
+    /// Those of them whose expiry was noted. They do not count as keys any more.
+    noted: BTreeSet<Box<[u8]>>,
+}
+
+impl Deadlines {
+    /// Changes the deadline of a collection.
+    fn change(&mut self, key: &[u8], before: Option<Millis>, after: Option<Millis>) {
+        self.noted.remove(key);
+        let sort_key = |deadline: Millis| SortKey { order: deadline.0, name: key };
+        if let Some(sort_key) = before.map(sort_key) {
+            self.keys.remove(sort_key);
+        }
+        if let Some(sort_key) = after.map(sort_key) {
+            self.keys.insert(sort_key, None, &[]);
+        }
+    }
+
+    fn is_noted(&self, key: &[u8]) -> bool {
+        self.noted.contains(key)
+    }
+
+    fn note(&mut self, key: &[u8]) {
+        self.noted.insert(key.into());
+    }
+
+    /// Does what [`TableMemory::due`](tombolo_data::Records::due) describes.
+    fn due(&self, after: Option<&Due>, now: Millis, limit: usize) -> Vec<Due> {
+        let rows = Rows::in_tree(PageKind::Index, &self.keys);
+        let first = after.map_or(0, |(at, name)| rows.rank(SortKey { order: at.0, name }));
+        let later =
+            rows.range(first..rows.len(), |row| (Millis(row.order()), (*row.name()).into()));
+        let later = later.skip_while(|due| Some(due) == after);
+        later.take_while(|(deadline, _)| *deadline <= now).take(limit).collect()
+    }
+
+    /// Does what [`Tree::compact`] describes.
+    fn compact(&mut self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
+        self.keys.compact(rank, compaction)
+    }
 }

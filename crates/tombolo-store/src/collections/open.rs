@@ -8,18 +8,19 @@
 //! shared, so that snapshots never change. A [clone](OpenCollection::open_clone) works in the same
 //! way: the map keeps the old collection like such a snapshot, and no reader waits.
 
-use super::cleared::RangeDeletes;
 use super::collection::Collection;
-use super::large::{LargeCollection, UndoBounds};
+use super::large::{LargeCollection, RangeDeletes, UndoBounds};
 use super::small::{self, SmallCollection};
 use super::stored::{CollectionStats, LargeEditResult, LargeSlot, stats_of_large};
 use super::transfer::{IncomingPage, parts_of};
 use crate::page::RecordAddress;
 use crate::record::{Record, Removal};
+use std::any::Any;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageRecords};
-use tombolo_data::Collection as _;
-use tombolo_data::encoding::PartKey;
+use tombolo_data as data;
+use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::{Collection as _, KeyClone};
 
 /// The collection under one key while the writer has it. The key may have none yet.
 #[derive(Default)]
@@ -376,6 +377,46 @@ impl Loan {
             Loan::Large(record, large, counted) => {
                 LargeSlot::of(&record).expect("the record is large").put_back(large, counted);
             }
+        }
+    }
+}
+
+// MERGED: The clone of a collection that a staged transaction edits.
+//
+// A clone is an [`OpenCollection`] that the table does not know of. It begins with the record and
+// the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
+// table's own collection never changes.
+
+/// A private clone of one collection. The default has no records.
+#[derive(Default)]
+pub(crate) struct ClonedCollection {
+    open: OpenCollection,
+    /// The time of the last read. The requests of one Raft entry may read at different times.
+    now: Millis,
+}
+
+impl ClonedCollection {
+    /// Returns a clone of `snapshot`, which a reader of this store must have returned.
+    pub(crate) fn of(snapshot: &dyn data::Collection) -> ClonedCollection {
+        let snapshot: Option<&Collection> = (snapshot as &dyn Any).downcast_ref();
+        let open = OpenCollection::detached(snapshot.expect("the store has made it").clone());
+        ClonedCollection { open, now: Millis(0) }
+    }
+}
+
+impl KeyClone for ClonedCollection {
+    fn collection(&mut self, now: Millis) -> Option<&dyn data::Collection> {
+        if std::mem::replace(&mut self.now, now) != now {
+            self.open.forget_time();
+        }
+        self.open.view(now).map(|collection| collection as _)
+    }
+
+    fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>) {
+        match (part.role, version) {
+            (Role::Cleared, Some(_)) => self.open.drop_elements(part.key),
+            (Role::Cleared, None) => {}
+            _ => self.open.edit(part, &mut { Removal::ALL }, version, &mut RangeDeletes::default()),
         }
     }
 }

@@ -7,11 +7,12 @@
 use super::tree::Tree;
 use crate::page::{self, Anchor, Page, PageKind, RecordAddress, RowRef, SortKey, elements_in};
 use crate::record::Record;
-use crate::visits::note_visits;
+use crate::walk::note_visits;
 use std::iter;
 use std::ops::Range;
 use tombolo_core::EntryRef;
 use tombolo_data::Part;
+use tombolo_data::encoding::CollectionType;
 
 /// The members of one kind, in the order of their [`SortKey`].
 #[derive(Clone, Copy)]
@@ -311,5 +312,26 @@ impl<'a> RowCursor<'a> {
     #[cold]
     fn turn(&mut self, rank: usize) {
         *self = self.rows.at(rank);
+    }
+}
+
+// MERGED: The borrowed pages of a small collection or of a leaf, on their way into or out of the store.
+
+/// A page of members, and the page of the TTL record if that has the same anchor.
+#[derive(Clone, Copy)]
+pub(super) struct PageBytes<'a> {
+    pub(super) anchor: Anchor,
+    pub(super) of: CollectionType,
+    pub(super) ttl_records: &'a [u8],
+    pub(super) elements: &'a [u8],
+}
+
+impl PageBytes<'_> {
+    pub(super) fn ttl_records(&self) -> Page<'_> {
+        Page::new(PageKind::TtlRecord, &self.anchor, self.ttl_records)
+    }
+
+    pub(super) fn elements(&self) -> Page<'_> {
+        Page::new(PageKind::Of(self.of), &self.anchor, self.elements)
     }
 }

@@ -17,17 +17,15 @@
 //! page. That is the case of a rate limiter, whose new counter shard follows the old one. In the
 //! other cases each reader unpacks the collection into a [`LargeCollection`].
 
-use super::cleared::RangeDeletes;
-use super::large::{LargeCollection, is_element, keep};
-use super::page_bytes::PageBytes;
-use super::rows::Rows;
-use super::shelf::SegmentState;
+use super::large::{LargeCollection, RangeDeletes, SegmentState, is_element, keep};
+use super::rows::{PageBytes, Rows};
 use crate::page::{
     self, Anchor, OldElement, Page, PageKind, PagePlacement, RecordAddress, RecordChange, RowRef,
+    elements_in, for_type,
 };
-use crate::page::{elements_in, for_type};
 use crate::record::{Record, Removal};
-use std::{iter, ops::Range};
+use std::iter;
+use std::ops::Range;
 use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::Usage;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};

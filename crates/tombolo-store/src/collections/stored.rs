@@ -3,12 +3,9 @@
 //! The record of a small collection has its pages. That of a large one has a [`LargeSlot`], whose
 //! content the writer takes out to change it in place.
 
-use super::cleared::RangeDeletes;
-use super::large::LargeCollection;
+use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
 use super::open::OpenCollection;
-use super::page_bytes::PageBytes;
-use super::rows::{RowCursor, Rows};
-use super::shelf::{Segment, SegmentState};
+use super::rows::{PageBytes, RowCursor, Rows};
 use super::small::SmallCollection;
 use super::transfer::OutgoingPage;
 use crate::backoff::retry;

@@ -14,15 +14,15 @@
 //!
 //! Invariant: all leaves have the same depth, none is empty, and no member spans two leaves.
 
-mod shared;
+mod cow_arc;
 
 use crate::heap::Compaction;
 use crate::page::{
-    self, Anchor, Page, PageBuilder, PageFull, PageKind, PagePlacement, RecordAddress, RecordChange,
+    self, Anchor, OnOldElement, Page, PageBuilder, PageFull, PageKind, PagePlacement,
+    RecordAddress, RecordChange, RowRef, SortKey, elements_in,
 };
-use crate::page::{OnOldElement, RowRef, SortKey, elements_in};
 use crate::record::Record;
-use shared::CowArc;
+use cow_arc::CowArc;
 use std::{iter, mem};
 use tombolo_core::Millis;
 use tombolo_data::encoding::Bytes;

@@ -4,8 +4,8 @@
 //! whose tag matches, so that almost every slot it looks at is the right one. This module never
 //! dereferences the pointers in the slots.
 
-use crate::fetch::{CACHE_LINE, prefetch_line};
 use crate::heap::HeapSlice;
+use crate::prefetch::{CACHE_LINE, prefetch_line};
 use crate::sync::{AtomicPtr, AtomicU64, Ordering};
 use std::iter::successors;
 use std::ptr::{NonNull, null_mut};

@@ -12,11 +12,11 @@
 //!
 //! Invariant: [`check_row`] takes the same parts from a row as `RowRef::new` and its readers do.
 
-use super::pack::{PackedRow, RecordAddress, RecordChange};
 use super::row::{
-    CONFIG_VERSION, DERIVED, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, ORIGINAL_ORIGIN,
+    CONFIG_VERSION, DERIVED, EXPIRY, HAS_FLAGS, HAS_NUMBERS, INCREMENTS, LONG, ORIGIN, ORIGINAL,
+    ORIGINAL_ORIGIN, OWNER, PackedRow, RecordAddress, RecordChange, SEVERAL, TOMBSTONE, VERBATIM,
+    WRITER, rows_in,
 };
-use super::row::{ORIGIN, ORIGINAL, OWNER, SEVERAL, TOMBSTONE, VERBATIM, WRITER, rows_in};
 use super::{Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageKind, header_of};
 use std::slice;
 use tombolo_core::EntryRef;

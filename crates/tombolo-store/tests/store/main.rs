@@ -2,7 +2,6 @@
 
 mod bags;
 mod batches;
-mod captures;
 mod collections;
 mod common;
 mod contract;
@@ -15,5 +14,6 @@ mod ordered;
 mod pages;
 mod prebuilt;
 mod reader;
+mod snapshots;
 mod views;
 mod writes;

@@ -1,7 +1,6 @@
 //! Proofs that a node knows the secret, without sending the secret.
 
-use super::codec::{write_hello, write_welcome};
-use super::{Hello, Refusal, Welcome};
+use super::{Hello, Refusal, Welcome, write_hello, write_welcome};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Reasons for refusing a connection, worded so that they are true on both sides.
 
-use crate::frame::FrameError;
+use crate::framing::FrameError;
 use crate::{DecodeError, MAX_HELLO_FRAME};
 
 /// The protocol version of 0.4.0, the first release from which a rolling upgrade is possible. The

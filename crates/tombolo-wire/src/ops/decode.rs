@@ -12,17 +12,15 @@
 //! expands beyond the caller's limit is invalid, so a hostile peer cannot cause unbounded
 //! allocations. Only the encoding that the encoder would have chosen is accepted.
 
-use super::layout::{
+use super::{
     AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT,
-    NEW_OP, OPS, ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, SAME_OP,
-    TIMESTAMP, distance, may_continue_op,
+    NEW_OP, OPS, ORIGINAL, OWNER, PART, PartName, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
+    RecordKey, SAME_OP, TIMESTAMP, distance, may_continue_op,
 };
-use super::record_key::{PartName, RecordKey};
-use crate::answered::read_executed_request;
-use crate::error::{DecodeError, DecodeProblem};
-use crate::frame::MAX_FRAME;
-use crate::parts::{MAX_SEQ, read_dot, read_original, read_table};
-use crate::read::{DecodeResult, FieldReader};
+use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
+use crate::framing::MAX_FRAME;
+use crate::leader::read_executed_request;
+use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, OpRef, Stamp, TableId};
 
 /// Bytes that each record counts for the limit of [`decode_ops`], besides its key, value and dots.

@@ -11,16 +11,14 @@
 //! Invariants: the dots of a frame are consecutive, and a commit is never split between frames. So
 //! a frame that is full takes no further commit, but a single commit may exceed that size.
 
-use super::layout::{
+use super::{
     AFTER, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,
-    ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, SAME_OP, TIMESTAMP,
-    distance, may_continue_op,
+    ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, RecordKey, SAME_OP,
+    TIMESTAMP, distance, may_continue_op,
 };
-use super::record_key::RecordKey;
-use crate::answered::write_executed_request;
-use crate::frame::{LENGTH_BYTES, length_of};
-use crate::packet::{LARGE_PACKET, PACKET_HEAD, fill_header};
-use crate::parts::{write_dot, write_original};
+use crate::fields::{write_dot, write_original};
+use crate::framing::{LARGE_PACKET, LENGTH_BYTES, PACKET_HEAD, fill_header, length_of};
+use crate::leader::write_executed_request;
 use crate::write;
 use std::borrow::Cow;
 use std::ops::Range;

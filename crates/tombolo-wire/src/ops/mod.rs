@@ -28,9 +28,131 @@
 
 mod decode;
 mod encode;
-mod layout;
-mod record_key;
 
 pub use decode::{Commit, DecodedOps, OpsBuffer, OpsFrame, decode_ops};
 pub use encode::OpsEncoder;
-pub(crate) use layout::{OPS, RELAYED_OPS};
+
+use tombolo_core::Dot;
+
+// MERGED: The kinds, flags and rules on which the encoder and the decoder of ops agree.
+
+/// Frame kind of the sender's own ops.
+pub(crate) const OPS: u8 = 1;
+
+/// Frame kind of ops that the sender passes on. The header ends with their origin.
+pub(crate) const RELAYED_OPS: u8 = 24;
+
+/// The two lowest bits of a record's flags say what begins with the record. Unless they are
+/// [`SAME_OP`], the record begins an op, and the key of that op follows the flags.
+const BEGINS: u8 = 3;
+const SAME_OP: u8 = 0;
+const NEW_OP: u8 = 1;
+const NEW_COMMIT: u8 = 2;
+const NEW_ATOMIC_COMMIT: u8 = 3;
+
+/// The record has a value, which may be empty. Without this flag, the record is a delete.
+const HAS_VALUE: u8 = 4;
+/// The record belongs to a collection, so it has a role and a name.
+const PART: u8 = 8;
+const REPLACES: u8 = 16;
+/// The HLC timestamp is not that of the previous record plus one.
+const TIMESTAMP: u8 = 32;
+const EXPIRES: u8 = 64;
+/// A second byte of flags follows, with at least one of the flags below.
+const RARE: u8 = 128;
+
+const RESOLUTION: u8 = 1;
+/// The epoch is not that of the previous record.
+const CONFIG_VERSION: u8 = 2;
+const OWNER: u8 = 4;
+const ORIGINAL: u8 = 8;
+const REQUEST: u8 = 16;
+const AFTER: u8 = 32;
+const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | AFTER;
+
+/// How many bytes of repeated keys one byte of an op may stand for.
+const MAX_KEY_EXPANSION: usize = 16;
+
+/// Returns true if an op that has `records` records in `op_bytes` bytes may take another record.
+///
+/// The receiver copies the key for each record. Without this rule, a key of 1 MiB with a million
+/// records of three bytes would make it allocate a terabyte. An op of up to 17 records is never
+/// split, and neither is one whose records take at least a sixteenth of the key each.
+#[inline]
+fn may_continue_op(key_bytes: usize, records: usize, op_bytes: usize) -> bool {
+    records.saturating_mul(key_bytes) <= op_bytes.saturating_mul(MAX_KEY_EXPANSION)
+}
+
+/// Returns the number of writes from `dot` to `own`, or 0 unless it is an earlier dot of that node.
+/// Most writes replace a write of their own node, and the distance takes fewer bytes than the dot.
+#[inline]
+fn distance(dot: Dot, own: Dot) -> u64 {
+    if dot.origin == own.origin { own.seq.saturating_sub(dot.seq) } else { 0 }
+}
+
+// MERGED: Splits the key of a record into the key that users know, and the rest.
+//
+// The record of the field `f` in the hash `h` has the key `FF 'T' FF | role | 1 | h | f`, where 1
+// is the length of `h`. `PartKey` of `tombolo-data` defines that form. This module needs only its
+// shape, and does not know what a role means.
+//
+// Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
+// it is, so a change of `PartKey` could make ops larger, but never wrong.
+
+/// The first bytes of the key of every record that belongs to a collection.
+const PART_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
+
+/// A length from this value on is written as this byte and a big-endian `u32`.
+const LONG_KEY: u8 = u8::MAX;
+
+/// What tells a record from the other records of its collection.
+#[derive(Clone, Copy)]
+struct PartName<'a> {
+    role: u8,
+    name: &'a [u8],
+}
+
+/// The key of a record, in pieces.
+#[derive(Clone, Copy)]
+struct RecordKey<'a> {
+    /// The key that users know.
+    key: &'a [u8],
+    /// `None` if `key` is the entire key of the record, as for a string.
+    part: Option<PartName<'a>>,
+}
+
+impl<'a> RecordKey<'a> {
+    #[inline]
+    fn split(record: &'a [u8]) -> RecordKey<'a> {
+        RecordKey::split_part(record).unwrap_or(RecordKey { key: record, part: None })
+    }
+
+    #[inline]
+    fn split_part(record: &'a [u8]) -> Option<RecordKey<'a>> {
+        let (&[role, short], rest) = record.strip_prefix(&PART_PREFIX)?.split_first_chunk()?;
+        let (key, name) = if short < LONG_KEY {
+            rest.split_at_checked(short.into())?
+        } else {
+            let (long, rest) = rest.split_first_chunk()?;
+            let length = u32::from_be_bytes(*long) as usize;
+            // `join` would write a short length in the short form.
+            rest.split_at_checked(length).filter(|_| length >= LONG_KEY.into())?
+        };
+        Some(RecordKey { key, part: Some(PartName { role, name }) })
+    }
+}
+
+impl PartName<'_> {
+    /// Appends the key of this record of the collection `key`, which must be shorter than 4 GiB.
+    #[inline]
+    fn join(self, key: &[u8], out: &mut Vec<u8>) {
+        let short = u8::try_from(key.len()).unwrap_or(LONG_KEY);
+        out.extend_from_slice(&PART_PREFIX);
+        out.extend_from_slice(&[self.role, short]);
+        if short == LONG_KEY {
+            out.extend_from_slice(&(key.len() as u32).to_be_bytes());
+        }
+        out.extend_from_slice(key);
+        out.extend_from_slice(self.name);
+    }
+}

@@ -1,7 +1,6 @@
 //! Encoding of the parts that several messages have in common.
 
-use crate::error::DecodeProblem;
-use crate::read::{DecodeResult, FieldReader};
+use crate::read::{DecodeProblem, DecodeResult, FieldReader};
 use crate::write;
 use roaring::RoaringBitmap;
 use std::collections::BTreeMap;

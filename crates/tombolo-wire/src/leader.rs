@@ -1,15 +1,15 @@
 //! Encoding of atomic operations: leases, requests and replies.
 
-use crate::answered::{ExecutedRequest, read_executed_request, write_executed_request};
-use crate::parts::{
-    MIN_DOT_BYTES, read_dot, read_name, read_option, write_dot, write_names, write_option,
+use crate::fields::{
+    MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,
+    write_node_id, write_option,
 };
-use crate::read::{DecodeResult, FieldReader};
-use crate::route::{read_following, read_path, write_following, write_path};
-use crate::write;
+use crate::read::{DecodeProblem, DecodeResult, FieldReader};
+use crate::write::{self, Tags};
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, Done, Incarnation, Refused, Remembered, Reply, Request, RequestId, RequestRef,
+    AtomicMessage, Done, Following, Incarnation, NodeId, Refused, Remembered, Reply, Request,
+    RequestId, RequestRef, Route, Standing, TOLD_BYTES,
 };
 
 // Tags of the atomic messages.
@@ -205,4 +205,97 @@ pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<
         let old = reader.flag("old")?;
         Ok(Remembered { id, floor, dot, told, lost, old })
     })
+}
+
+// MERGED: Encoding of the routes to a leader.
+
+const LEADER_PRIORITIES: Tags<Standing> =
+    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
+
+pub(crate) fn write_following(out: &mut Vec<u8>, following: &Following) {
+    write_option(out, following.route.as_ref(), write_route);
+    write::varint(out, following.serial);
+    write::flag(out, following.lease);
+}
+
+pub(crate) fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
+    let route = read_option(reader, "route", read_route)?;
+    let serial = reader.varint("route")?;
+    Ok(Following { route, serial, lease: reader.flag("lease")? })
+}
+
+fn write_route(out: &mut Vec<u8>, route: &Route) {
+    write_node_id(out, &route.leader);
+    write::tag(out, LEADER_PRIORITIES, &route.standing);
+    write::varint(out, route.term);
+    write_path(out, &route.path);
+    write::u32(out, route.cost);
+}
+
+fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
+    let name = read_name(reader, "leader's name")?;
+    let leader = NodeId { name, started: read_start(reader, "leader's start")? };
+    let standing = reader.tag("standing", LEADER_PRIORITIES)?;
+    let term = reader.varint("term")?;
+    let path = read_path(reader)?;
+    Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
+}
+
+pub(crate) fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
+    write::list(out, path, |out, node| write::u64(out, node.0));
+}
+
+pub(crate) fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
+    reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
+}
+
+// MERGED: The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
+
+/// The part of an op that identifies the request it executes, with the result.
+pub(crate) struct ExecutedRequest;
+
+impl ExecutedRequest {
+    /// Length of the fixed-size fields: request id, floor, and length of the result.
+    pub(crate) const MIN_BYTES: usize = 26;
+    /// Reserved length that means "no result".
+    const NO_PAYLOAD: u16 = u16::MAX;
+    /// Reserved length that means "the result is lost".
+    const LOST: u16 = u16::MAX - 1;
+}
+
+/// Appends the request that an op executes, with its result.
+pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
+    let length = match request.told {
+        // The two largest lengths can serve as markers, because `TOLD_BYTES` is far below them.
+        _ if request.lost => ExecutedRequest::LOST,
+        None => ExecutedRequest::NO_PAYLOAD,
+        Some(told) => told.len() as u16,
+    };
+    out.extend_from_slice(&request.id.origin.0.to_le_bytes());
+    out.extend_from_slice(&request.id.number.to_le_bytes());
+    out.extend_from_slice(&request.floor.to_le_bytes());
+    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(request.told.unwrap_or_default());
+}
+
+/// Reads the request that an op executes, with its result.
+pub(crate) fn read_executed_request<'a>(
+    reader: &mut FieldReader<'a>,
+) -> DecodeResult<RequestRef<'a>> {
+    let origin = Incarnation(reader.u64("asker")?);
+    let id = RequestId { origin, number: reader.u64("number")? };
+    let floor = reader.u64("floor")?;
+    let length = reader.u16("told")?;
+    // Two reserved lengths mean "no result" and "the result is lost".
+    let (told, lost) = match length {
+        ExecutedRequest::NO_PAYLOAD => (None, false),
+        ExecutedRequest::LOST => (None, true),
+        length if usize::from(length) > TOLD_BYTES => {
+            let length = length.into();
+            let limit = TOLD_BYTES;
+            return Err(reader.error("told", DecodeProblem::Length { length, limit }));
+        }
+        length => (Some(reader.take("told", length.into())?), false),
+    };
+    Ok(RequestRef { id, floor, told, lost })
 }

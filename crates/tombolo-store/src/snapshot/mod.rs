@@ -16,7 +16,7 @@ pub(crate) mod export;
 
 use crate::collections::{Collection, OutgoingPage, RecordFilter, StoredCollection};
 use crate::record::Record;
-use crate::records::TableMemory;
+use crate::table_memory::TableMemory;
 use crate::view::ReadSettings;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;

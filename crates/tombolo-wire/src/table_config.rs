@@ -2,10 +2,9 @@
 //!
 //! Links and backups use the same frame, with one difference: see [`ConfigLayout`].
 
-use crate::error::{DecodeError, DecodeProblem};
-use crate::frame::framed;
-use crate::parts::{read_option, read_table_name, write_option};
-use crate::read::{DecodeResult, FieldReader};
+use crate::fields::{read_option, read_table_name, write_option};
+use crate::framing::framed;
+use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{

@@ -21,12 +21,17 @@
 //! the edits, and may be busy until the commit, so the writer would wait for itself.
 
 use super::ConcurrentStore;
-use super::open_keys::OpenKey;
-use crate::collections::{self, IncomingPage};
+use crate::collections::{self, IncomingPage, OpenCollection, RangeDeletes, UndoBounds};
 use crate::record::{Record, Removal, RemovalFilter};
+use hashbrown::HashTable;
+use std::collections::BTreeSet;
 use std::mem;
-use tombolo_core::{BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey};
-use tombolo_data::encoding::PartKey;
+use std::ops::Range;
+use std::sync::Arc;
+use tombolo_core::{
+    BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey, VisibleOwners,
+};
+use tombolo_data::encoding::{PartKey, Role};
 use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
@@ -60,7 +65,7 @@ impl OpenKeys for ConcurrentStore {
 }
 
 /// The result of [`Store::open_key`](tombolo_core::Store::open_key).
-pub(super) struct StoreCursor<'s> {
+pub(crate) struct StoreCursor<'s> {
     store: &'s mut ConcurrentStore,
     key: &'s [u8],
     /// The number of the key among the open keys. Only the first edit opens the key, so that
@@ -70,7 +75,7 @@ pub(super) struct StoreCursor<'s> {
 
 impl<'s> StoreCursor<'s> {
     #[inline]
-    pub(super) fn new(store: &'s mut ConcurrentStore, key: &'s [u8]) -> StoreCursor<'s> {
+    pub(crate) fn new(store: &'s mut ConcurrentStore, key: &'s [u8]) -> StoreCursor<'s> {
         StoreCursor { store, key, number: None }
     }
 }
@@ -162,7 +167,7 @@ impl ConcurrentStore {
 
     /// Returns `key` with its edits, if it is open.
     #[inline]
-    pub(super) fn opened(&self, key: &[u8]) -> Option<&OpenKey> {
+    pub(crate) fn opened(&self, key: &[u8]) -> Option<&OpenKey> {
         if self.open.keys.is_empty() {
             return None;
         }
@@ -171,7 +176,7 @@ impl ConcurrentStore {
     }
 
     /// Passes the versions of `record` to `visit`, with the edits so far.
-    pub(super) fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+    pub(crate) fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
         let open = self.opened(record.key);
         let entry = if open.is_none() { self.writer.get(record.key) } else { None };
         let Some(part) = PartKey::of_record(record) else {
@@ -271,5 +276,273 @@ impl ConcurrentStore {
         if !has_value || self.batch == Some(BatchKind::Direct) {
             self.at_commit.index_removals.push(record.into());
         }
+    }
+}
+
+// MERGED: The keys that the writer has opened since the last commit.
+//
+// One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
+// changes the open keys, and `commit.rs` shows them to readers.
+//
+// A key that was only read is closed when the next one is opened, so only the changed keys and
+// the last one can make their readers wait until the commit.
+
+/// Number of open keys up to which a search compares them all, which is faster than an index.
+const UNINDEXED_KEYS: usize = 8;
+
+/// Number of items for which a list keeps its memory after a commit.
+pub(crate) const RETAINED_ITEMS: usize = 64;
+
+/// Bytes for which a buffer keeps its memory after a commit.
+pub(crate) const RETAINED_BYTES: usize = 16 << 10;
+
+/// The open keys, each with a number. The list is empty between two batches.
+#[derive(Default)]
+pub(crate) struct OpenKeyList {
+    /// The keys that were changed. The last one may have been read only.
+    pub(crate) keys: Vec<OpenKey>,
+    /// The bytes of these keys.
+    pub(crate) key_bytes: Vec<u8>,
+    /// The numbers of the keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    ///
+    /// Invariant: the index lacks no such key but `current`.
+    index: HashTable<usize>,
+    /// The number of the key that was opened last.
+    current: usize,
+}
+
+/// The content of a key, with the edits so far.
+pub(crate) struct OpenKey {
+    /// The place of the key in [`OpenKeyList::key_bytes`].
+    pub(crate) bytes: Range<usize>,
+    pub(crate) hash: u64,
+    pub(crate) string: Option<Record>,
+    pub(crate) is_string_changed: bool,
+    pub(crate) collection: OpenCollection,
+    /// Set once the commit has to visit the key's entry a second time.
+    pub(crate) marker: Option<CommitMarker>,
+}
+
+/// The way in which a commit of several keys hides the change of one key until all are ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitMarker {
+    /// The map has a [pending](Record::pending) entry.
+    Pending,
+    /// The map has the new string, or the one that is to be removed, and it is busy.
+    Busy,
+}
+
+/// The changes of a batch that belong to no key, and wait for the commit.
+#[derive(Default)]
+pub(crate) struct TableChanges {
+    /// The visible owners, if the batch changes them.
+    pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
+    pub(crate) hidden_keys: Option<usize>,
+    /// The records that may have to leave the ordered index.
+    pub(crate) index_removals: Vec<Box<[u8]>>,
+}
+
+/// Appends `piece` to `bytes`, and returns its range there.
+#[inline]
+pub(crate) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
+    bytes.extend_from_slice(piece);
+    bytes.len() - piece.len()..bytes.len()
+}
+
+impl OpenKeyList {
+    /// Returns the number of `key`, if that is the key that was opened last.
+    #[inline]
+    pub(crate) fn current(&self, key: &[u8]) -> Option<usize> {
+        let open = self.keys.get(self.current)?;
+        (self.key_bytes[open.bytes.clone()] == *key).then_some(self.current)
+    }
+
+    /// Returns the number of `key`, if that is open and not the [current](Self::current) key.
+    #[inline(never)]
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        let OpenKeyList { keys, key_bytes, index, .. } = self;
+        let is = |at: &usize| keys[*at].hash == hash && key_bytes[keys[*at].bytes.clone()] == *key;
+        (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
+    }
+
+    /// Leaves the current key, and makes `key` the current one if it is open. Returns its number
+    /// then. After `None`, the caller must [push](Self::push) the key.
+    #[inline]
+    pub(crate) fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
+        if self.keys.is_empty() {
+            return None;
+        }
+        self.close_unchanged();
+        let OpenKeyList { keys, index, .. } = self;
+        for number in UNINDEXED_KEYS + index.len()..keys.len() {
+            index.insert_unique(keys[number].hash, number, |other| keys[*other].hash);
+        }
+        self.find(hash, key).inspect(|number| self.current = *number)
+    }
+
+    /// Adds `key` without any content, as the current key. Returns its number.
+    #[inline]
+    pub(crate) fn push(&mut self, hash: u64, key: &[u8]) -> usize {
+        self.current = self.keys.len();
+        self.keys.push(OpenKey {
+            bytes: append(&mut self.key_bytes, key),
+            hash,
+            string: None,
+            is_string_changed: false,
+            collection: OpenCollection::default(),
+            marker: None,
+        });
+        self.current
+    }
+
+    /// Gives the last key back to its readers, if it was only read.
+    #[inline]
+    pub(crate) fn close_unchanged(&mut self) {
+        let is_changed = |open: &OpenKey| open.is_string_changed || open.collection.is_edited();
+        if self.keys.last().is_some_and(|last| !is_changed(last)) {
+            self.close_last();
+        }
+    }
+
+    #[inline(never)]
+    fn close_last(&mut self) {
+        let Some(last) = self.keys.last_mut() else { return };
+        last.collection.release_unchanged();
+        self.key_bytes.truncate(last.bytes.start);
+        self.keys.truncate(self.keys.len() - 1);
+    }
+
+    /// Forgets the keys after their commit.
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        if self.keys.capacity() > RETAINED_ITEMS || self.key_bytes.capacity() > RETAINED_BYTES {
+            return self.free_memory();
+        }
+        self.keys.clear();
+        self.key_bytes.clear();
+        self.index.clear();
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        *self = OpenKeyList::default();
+    }
+}
+
+// MERGED: The undo journal of a direct transaction.
+//
+// A direct transaction edits its keys at once, and may still fail. So each edit first saves what
+// it replaces. For example, `HSET h f 1 g 2` saves the old version of `f`, and that `g` had none.
+// A rollback writes the saved versions back, the last one first.
+//
+// No other change of the store can fail, so the journal is empty outside of direct transactions.
+
+/// What it takes to undo the edits of a transaction, the oldest first.
+#[derive(Default)]
+pub(crate) struct Journal {
+    /// The edits, each with the number of its open key.
+    edits: Vec<(usize, Undo)>,
+    /// The saved versions, each with the range of its value.
+    versions: Vec<(EntryRef<'static>, Option<Range<usize>>)>,
+    /// The names of the edited records, and the values of the saved versions.
+    bytes: Vec<u8>,
+}
+
+enum Undo {
+    String(Option<Record>),
+    Part {
+        role: Role,
+        name: Range<usize>,
+        /// The number of the first saved version. The others follow up to those of the next edit.
+        first_version: usize,
+        /// The bounds of the collection, if it was large.
+        bounds: Option<UndoBounds>,
+    },
+}
+
+impl Journal {
+    /// Returns the number of edits.
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.edits.len()
+    }
+
+    /// Saves the `string` that an edit has taken from the open key with this number.
+    #[inline]
+    pub(crate) fn save_string(&mut self, key: usize, string: Option<Record>) {
+        self.edits.push((key, Undo::String(string)));
+    }
+
+    /// Notes an edit of the record `part`, in the open key with this number. The caller must then
+    /// pass each version that the record has to [`Journal::save_version`].
+    #[inline]
+    pub(crate) fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
+        let name = append(&mut self.bytes, part.name);
+        let first_version = self.versions.len();
+        self.edits.push((key, Undo::Part { role: part.role, name, first_version, bounds }));
+    }
+
+    #[inline]
+    pub(crate) fn save_version(&mut self, version: &EntryRef<'_>) {
+        let value = version.value.map(|value| append(&mut self.bytes, value));
+        self.versions.push((EntryRef { value: None, ..*version }, value));
+    }
+
+    /// Undoes all edits of the `open` keys but the first `savepoint`.
+    pub(crate) fn undo(
+        &mut self,
+        savepoint: usize,
+        open: &mut OpenKeyList,
+        range_deletes: &mut RangeDeletes,
+    ) {
+        let Journal { edits, versions, bytes } = self;
+        let mut small_keys = BTreeSet::new();
+        for (number, undo) in edits.drain(savepoint..).rev() {
+            let edited = &mut open.keys[number];
+            match undo {
+                Undo::String(string) => edited.string = string,
+                Undo::Part { role, name, first_version, bounds } => {
+                    let key = &open.key_bytes[edited.bytes.clone()];
+                    let part = PartKey { role, key, name: &bytes[name.clone()] };
+                    let mut restored = versions.drain(first_version..).map(|(version, value)| {
+                        EntryRef { value: value.map(|value| &bytes[value]), ..version }
+                    });
+                    let collection = &mut edited.collection;
+                    collection.edit(part, &mut { Removal::ALL }, restored.next(), range_deletes);
+                    for sibling in restored {
+                        collection.edit(
+                            part,
+                            &mut Removal::These(&[]),
+                            Some(sibling),
+                            range_deletes,
+                        );
+                    }
+                    match bounds {
+                        Some(bounds) => collection.restore(bounds),
+                        None => _ = small_keys.insert(number),
+                    }
+                    bytes.truncate(name.start);
+                }
+            }
+        }
+        small_keys.into_iter().for_each(|number| open.keys[number].collection.restore_small());
+    }
+
+    /// Forgets the edits after their commit.
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        let items = self.edits.capacity().max(self.versions.capacity());
+        if items > RETAINED_ITEMS || self.bytes.capacity() > RETAINED_BYTES {
+            return self.free_memory();
+        }
+        self.edits.clear();
+        self.versions.clear();
+        self.bytes.clear();
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        *self = Journal::default();
     }
 }

@@ -1,6 +1,6 @@
 //! Recordings: the messages of a snapshot, made from a capture.
 
-use crate::capture::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
+use crate::snapshot::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
 use crate::store::ConcurrentStore;
 use std::borrow::BorrowMut;
 use std::collections::VecDeque;

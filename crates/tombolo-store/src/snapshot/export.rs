@@ -16,9 +16,8 @@
 
 use super::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit, is_of_lease, lock};
 use crate::collections::RecordFilter;
-use crate::kept::OwnedRecord;
 use crate::record::{Indirect, Record};
-use crate::view::ViewResult;
+use crate::view::{OwnedRecord, ViewResult};
 use std::ops::ControlFlow;
 use std::time::SystemTime;
 use tombolo_core::{ClientLease, EntryRef, LeaseId, Millis};

@@ -35,12 +35,12 @@ impl Anchor {
 }
 
 /// The rest of the value of a new record, which is not written yet.
-pub(super) struct ValueFiller<'a>(&'a mut [MaybeUninit<u8>]);
+pub(crate) struct ValueFiller<'a>(&'a mut [MaybeUninit<u8>]);
 
 impl ValueFiller<'_> {
     /// Lets `fill` write all of `value`. Panics if it leaves a part.
     #[inline]
-    pub(super) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut ValueFiller<'_>)) {
+    pub(crate) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut ValueFiller<'_>)) {
         let mut filler = ValueFiller(value);
         fill(&mut filler);
         assert!(filler.0.is_empty(), "the pieces fill the value");
@@ -48,7 +48,7 @@ impl ValueFiller<'_> {
 
     /// Appends a piece. Panics if there is no room for it.
     #[inline(always)]
-    pub(super) fn put(&mut self, piece: &[u8]) {
+    pub(crate) fn put(&mut self, piece: &[u8]) {
         if !piece.is_empty() {
             let target = self.0.split_off_mut(..piece.len());
             let target = target.expect("the pieces are not longer than the value");
