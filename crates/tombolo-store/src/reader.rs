@@ -1,4 +1,8 @@
 //! The read handle of a table.
+//!
+//! The reader's part in eviction: it notes uses, and samples keys.
+//!
+//! The store as the rules of the data types read it.
 
 use crate::collections::{
     BagRecords, BagView, ClonedCollection, Collection, Collections, RecordFilter, StoredCollection,
@@ -26,6 +30,9 @@ const PREFETCH_KEYS: usize = 8;
 /// Number of invisible keys after which one call of a scan returns.
 const MAX_SKIPPED: usize = 4_096;
 
+/// Number of positions of a map for each place of a sample.
+const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
+
 /// The read handle of a table. Reads take no lock, except for a short one of a large collection. A
 /// read of a key waits while a transaction is editing that key.
 ///
@@ -36,10 +43,6 @@ const MAX_SKIPPED: usize = 4_096;
 pub struct Reader {
     pub(crate) records: Arc<TableMemory>,
 }
-
-/// The hash of a key, for [`Reader::prefetch_record`].
-#[derive(Clone, Copy, Debug)]
-pub struct KeyHash(u64);
 
 impl Reader {
     pub(crate) fn new(records: Arc<TableMemory>) -> Reader {
@@ -272,7 +275,7 @@ impl Reader {
     }
 
     /// Does what [`TableMemory::scan_keys`](tombolo_data::Records::scan_keys) describes.
-    pub(crate) fn scan_keys(
+    fn scan_keys(
         &self,
         cursor: u64,
         count: usize,
@@ -295,7 +298,7 @@ impl Reader {
     }
 
     /// The cursor at which a scan meets `key`.
-    pub(crate) fn cursor_of(&self, key: &[u8]) -> u64 {
+    fn cursor_of(&self, key: &[u8]) -> u64 {
         walk::cursor_at(self.records.map.position(key))
     }
 
@@ -326,7 +329,7 @@ impl Reader {
     }
 
     /// Does what [`TableMemory::any_key`](tombolo_data::Records::any_key) describes.
-    pub(crate) fn any_user_key(
+    fn any_user_key(
         &self,
         random: u64,
         now: Millis,
@@ -359,136 +362,7 @@ impl Reader {
         };
         map.pick_random(random % POSITIONS, is_candidate, pick, may_go_on)
     }
-}
 
-/// The keys of an ordered table, in the order of their bytes.
-#[derive(Clone, Copy)]
-pub struct OrderedKeys<'a> {
-    records: &'a TableMemory,
-}
-
-impl OrderedKeys<'_> {
-    /// Passes the visible keys from `from` to `to` to `visit`, in ascending order, until `visit`
-    /// breaks. Contradictory bounds give an empty range.
-    ///
-    /// Records that exist throughout the call are passed exactly once; others may be missing.
-    /// Finding the first key takes logarithmic time. Keys whose value is expired or hidden cost a
-    /// lookup each.
-    pub fn range(
-        &self,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        now: Millis,
-        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) {
-        if let Some(index) = &self.records.index {
-            let mut batch = KeyBatch::default();
-            index.ascend(from, to, |keys| {
-                self.visit_keys(keys.prefix(), keys.suffixes(), &mut batch, now, &mut visit)
-            });
-        }
-    }
-
-    /// Like [`range`](Ordered::range), but in descending order from `to` to `from`. Takes the same
-    /// time.
-    pub fn range_back(
-        &self,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        now: Millis,
-        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) {
-        if let Some(index) = &self.records.index {
-            let mut batch = KeyBatch::default();
-            index.descend(from, to, |keys| {
-                self.visit_keys(keys.prefix(), keys.suffixes().rev(), &mut batch, now, &mut visit)
-            });
-        }
-    }
-
-    /// Passes the visible entries of some keys to `visit`. All of the keys begin with `prefix`.
-    fn visit_keys<'k>(
-        &self,
-        prefix: &[u8],
-        mut suffixes: impl Iterator<Item = &'k [u8]>,
-        batch: &mut KeyBatch,
-        now: Millis,
-        visit: &mut impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> ControlFlow<()> {
-        let context = self.records.settings.context(|| now);
-        let pin = self.records.map.pin();
-        while batch.fill(prefix, &mut suffixes) {
-            // Prefetch all keys of the batch in parallel, instead of waiting for memory once per
-            // key.
-            pin.prefetch_keys(batch.keys());
-            for key in batch.keys() {
-                let part = self.records.part(key);
-                let key_entry = pin.entry(key);
-                let string = key_entry.as_deref().and_then(Record::string);
-                context.with_visible(key, part.as_ref().or(string), |entry| match entry {
-                    Some(entry) => visit(key, entry),
-                    None => ControlFlow::Continue(()),
-                })?;
-            }
-        }
-        ControlFlow::Continue(())
-    }
-}
-
-/// A batch of complete keys, assembled from prefix and suffixes, so that their records can be
-/// prefetched together. Looking up each key separately took more than twice as long.
-struct KeyBatch {
-    bytes: Vec<u8>,
-    /// End of each key in `bytes`.
-    ends: Vec<usize>,
-    /// Size of the next batch.
-    count: usize,
-}
-
-impl Default for KeyBatch {
-    /// Begins with a batch of one key, because callers often need no more.
-    fn default() -> KeyBatch {
-        KeyBatch { bytes: Vec::new(), ends: Vec::new(), count: 1 }
-    }
-}
-
-impl KeyBatch {
-    /// Replaces the batch by the next keys. Returns false if there are none.
-    fn fill<'k>(&mut self, prefix: &[u8], suffixes: &mut impl Iterator<Item = &'k [u8]>) -> bool {
-        self.bytes.clear();
-        self.ends.clear();
-        for suffix in suffixes.take(replace(&mut self.count, PREFETCH_KEYS)) {
-            self.bytes.extend_from_slice(prefix);
-            self.bytes.extend_from_slice(suffix);
-            self.ends.push(self.bytes.len());
-        }
-        !self.ends.is_empty()
-    }
-
-    fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.ends.iter().scan(0, |begin, end| Some(&self.bytes[replace(begin, *end)..*end]))
-    }
-}
-
-// MERGED: The reader's part in eviction: it notes uses, and samples keys.
-
-/// Number of positions of a map for each place of a sample.
-const POSITIONS_PER_BUCKET: u64 = POSITIONS / PLACES;
-
-impl TableMemory {
-    /// Notes the use of a string, if uses are noted.
-    #[inline]
-    pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
-        if self.uses.is_on.load(Relaxed)
-            && let Some(string) = string
-        {
-            string.change_usage(used_again);
-            self.uses.note(self.map.hash(string.key()));
-        }
-    }
-}
-
-impl Reader {
     /// Turns the noting of uses on or off.
     pub fn set_tracks_usage(&self, notes: bool) {
         self.records.uses.is_on.store(notes, Relaxed);
@@ -502,12 +376,12 @@ impl Reader {
 
     /// Notes the use of a string, if uses are noted.
     #[inline]
-    pub(crate) fn note_use_of_record(&self, record: Option<&Record>) {
+    fn note_use_of_record(&self, record: Option<&Record>) {
         self.records.note_use_of_string(record);
     }
 
     /// Notes the use of a key for the other nodes.
-    pub(crate) fn note_use_of_key(&self, key: &[u8]) {
+    fn note_use_of_key(&self, key: &[u8]) {
         self.records.uses.note(self.records.map.hash(key));
     }
 
@@ -578,11 +452,7 @@ impl Reader {
         }
         end / POSITIONS_PER_BUCKET
     }
-}
 
-// MERGED: The store as the rules of the data types read it.
-
-impl Reader {
     /// Does [`data::Records::key`] for the key of a collection's record, which lies in the entry of
     /// another key.
     #[cold]
@@ -758,5 +628,131 @@ impl data::Records for Reader {
 
     fn bytes(&self) -> usize {
         self.bytes()
+    }
+}
+
+/// The hash of a key, for [`Reader::prefetch_record`].
+#[derive(Clone, Copy, Debug)]
+pub struct KeyHash(u64);
+
+/// The keys of an ordered table, in the order of their bytes.
+#[derive(Clone, Copy)]
+pub struct OrderedKeys<'a> {
+    records: &'a TableMemory,
+}
+
+impl OrderedKeys<'_> {
+    /// Passes the visible keys from `from` to `to` to `visit`, in ascending order, until `visit`
+    /// breaks. Contradictory bounds give an empty range.
+    ///
+    /// Records that exist throughout the call are passed exactly once; others may be missing.
+    /// Finding the first key takes logarithmic time. Keys whose value is expired or hidden cost a
+    /// lookup each.
+    pub fn range(
+        &self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        now: Millis,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) {
+        if let Some(index) = &self.records.index {
+            let mut batch = KeyBatch::default();
+            index.ascend(from, to, |keys| {
+                self.visit_keys(keys.prefix(), keys.suffixes(), &mut batch, now, &mut visit)
+            });
+        }
+    }
+
+    /// Like [`range`](Ordered::range), but in descending order from `to` to `from`. Takes the same
+    /// time.
+    pub fn range_back(
+        &self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        now: Millis,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) {
+        if let Some(index) = &self.records.index {
+            let mut batch = KeyBatch::default();
+            index.descend(from, to, |keys| {
+                self.visit_keys(keys.prefix(), keys.suffixes().rev(), &mut batch, now, &mut visit)
+            });
+        }
+    }
+
+    /// Passes the visible entries of some keys to `visit`. All of the keys begin with `prefix`.
+    fn visit_keys<'k>(
+        &self,
+        prefix: &[u8],
+        mut suffixes: impl Iterator<Item = &'k [u8]>,
+        batch: &mut KeyBatch,
+        now: Millis,
+        visit: &mut impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let context = self.records.settings.context(|| now);
+        let pin = self.records.map.pin();
+        while batch.fill(prefix, &mut suffixes) {
+            // Prefetch all keys of the batch in parallel, instead of waiting for memory once per
+            // key.
+            pin.prefetch_keys(batch.keys());
+            for key in batch.keys() {
+                let part = self.records.part(key);
+                let key_entry = pin.entry(key);
+                let string = key_entry.as_deref().and_then(Record::string);
+                context.with_visible(key, part.as_ref().or(string), |entry| match entry {
+                    Some(entry) => visit(key, entry),
+                    None => ControlFlow::Continue(()),
+                })?;
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// A batch of complete keys, assembled from prefix and suffixes, so that their records can be
+/// prefetched together. Looking up each key separately took more than twice as long.
+struct KeyBatch {
+    bytes: Vec<u8>,
+    /// End of each key in `bytes`.
+    ends: Vec<usize>,
+    /// Size of the next batch.
+    count: usize,
+}
+
+impl KeyBatch {
+    /// Replaces the batch by the next keys. Returns false if there are none.
+    fn fill<'k>(&mut self, prefix: &[u8], suffixes: &mut impl Iterator<Item = &'k [u8]>) -> bool {
+        self.bytes.clear();
+        self.ends.clear();
+        for suffix in suffixes.take(replace(&mut self.count, PREFETCH_KEYS)) {
+            self.bytes.extend_from_slice(prefix);
+            self.bytes.extend_from_slice(suffix);
+            self.ends.push(self.bytes.len());
+        }
+        !self.ends.is_empty()
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.ends.iter().scan(0, |begin, end| Some(&self.bytes[replace(begin, *end)..*end]))
+    }
+}
+
+impl Default for KeyBatch {
+    /// Begins with a batch of one key, because callers often need no more.
+    fn default() -> KeyBatch {
+        KeyBatch { bytes: Vec::new(), ends: Vec::new(), count: 1 }
+    }
+}
+
+impl TableMemory {
+    /// Notes the use of a string, if uses are noted.
+    #[inline]
+    pub(crate) fn note_use_of_string(&self, string: Option<&Record>) {
+        if self.uses.is_on.load(Relaxed)
+            && let Some(string) = string
+        {
+            string.change_usage(used_again);
+            self.uses.note(self.map.hash(string.key()));
+        }
     }
 }

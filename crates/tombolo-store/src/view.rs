@@ -1,4 +1,6 @@
 //! Views: what readers see of a key's entries.
+//!
+//! Records that outlive a read.
 
 use crate::record::{Indirect, Record};
 use arc_swap::{ArcSwapOption, Guard};
@@ -301,8 +303,6 @@ fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
 fn is_owner_visible(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
     owners.as_ref().is_none_or(|owners| owners.contains(entry.owner()))
 }
-
-// MERGED: Records that outlive a read.
 
 /// A record that outlives a read. The record is shared with the table and with clones, not copied,
 /// unless a [`SiblingView`](crate::View) built it from siblings.

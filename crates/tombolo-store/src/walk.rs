@@ -4,6 +4,8 @@
 //! *place*: a position without its lowest bits. Within one entry the string comes first, and then
 //! the records of the collection. A step may end within a collection, and the cursor then also
 //! names the last record that was visited.
+//!
+//! A count of the work of reads, by which tests check that it does not grow with a collection.
 
 use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
@@ -132,8 +134,6 @@ pub(crate) fn resume(
     });
     stopped.or((next > 0).then(|| Cursor::at(next)))
 }
-
-// MERGED: A count of the work of reads, by which tests check that it does not grow with a collection.
 
 thread_local! {
     static VISITS: Cell<usize> = const { Cell::new(0) };

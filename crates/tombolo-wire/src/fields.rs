@@ -54,7 +54,7 @@ const FORGOTTEN: u8 = 2;
 const MAX_FORGOTTEN: u64 = u32::MAX as u64;
 
 /// Shortest encoding of a member: two empty strings, start time, flags, a count and a version.
-pub(crate) const MIN_NODE_BYTES: usize = 13;
+const MIN_NODE_BYTES: usize = 13;
 
 pub(crate) fn read_table(reader: &mut FieldReader<'_>) -> DecodeResult<TableId> {
     reader.u64("table").map(TableId)
@@ -299,7 +299,7 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     Ok(Entry { dot, stamp, mark, expires, value })
 }
 
-pub(crate) fn write_node(out: &mut Vec<u8>, node: &Member) {
+fn write_node(out: &mut Vec<u8>, node: &Member) {
     write_node_id(out, &node.id);
     write::string(out, &node.address);
     let left = if node.left { LEFT } else { 0 };
@@ -327,7 +327,7 @@ pub(crate) fn write_names(out: &mut Vec<u8>, names: &[String]) {
     write::list(out, names, |out, name| write::string(out, name));
 }
 
-pub(crate) fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
+fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<Member> {
     let name = read_name(reader, "member's name")?;
     let id = NodeId { name, started: read_start(reader, "member's start")? };
     let address = read_name(reader, "member's address")?;

@@ -1,4 +1,22 @@
 //! Splitting a stream of bytes into frames.
+//!
+//! Packets: groups of frames between two linked nodes, protected by a checksum.
+//!
+//! TCP's own checksum has only 16 bits, and memory along the path may be faulty. A flipped bit in a
+//! value would leave two nodes with different values under one dot, and no sync looks for that. So
+//! all bytes of a link travel in packets, and a packet with a wrong checksum ends the link.
+//!
+//! A packet contains the frames that were queued together. Ops are encoded once for all links, and
+//! so is their checksum.
+//!
+//! The format does not limit the size of a packet. The receiver decides how much it buffers.
+//!
+//! Fragments: the parts of a packet that is too large to be sent in one go.
+//!
+//! A packet with a value of 10 MB occupies a link of 20 Mbit/s for four seconds. The sender
+//! therefore cuts the packet into fragments, and sends the packets of other tables in between.
+//! Each fragment is a frame. The fragments of one packet have the same number and arrive in order.
+//! Their bytes add up to the packet with its header, from which the receiver learns the size.
 
 pub use tombolo_core::MAX_RECORD;
 
@@ -21,7 +39,18 @@ pub const MAX_NODE_LIST_FRAME: usize = 1 << 20;
 pub const LENGTH_BYTES: usize = 4;
 
 /// Length prefix of a frame above [`MAX_FRAME`].
-pub(crate) const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
+const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
+
+/// Length of a packet's header: the length of the frames, a check of that length, and the checksum.
+///
+/// The length has its own check, because a receiver with a wrong length would wait for bytes that
+/// never come, instead of finding the error.
+pub const PACKET_HEAD: usize = 16;
+
+/// Size in bytes above which a packet is worth sharing between links instead of being copied.
+pub const LARGE_PACKET: usize = 512 << 10;
+
+const FRAGMENT: u8 = 31;
 
 /// A frame that is refused because of its length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -73,26 +102,6 @@ pub(crate) fn framed(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8
 pub(crate) fn length_of(length: usize) -> [u8; LENGTH_BYTES] {
     if length > MAX_FRAME { TO_THE_END } else { (length as u32).to_le_bytes() }
 }
-
-// MERGED: Packets: groups of frames between two linked nodes, protected by a checksum.
-//
-// TCP's own checksum has only 16 bits, and memory along the path may be faulty. A flipped bit in a
-// value would leave two nodes with different values under one dot, and no sync looks for that. So
-// all bytes of a link travel in packets, and a packet with a wrong checksum ends the link.
-//
-// A packet contains the frames that were queued together. Ops are encoded once for all links, and
-// so is their checksum.
-//
-// The format does not limit the size of a packet. The receiver decides how much it buffers.
-
-/// Length of a packet's header: the length of the frames, a check of that length, and the checksum.
-///
-/// The length has its own check, because a receiver with a wrong length would wait for bytes that
-/// never come, instead of finding the error.
-pub const PACKET_HEAD: usize = 16;
-
-/// Size in bytes above which a packet is worth sharing between links instead of being copied.
-pub const LARGE_PACKET: usize = 512 << 10;
 
 /// Error for a corrupt or invalid packet. The connection cannot be used any further.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -186,15 +195,6 @@ pub fn frames<'a>(mut packet: &'a [u8], mut each: impl FnMut(&'a [u8])) -> Resul
 pub fn checksum(bytes: &[u8]) -> u32 {
     xxh3_64(bytes) as u32
 }
-
-// MERGED: Fragments: the parts of a packet that is too large to be sent in one go.
-//
-// A packet with a value of 10 MB occupies a link of 20 Mbit/s for four seconds. The sender
-// therefore cuts the packet into fragments, and sends the packets of other tables in between.
-// Each fragment is a frame. The fragments of one packet have the same number and arrive in order.
-// Their bytes add up to the packet with its header, from which the receiver learns the size.
-
-const FRAGMENT: u8 = 31;
 
 /// Some consecutive bytes of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,4 +1,8 @@
 //! Encoding of atomic operations: leases, requests and replies.
+//!
+//! Encoding of the routes to a leader.
+//!
+//! The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
 
 use crate::fields::{
     MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,
@@ -31,6 +35,9 @@ const REFUSED: u8 = 4;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
 const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequest::MIN_BYTES + 1;
+
+const LEADER_PRIORITIES: Tags<Standing> =
+    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
 
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
@@ -207,18 +214,13 @@ pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<
     })
 }
 
-// MERGED: Encoding of the routes to a leader.
-
-const LEADER_PRIORITIES: Tags<Standing> =
-    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
-
-pub(crate) fn write_following(out: &mut Vec<u8>, following: &Following) {
+fn write_following(out: &mut Vec<u8>, following: &Following) {
     write_option(out, following.route.as_ref(), write_route);
     write::varint(out, following.serial);
     write::flag(out, following.lease);
 }
 
-pub(crate) fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
+fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
     let route = read_option(reader, "route", read_route)?;
     let serial = reader.varint("route")?;
     Ok(Following { route, serial, lease: reader.flag("lease")? })
@@ -241,22 +243,20 @@ fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
     Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
 }
 
-pub(crate) fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
+fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
     write::list(out, path, |out, node| write::u64(out, node.0));
 }
 
-pub(crate) fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
+fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
     reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
 }
-
-// MERGED: The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
 
 /// The part of an op that identifies the request it executes, with the result.
 pub(crate) struct ExecutedRequest;
 
 impl ExecutedRequest {
     /// Length of the fixed-size fields: request id, floor, and length of the result.
-    pub(crate) const MIN_BYTES: usize = 26;
+    const MIN_BYTES: usize = 26;
     /// Reserved length that means "no result".
     const NO_PAYLOAD: u16 = u16::MAX;
     /// Reserved length that means "the result is lost".

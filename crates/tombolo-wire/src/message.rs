@@ -1,5 +1,15 @@
 //! Encoding of the frames on a link other than ops, and the decoder for all frames.
+//!
+//! Dumps: reading another node's copy of a table in parts.
+//!
+//! Frames of the topics lane: published messages, subscriber counts, and uses of keys.
+//!
+//! The frame with the cluster's level and the releases of its members. Every version of the
+//! protocol must read it, because it says which version is written.
+//!
+//! The frame of the strict tables, whose content only their group understands.
 
+use crate::DecodeError;
 use crate::fields::{
     read_name, read_nodes, read_option, read_seq, read_table, read_table_name, read_vector,
     write_nodes, write_option, write_vector,
@@ -11,7 +21,6 @@ use crate::read::{DecodeResult, FieldReader};
 use crate::sync::{read_sync_body, write_sync_body};
 use crate::table_config::{ConfigLayout, DECLARE, read_declare, write_declare};
 use crate::write::{self, Tags};
-use crate::{DecodeError};
 use tombolo_core::{Dropped, Incarnation, JoinState, Message, Millis, TableId, is_table_name};
 
 const ATTACH: u8 = 3;
@@ -38,6 +47,23 @@ const JOIN_STATES: Tags<JoinState> =
 
 /// Shortest encoding of a dropped table: an empty name and a number.
 const MIN_DROPPED_BYTES: usize = 2;
+
+const DUMP_REQUEST: u8 = 14;
+const DUMP_PART: u8 = 15;
+
+/// Shortest encoding of a record: two lengths and a flag.
+const MIN_RECORD_BYTES: usize = 3;
+
+const PUBLISHED: u8 = 20;
+const SUBSCRIBERS: u8 = 21;
+const KEY_USAGE: u8 = 27;
+
+const RELEASES: u8 = 29;
+
+/// Shortest encoding of a process with its release: the name is empty.
+const MIN_RELEASE_BYTES: usize = 13;
+
+const STRICT: u8 = 28;
 
 /// A frame received from a linked peer.
 #[derive(Clone, PartialEq, Debug)]
@@ -306,14 +332,6 @@ impl FrameOrdering {
     }
 }
 
-// MERGED: Dumps: reading another node's copy of a table in parts.
-
-pub(crate) const DUMP_REQUEST: u8 = 14;
-pub(crate) const DUMP_PART: u8 = 15;
-
-/// Shortest encoding of a record: two lengths and a flag.
-const MIN_RECORD_BYTES: usize = 3;
-
 /// Request for the next part of a node's copy of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DumpRequest {
@@ -383,7 +401,7 @@ pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
     });
 }
 
-pub(crate) fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
     reader.name_frame("dump ask");
     Ok(Frame::DumpRequest(DumpRequest {
         table: read_table(reader)?,
@@ -392,7 +410,7 @@ pub(crate) fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Fr
     }))
 }
 
-pub(crate) fn read_dump_part(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
+fn read_dump_part(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
     reader.name_frame("dump part");
     Ok(Frame::DumpPart(DumpPart {
         table: read_table(reader)?,
@@ -413,12 +431,6 @@ fn read_dump_record(reader: &mut FieldReader<'_>) -> DecodeResult<DumpRecord> {
         expires: read_option(reader, "expires", |reader| Ok(Millis(reader.varint("expires")?)))?,
     })
 }
-
-// MERGED: Frames of the topics lane: published messages, subscriber counts, and uses of keys.
-
-pub(crate) const PUBLISHED: u8 = 20;
-pub(crate) const SUBSCRIBERS: u8 = 21;
-pub(crate) const KEY_USAGE: u8 = 27;
 
 /// Number of subscribers that a node has for a topic, or for the topics that match a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -456,35 +468,27 @@ pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
     });
 }
 
-pub(crate) fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
     reader.name_frame("used");
     let table = read_table(reader)?;
     let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
     Ok(Frame::KeyUsage { table, uses })
 }
 
-pub(crate) fn read_published<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+fn read_published<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
     reader.name_frame("published");
     let topic = reader.bytes("topic")?;
     let message = reader.bytes("message")?;
     Ok(Frame::Published { topic, message })
 }
 
-pub(crate) fn read_subscribers<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
+fn read_subscribers<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
     reader.name_frame("subscribers");
     let pattern = reader.flag("pattern")?;
     let name = reader.bytes("name")?;
     let count = reader.varint("count")?;
     Ok(Frame::Subscribers(Subscribers { name, pattern, count }))
 }
-
-// MERGED: The frame with the cluster's level and the releases of its members. Every version of the
-// protocol must read it, because it says which version is written.
-
-pub(crate) const RELEASES: u8 = 29;
-
-/// Shortest encoding of a process with its release: the name is empty.
-const MIN_RELEASE_BYTES: usize = 13;
 
 /// The release of Tombolo that a process runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -519,7 +523,7 @@ pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
     });
 }
 
-pub(crate) fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
+fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
     let protocol = reader.name_frame("releases").u16("level")?;
     let processes = reader.list("processes", MIN_RELEASE_BYTES, |reader| {
         let process = Incarnation(reader.u64("process")?);
@@ -529,10 +533,6 @@ pub(crate) fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releas
     })?;
     Ok(Releases { protocol, processes })
 }
-
-// MERGED: The frame of the strict tables, whose content only their group understands.
-
-pub(crate) const STRICT: u8 = 28;
 
 /// Appends a frame with the concatenation of `parts`.
 pub fn encode_strict(out: &mut Vec<u8>, parts: &[&[u8]]) {

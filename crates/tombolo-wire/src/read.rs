@@ -1,4 +1,6 @@
 //! Reading the fields of a frame.
+//!
+//! Errors of the decoders.
 
 use crate::write::Tags;
 
@@ -7,8 +9,6 @@ pub(crate) struct FieldReader<'a> {
     rest: &'a [u8],
     frame: &'static str,
 }
-
-pub(crate) type DecodeResult<T> = Result<T, DecodeError>;
 
 impl<'a> FieldReader<'a> {
     pub(crate) fn new(frame: &'static str, rest: &'a [u8]) -> FieldReader<'a> {
@@ -210,7 +210,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-// MERGED: Errors of the decoders.
+pub(crate) type DecodeResult<T> = Result<T, DecodeError>;
 
 /// A frame that cannot be decoded. No part of it was applied. The link should be closed, because
 /// its two ends do not agree on the format.

@@ -14,6 +14,12 @@
 //!
 //! Invariant: a reader gets a snapshot only while the queue is empty, so it never sees a stale
 //! index. The trees are persistent, so a snapshot costs four pointers.
+//!
+//! Reads of a snapshot of a bag's index.
+//!
+//! [`BagView`] answers the questions about all keys, such as `DBSIZE`. [`BagObjects`] shows the
+//! objects of one key as a set, so that the commands of sets need no code of their own for bags.
+//! The module `bag_index` explains the trees.
 
 use super::rows::Rows;
 use super::tree::Tree;
@@ -40,6 +46,12 @@ const REINDEX_STEP: usize = 256;
 
 /// Number of bytes of a deadline or a hash in the name of a row.
 const NUMBER_LEN: usize = size_of::<u64>();
+
+/// Number of expired objects after which one page of a scan of a key ends.
+const MAX_EXPIRED_OBJECTS: usize = 1_024;
+
+/// Number of expired keys after which one page of a scan of the keys ends.
+const MAX_EXPIRED_KEYS: usize = 256;
 
 /// The records of a bag as readers see them, from which the index is derived.
 pub(crate) trait BagRecords: Send + Sync {
@@ -93,7 +105,7 @@ impl BagKey {
     }
 
     /// Returns the name of an object's row. `number` is its deadline or its hash.
-    pub(super) fn row_name(&self, number: u64, identity: &[u8]) -> Bytes<'static> {
+    fn row_name(&self, number: u64, identity: &[u8]) -> Bytes<'static> {
         let mut name = Bytes::with_numbers(&self.prefix, [number]);
         name.extend(identity);
         name
@@ -104,7 +116,7 @@ impl BagKey {
     }
 
     /// Returns the number and the identity in a row, or `None` if the row is of another key.
-    pub(super) fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
+    fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
         let name = row.name();
         let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
         let number = u64::from_be_bytes(*number);
@@ -113,16 +125,16 @@ impl BagKey {
 }
 
 /// Returns the deadline in a row of [`BagTrees::by_hash`].
-pub(super) fn deadline_of(row: RowRef<'_>) -> Millis {
+fn deadline_of(row: RowRef<'_>) -> Millis {
     row.expires().unwrap_or(Lifetime::NEVER)
 }
 
 impl BagTrees {
-    pub(super) fn by_deadline(&self) -> Rows<'_> {
+    fn by_deadline(&self) -> Rows<'_> {
         Rows::in_tree(PageKind::Index, &self.by_deadline)
     }
 
-    pub(super) fn by_hash(&self) -> Rows<'_> {
+    fn by_hash(&self) -> Rows<'_> {
         Rows::in_tree(PageKind::Index, &self.by_hash)
     }
 
@@ -131,7 +143,7 @@ impl BagTrees {
     }
 
     /// Returns the average memory that an object takes in the index, in bytes.
-    pub(super) fn bytes_per_object(&self) -> usize {
+    fn bytes_per_object(&self) -> usize {
         (self.by_deadline.bytes() + self.by_hash.bytes()) / self.by_hash.len().max(1)
     }
 
@@ -143,13 +155,13 @@ impl BagTrees {
     }
 
     /// Returns the ranks in `by_deadline` of the objects of a key that are visible at `now`.
-    pub(super) fn visible_ranks(&self, key: &BagKey, now: Millis) -> Range<usize> {
+    fn visible_ranks(&self, key: &BagKey, now: Millis) -> Range<usize> {
         let first = key.row_name(now.0.saturating_add(1), &[]);
         self.by_deadline().rank(key.sort_key(&first))..self.end_of(key)
     }
 
     /// Returns the latest deadline among the objects of a key, if it has any.
-    pub(super) fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
+    fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
         let deadline = |row: RowRef<'_>| key.parse_row(row).map(|(number, _)| Millis(number));
         self.by_deadline().range_back(0..self.end_of(key), deadline).next()?
     }
@@ -275,7 +287,7 @@ impl BagState {
     }
 
     /// Queues owners that were hidden or shown, and does the first step of indexing their records.
-    pub(crate) fn follow_owners(&mut self, toggled: &[Incarnation], records: &dyn BagRecords) {
+    fn follow_owners(&mut self, toggled: &[Incarnation], records: &dyn BagRecords) {
         for owner in toggled {
             if self.trees.records_of(*owner, &[]).next().is_some() {
                 self.queued.insert(*owner, Box::default());
@@ -443,18 +455,6 @@ impl BagIndex {
         Some(trees)
     }
 }
-
-// MERGED: Reads of a snapshot of a bag's index.
-//
-// [`BagView`] answers the questions about all keys, such as `DBSIZE`. [`BagObjects`] shows the
-// objects of one key as a set, so that the commands of sets need no code of their own for bags.
-// The module `bag_index` explains the trees.
-
-/// Number of expired objects after which one page of a scan of a key ends.
-const MAX_EXPIRED_OBJECTS: usize = 1_024;
-
-/// Number of expired keys after which one page of a scan of the keys ends.
-const MAX_EXPIRED_KEYS: usize = 256;
 
 /// The objects of a bag at one moment, with the writes of one transaction.
 pub(crate) struct BagView {

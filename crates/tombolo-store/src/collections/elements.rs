@@ -3,6 +3,12 @@
 //! [`Elements`] answers the reads of commands. A large collection has a [`SegmentSummary`] for
 //! questions about all members, such as the order of a sorted set by score. A small collection has
 //! none, and answers them by a pass over its one page.
+//!
+//! Members as readers see them: the value that was set, with the increments of all writers.
+//!
+//! Most members are one row, which is read as it is. A member that was incremented has a row for
+//! each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
+//! and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such rows up.
 
 use super::large::SegmentSummary;
 use super::rows::Rows;
@@ -15,8 +21,6 @@ use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
 use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
 use tombolo_data::{Member, Part};
 
-type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
-
 /// The members of one type under one key.
 #[derive(Clone, Copy)]
 pub(super) struct Elements<'a> {
@@ -25,32 +29,6 @@ pub(super) struct Elements<'a> {
     pub(super) rows: Rows<'a>,
     /// `None` for the one page of a small collection, which a pass over it sums up quickly.
     pub(super) summary: Option<&'a SegmentSummary>,
-}
-
-/// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
-#[inline(always)]
-fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
-    let entry = index.row_as(PageKind::Index, rank);
-    let score = match entry.plain_value() {
-        Some(odd @ [_, ..]) => odd.into(),
-        _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
-    };
-    Member::placed(entry.name(), 0, score, entry.expires())
-}
-
-/// Returns the member with this rank in a `page` of the type `of`.
-#[inline(never)]
-fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
-    for_type(
-        of,
-        #[inline(always)]
-        |of| element(of, page.row_as(PageKind::Of(of), rank)),
-    )
-}
-
-/// The sort key of a member in score order.
-fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
-    (order_of_score(element.score()), element.name())
 }
 
 impl<'a> Elements<'a> {
@@ -356,11 +334,93 @@ impl<'a> Elements<'a> {
     }
 }
 
-// MERGED: Members as readers see them: the value that was set, with the increments of all writers.
-//
-// Most members are one row, which is read as it is. A member that was incremented has a row for
-// each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
-// and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such rows up.
+type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
+
+/// The records of one member: its sums, the oldest first, and then the value that was set. The last
+/// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
+#[derive(Clone, Copy)]
+pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
+
+impl<'s, 'a> ElementRecords<'s, 'a> {
+    /// The record that was written last.
+    fn newest(self) -> &'s Part<'a> {
+        self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
+    }
+
+    /// The records without the remains of an earlier field: those that had expired when the newest
+    /// one was written. No delete reaches them, so they stay until they are swept.
+    fn live(self) -> impl Iterator<Item = &'s Part<'a>> {
+        self.0.iter().filter(move |part| {
+            let entry = part.entry();
+            let outlives = |newest: EntryRef<'_>| {
+                entry.expires == newest.expires || entry.is_visible(newest.stamp.millis())
+            };
+            entry.expires.is_none() || outlives(self.newest().entry())
+        })
+    }
+
+    /// The records that have not expired at `now`, if the member has.
+    pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+        let has_expired = !self.newest().entry().is_visible(now);
+        self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
+    }
+
+    /// The records that count, although they have expired at `now`.
+    pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+        self.live().filter(move |part| !part.entry().is_visible(now))
+    }
+
+    /// The sums that count.
+    pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
+        self.live().filter(|part| part.role().is_sum())
+    }
+
+    /// The position and the value that were set last, if any.
+    pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
+        Some(of.split(self.live().find(|part| !part.role().is_sum())?.entry().value?))
+    }
+
+    /// The position, and the value with all increments.
+    fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
+        let (set_at, base) = self.base(of).unzip();
+        let mut position = set_at.unwrap_or(u64::MAX);
+        let mut total = None;
+        for shard in self.sums() {
+            position = position.min(Sum::position(shard.key().name));
+            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
+        }
+        // Beside the sums of an earlier field, a value such as `007` stays as it was written.
+        let set = || Bytes::copied(base.unwrap_or_default());
+        let value = total.map_or_else(set, |total| total.added_to_member(of, base));
+        (if of.has_positions() { position } else { 0 }, value)
+    }
+}
+
+/// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
+#[inline(always)]
+fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
+    let entry = index.row_as(PageKind::Index, rank);
+    let score = match entry.plain_value() {
+        Some(odd @ [_, ..]) => odd.into(),
+        _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
+    };
+    Member::placed(entry.name(), 0, score, entry.expires())
+}
+
+/// Returns the member with this rank in a `page` of the type `of`.
+#[inline(never)]
+fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
+    for_type(
+        of,
+        #[inline(always)]
+        |of| element(of, page.row_as(PageKind::Of(of), rank)),
+    )
+}
+
+/// The sort key of a member in score order.
+fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
+    (order_of_score(element.score()), element.name())
+}
 
 /// Returns the member that begins with `row`.
 #[inline(always)]
@@ -428,7 +488,7 @@ pub(super) fn shown<R>(
 }
 
 /// Calls `inspect` with the records of the member that begins with `row`, in the collection `key`.
-pub(super) fn with_increments<'a, R>(
+fn with_increments<'a, R>(
     row: RowRef<'a>,
     key: &'a [u8],
     inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
@@ -439,66 +499,6 @@ pub(super) fn with_increments<'a, R>(
     let mut parts: Vec<_> = row.rows().map(|row| row.part(key)).collect();
     parts.sort_by_key(|part| (!part.role().is_sum(), part.entry().original()));
     inspect(ElementRecords(&parts))
-}
-
-/// The records of one member: its sums, the oldest first, and then the value that was set. The last
-/// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
-#[derive(Clone, Copy)]
-pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
-
-impl<'s, 'a> ElementRecords<'s, 'a> {
-    /// The record that was written last.
-    fn newest(self) -> &'s Part<'a> {
-        self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
-    }
-
-    /// The records without the remains of an earlier field: those that had expired when the newest
-    /// one was written. No delete reaches them, so they stay until they are swept.
-    fn live(self) -> impl Iterator<Item = &'s Part<'a>> {
-        self.0.iter().filter(move |part| {
-            let entry = part.entry();
-            let outlives = |newest: EntryRef<'_>| {
-                entry.expires == newest.expires || entry.is_visible(newest.stamp.millis())
-            };
-            entry.expires.is_none() || outlives(self.newest().entry())
-        })
-    }
-
-    /// The records that have not expired at `now`, if the member has.
-    pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
-        let has_expired = !self.newest().entry().is_visible(now);
-        self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
-    }
-
-    /// The records that count, although they have expired at `now`.
-    pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
-        self.live().filter(move |part| !part.entry().is_visible(now))
-    }
-
-    /// The sums that count.
-    pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
-        self.live().filter(|part| part.role().is_sum())
-    }
-
-    /// The position and the value that were set last, if any.
-    pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
-        Some(of.split(self.live().find(|part| !part.role().is_sum())?.entry().value?))
-    }
-
-    /// The position, and the value with all increments.
-    fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
-        let (set_at, base) = self.base(of).unzip();
-        let mut position = set_at.unwrap_or(u64::MAX);
-        let mut total = None;
-        for shard in self.sums() {
-            position = position.min(Sum::position(shard.key().name));
-            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
-        }
-        // Beside the sums of an earlier field, a value such as `007` stays as it was written.
-        let set = || Bytes::copied(base.unwrap_or_default());
-        let value = total.map_or_else(set, |total| total.added_to_member(of, base));
-        (if of.has_positions() { position } else { 0 }, value)
-    }
 }
 
 /// The share of a member in the fingerprint of its collection.
@@ -525,13 +525,13 @@ pub(super) fn index_order(of: CollectionType, name: &[u8], entry: &EntryRef<'_>)
 
 /// Returns the score that is the value of a member.
 #[inline]
-pub(super) fn score_in(value: &[u8]) -> f64 {
+fn score_in(value: &[u8]) -> f64 {
     value.try_into().map_or(0.0, f64::from_be_bytes)
 }
 
 /// Maps a score to an integer with the same sort order.
 #[inline]
-pub(super) fn order_of_score(score: f64) -> u64 {
+fn order_of_score(score: f64) -> u64 {
     // Adding zero turns -0 into 0, so that both have the same order.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }

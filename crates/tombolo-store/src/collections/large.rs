@@ -16,6 +16,18 @@
 //!
 //! Invariant: a record has at most one row on the shelves that are not spare. If it has several
 //! versions, that row is derived from them, and the versions themselves lie on a spare shelf.
+//!
+//! Shelves: the rows of a large collection that have the same kind and the same state.
+//!
+//! A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`SegmentSummary`], so that no
+//! read has to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the
+//! tree, which is sorted by the hashes of names, and moves `m` in the summary's index, which is
+//! sorted by score.
+//!
+//! Invariant: the summary counts exactly the members in the tree. [`Segment::put`] takes the old
+//! member out of the summary, and then adds the new one. [`Segment::adopt`] adds an entire page.
+//!
+//! The clear markers of a table, and the records that they have left to be freed.
 
 use super::elements::{self, has_increments, index_order, score_of_order, share};
 use super::rows::{PageBytes, Rows};
@@ -52,54 +64,6 @@ pub(crate) struct LargeCollection {
     tombstone_range: Option<Box<Reach>>,
     /// Bytes of the leaves that were replaced while a clone had them, since they were last taken.
     copied: usize,
-}
-
-/// The bounds of a large collection before an edit. An edit only widens them, so writing the old
-/// versions back does not restore them.
-///
-/// For example, node A undoes its write A.8 to a hash, and then deletes the hash. If the tally
-/// still reached A.8, the range tombstone would name a write that nobody has made, and the commit
-/// would have to visit every field to narrow it. Likewise, the time of an undone write would make
-/// [`LargeCollection::settle`] visit every member of a collection that has expired.
-#[derive(Clone, Copy)]
-pub(crate) struct UndoBounds {
-    oldest: Millis,
-    newest: Millis,
-    tally: TallySavepoint,
-}
-
-impl Default for LargeCollection {
-    fn default() -> LargeCollection {
-        LargeCollection {
-            segments: Vec::new(),
-            ttl_record: None,
-            cutoff: Millis(0),
-            oldest: Millis(u64::MAX),
-            newest: Millis(0),
-            tally: Tally::default(),
-            tombstone_range: None,
-            copied: 0,
-        }
-    }
-}
-
-/// Returns true if `value` is that of a member which readers see, unless it is hidden.
-#[inline]
-pub(super) fn is_element(role: Role, value: Option<&[u8]>) -> bool {
-    value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
-}
-
-/// Adds a copy of a version that a change leaves in place.
-#[cold]
-pub(super) fn keep(kept: &mut Vec<Entry>, version: &EntryRef<'_>) {
-    kept.push(version.to_entry());
-}
-
-/// Passes the record and the event of `row` to `visit`.
-#[inline]
-fn with_version(row: RowRef<'_>, visit: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
-    let part = row.part(&[]);
-    visit(part.key(), &part.entry());
 }
 
 impl LargeCollection {
@@ -591,15 +555,34 @@ impl LargeCollection {
     }
 }
 
-// MERGED: Shelves: the rows of a large collection that have the same kind and the same state.
-//
-// A shelf is a [`Tree`] of rows. A shelf of members also keeps a [`SegmentSummary`], so that no
-// read has to pass over all of them. For example, `ZADD z 5 m` replaces the row of `m` in the
-// tree, which is sorted by the hashes of names, and moves `m` in the summary's index, which is
-// sorted by score.
-//
-// Invariant: the summary counts exactly the members in the tree. [`Segment::put`] takes the old
-// member out of the summary, and then adds the new one. [`Segment::adopt`] adds an entire page.
+impl Default for LargeCollection {
+    fn default() -> LargeCollection {
+        LargeCollection {
+            segments: Vec::new(),
+            ttl_record: None,
+            cutoff: Millis(0),
+            oldest: Millis(u64::MAX),
+            newest: Millis(0),
+            tally: Tally::default(),
+            tombstone_range: None,
+            copied: 0,
+        }
+    }
+}
+
+/// The bounds of a large collection before an edit. An edit only widens them, so writing the old
+/// versions back does not restore them.
+///
+/// For example, node A undoes its write A.8 to a hash, and then deletes the hash. If the tally
+/// still reached A.8, the range tombstone would name a write that nobody has made, and the commit
+/// would have to visit every field to narrow it. Likewise, the time of an undone write would make
+/// [`LargeCollection::settle`] visit every member of a collection that has expired.
+#[derive(Clone, Copy)]
+pub(crate) struct UndoBounds {
+    oldest: Millis,
+    newest: Millis,
+    tally: TallySavepoint,
+}
 
 /// The meaning of a shelf's rows for readers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -625,6 +608,99 @@ pub(super) struct Segment {
     pub(super) summary: SegmentSummary,
 }
 
+impl Segment {
+    pub(super) fn new(kind: PageKind, state: SegmentState) -> Segment {
+        Segment { kind, state, tree: Tree::default(), summary: SegmentSummary::default() }
+    }
+
+    /// Returns the shelf that has the one page `bytes`.
+    pub(super) fn of_page(
+        kind: PageKind,
+        state: SegmentState,
+        anchor: &Anchor,
+        bytes: &[u8],
+    ) -> Segment {
+        let mut segment =
+            Segment { tree: Tree::of_page(anchor, bytes), ..Segment::new(kind, state) };
+        if let Some(of) = segment.element_type() {
+            segment.summary.add_page(of, Page::new(kind, anchor, bytes));
+        }
+        segment
+    }
+
+    /// The type of the members, if they are shown or hidden.
+    #[inline]
+    pub(super) fn element_type(&self) -> Option<CollectionType> {
+        match (self.kind, self.state) {
+            (PageKind::Of(of), SegmentState::Shown | SegmentState::Hidden) => Some(of),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn rows(&self) -> Rows<'_> {
+        Rows::in_tree(self.kind, &self.tree)
+    }
+
+    /// Memory of the shelf, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Segment>() + self.tree.bytes() + self.summary.index.bytes()
+    }
+
+    /// Returns true if the shelf has a row of the record at `address`.
+    pub(super) fn has(&self, address: &RecordAddress<'_>) -> bool {
+        let has = |element: RowRef<'_>| element.rows().any(|row| row.is_of(address));
+        self.rows().get(address.sort_key, has) == Some(true)
+    }
+
+    /// Adds the page of members in `pages`. The shelf must have a [gap](Rows::has_gap_for) for the
+    /// page. Returns what [`Tree::adopt`] does.
+    pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
+        let copied = self.tree.adopt(self.kind, &pages.anchor, pages.elements)?;
+        Some(copied + self.summary.add_page(pages.of, pages.elements()))
+    }
+
+    /// Replaces the rows of the record at `address` by those of `versions`, and passes the versions
+    /// that it had to `visit`. Returns what [`Tree::put`] does.
+    pub(super) fn put(
+        &mut self,
+        address: &RecordAddress<'_>,
+        versions: &[EntryRef<'_>],
+        is_derived: bool,
+        visit: &mut dyn FnMut(&EntryRef<'_>),
+    ) -> usize {
+        let of = self.element_type();
+        let name = address.sort_key.name;
+        let Segment { tree, summary, .. } = self;
+        let mut before = None;
+        let mut has_shards = address.is_increments;
+        let remove = &mut |old: OldElement<'_>| {
+            before = match old {
+                OldElement::Version(version) => {
+                    visit(version);
+                    of.and_then(|of| summary.count(of, name, version, false))
+                }
+                OldElement::Rows(element) => {
+                    has_shards |= has_increments(*element);
+                    summary.remove_rows(of, address, element, visit)
+                }
+            };
+            true
+        };
+        let copied = tree.put(&RecordChange { address, versions, is_derived }, Some(remove));
+        let Some(of) = of else { return copied };
+        debug_assert!(versions.len() <= 1, "readers see one row of a record");
+        let after = match has_shards {
+            true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.sort_key),
+            false => versions.first().and_then(|version| summary.count(of, name, version, true)),
+        };
+        if before.is_none() && after.is_none() {
+            return copied;
+        }
+        copied + summary.reindex(name, before, after)
+    }
+}
+
 /// The facts about the members of a shelf that would take a pass over all of them.
 #[derive(Clone, Default)]
 pub(super) struct SegmentSummary {
@@ -636,15 +712,6 @@ pub(super) struct SegmentSummary {
     pub(super) fingerprint: u64,
     /// Number of members that have increments.
     pub(super) with_shards: usize,
-}
-
-/// The entry of a member in the index. It shows a sorted set's member without a further search.
-#[derive(PartialEq)]
-struct IndexEntry {
-    order: u64,
-    expires: Option<Millis>,
-    /// The value, if it does not follow from the order, as with a score of -0.
-    odd: Option<Bytes<'static>>,
 }
 
 impl SegmentSummary {
@@ -742,100 +809,14 @@ impl SegmentSummary {
     }
 }
 
-impl Segment {
-    pub(super) fn new(kind: PageKind, state: SegmentState) -> Segment {
-        Segment { kind, state, tree: Tree::default(), summary: SegmentSummary::default() }
-    }
-
-    /// Returns the shelf that has the one page `bytes`.
-    pub(super) fn of_page(
-        kind: PageKind,
-        state: SegmentState,
-        anchor: &Anchor,
-        bytes: &[u8],
-    ) -> Segment {
-        let mut segment =
-            Segment { tree: Tree::of_page(anchor, bytes), ..Segment::new(kind, state) };
-        if let Some(of) = segment.element_type() {
-            segment.summary.add_page(of, Page::new(kind, anchor, bytes));
-        }
-        segment
-    }
-
-    /// The type of the members, if they are shown or hidden.
-    #[inline]
-    pub(super) fn element_type(&self) -> Option<CollectionType> {
-        match (self.kind, self.state) {
-            (PageKind::Of(of), SegmentState::Shown | SegmentState::Hidden) => Some(of),
-            _ => None,
-        }
-    }
-
-    #[inline]
-    pub(super) fn rows(&self) -> Rows<'_> {
-        Rows::in_tree(self.kind, &self.tree)
-    }
-
-    /// Memory of the shelf, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        size_of::<Segment>() + self.tree.bytes() + self.summary.index.bytes()
-    }
-
-    /// Returns true if the shelf has a row of the record at `address`.
-    pub(super) fn has(&self, address: &RecordAddress<'_>) -> bool {
-        let has = |element: RowRef<'_>| element.rows().any(|row| row.is_of(address));
-        self.rows().get(address.sort_key, has) == Some(true)
-    }
-
-    /// Adds the page of members in `pages`. The shelf must have a [gap](Rows::has_gap_for) for the
-    /// page. Returns what [`Tree::adopt`] does.
-    pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
-        let copied = self.tree.adopt(self.kind, &pages.anchor, pages.elements)?;
-        Some(copied + self.summary.add_page(pages.of, pages.elements()))
-    }
-
-    /// Replaces the rows of the record at `address` by those of `versions`, and passes the versions
-    /// that it had to `visit`. Returns what [`Tree::put`] does.
-    pub(super) fn put(
-        &mut self,
-        address: &RecordAddress<'_>,
-        versions: &[EntryRef<'_>],
-        is_derived: bool,
-        visit: &mut dyn FnMut(&EntryRef<'_>),
-    ) -> usize {
-        let of = self.element_type();
-        let name = address.sort_key.name;
-        let Segment { tree, summary, .. } = self;
-        let mut before = None;
-        let mut has_shards = address.is_increments;
-        let remove = &mut |old: OldElement<'_>| {
-            before = match old {
-                OldElement::Version(version) => {
-                    visit(version);
-                    of.and_then(|of| summary.count(of, name, version, false))
-                }
-                OldElement::Rows(element) => {
-                    has_shards |= has_increments(*element);
-                    summary.remove_rows(of, address, element, visit)
-                }
-            };
-            true
-        };
-        let copied = tree.put(&RecordChange { address, versions, is_derived }, Some(remove));
-        let Some(of) = of else { return copied };
-        debug_assert!(versions.len() <= 1, "readers see one row of a record");
-        let after = match has_shards {
-            true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.sort_key),
-            false => versions.first().and_then(|version| summary.count(of, name, version, true)),
-        };
-        if before.is_none() && after.is_none() {
-            return copied;
-        }
-        copied + summary.reindex(name, before, after)
-    }
+/// The entry of a member in the index. It shows a sorted set's member without a further search.
+#[derive(PartialEq)]
+struct IndexEntry {
+    order: u64,
+    expires: Option<Millis>,
+    /// The value, if it does not follow from the order, as with a score of -0.
+    odd: Option<Bytes<'static>>,
 }
-
-// MERGED: The clear markers of a table, and the records that they have left to be freed.
 
 /// The work that clear markers leave for later steps. Only the writer has it.
 #[derive(Default)]
@@ -849,7 +830,7 @@ pub(crate) struct RangeDeletes {
 impl RangeDeletes {
     /// Adds all records in `tree`, of the collection `key`. The tree and its `index` are released
     /// as the records are taken.
-    pub(super) fn push_all(&mut self, key: &[u8], kind: PageKind, tree: Tree, index: Tree) {
+    fn push_all(&mut self, key: &[u8], kind: PageKind, tree: Tree, index: Tree) {
         let key: Box<[u8]> = key.into();
         let mut index = index.into_leaves();
         let records = move |leaf: Record| {
@@ -877,4 +858,23 @@ impl RangeDeletes {
         self.left.shrink_to_fit();
         None
     }
+}
+
+/// Returns true if `value` is that of a member which readers see, unless it is hidden.
+#[inline]
+pub(super) fn is_element(role: Role, value: Option<&[u8]>) -> bool {
+    value.is_some_and(|value| !role.is_sum() || Sum::has_total(value))
+}
+
+/// Adds a copy of a version that a change leaves in place.
+#[cold]
+pub(super) fn keep(kept: &mut Vec<Entry>, version: &EntryRef<'_>) {
+    kept.push(version.to_entry());
+}
+
+/// Passes the record and the event of `row` to `visit`.
+#[inline]
+fn with_version(row: RowRef<'_>, visit: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
+    let part = row.part(&[]);
+    visit(part.key(), &part.entry());
 }

@@ -4,6 +4,8 @@
 //! row of a page. The collection of a key is part of the key's entry in the table's map. Readers
 //! get a collection as a consistent snapshot, and can keep it for as long as they like
 //! (`docs/internals/decisions/elements-are-rows-of-pages.md`).
+//!
+//! The deadlines of a table's collections.
 
 mod bag;
 mod collection;
@@ -52,12 +54,6 @@ pub struct Collections {
     /// Number of keys without a string that have members which readers see.
     shown: AtomicUsize,
     deadlines: RwLock<Deadlines>,
-}
-
-impl fmt::Debug for Collections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Collections").field("keys", &self.len()).finish_non_exhaustive()
-    }
 }
 
 impl Collections {
@@ -215,22 +211,11 @@ impl Collections {
     }
 }
 
-/// Returns true if the lifetime of the collection in `record` hides a member at `now`, or will at
-/// its deadline.
-pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
-    let Some(found) = Collection::at(record.clone(), now) else { return false };
-    let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
-    found.has_hidden_elements() || is_ahead && found.has_elements()
+impl fmt::Debug for Collections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collections").field("keys", &self.len()).finish_non_exhaustive()
+    }
 }
-
-/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
-/// addition.
-#[inline]
-pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
-    total.store(total.load(Ordering::Relaxed) + after - before, Ordering::Relaxed);
-}
-
-// MERGED: The deadlines of a table's collections.
 
 #[derive(Default)]
 struct Deadlines {
@@ -275,4 +260,19 @@ impl Deadlines {
     fn compact(&mut self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
         self.keys.compact(rank, compaction)
     }
+}
+
+/// Returns true if the lifetime of the collection in `record` hides a member at `now`, or will at
+/// its deadline.
+pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
+    let Some(found) = Collection::at(record.clone(), now) else { return false };
+    let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
+    found.has_hidden_elements() || is_ahead && found.has_elements()
+}
+
+/// Replaces a key's share of a total. Only the writer changes totals, so this needs no atomic
+/// addition.
+#[inline]
+pub(crate) fn adjust(total: &AtomicUsize, before: usize, after: usize) {
+    total.store(total.load(Ordering::Relaxed) + after - before, Ordering::Relaxed);
 }

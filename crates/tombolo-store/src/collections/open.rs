@@ -7,6 +7,12 @@
 //! A reader that got its snapshot earlier shares the memory. The first edit then copies what is
 //! shared, so that snapshots never change. A [clone](OpenCollection::open_clone) works in the same
 //! way: the map keeps the old collection like such a snapshot, and no reader waits.
+//!
+//! The clone of a collection that a staged transaction edits.
+//!
+//! A clone is an [`OpenCollection`] that the table does not know of. It begins with the record and
+//! the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
+//! table's own collection never changes.
 
 use super::collection::Collection;
 use super::large::{LargeCollection, RangeDeletes, UndoBounds};
@@ -37,23 +43,6 @@ pub(crate) struct OpenCollection {
     has_new_slot: bool,
 }
 
-/// A collection after its last edit, which readers do not see yet.
-pub(crate) struct ClosedCollection {
-    /// The standing before and after the edits. `None` stands for a key without a collection.
-    pub(crate) stats_change: [Option<CollectionStats>; 2],
-    /// `Some` if the map must get another record, or must lose the one that it has.
-    pub(crate) replacement: Option<Option<Record>>,
-    /// Bytes of replaced pages that a reader or a capture keeps.
-    copied: usize,
-    /// The record that readers wait for.
-    loan: Option<Loan>,
-}
-
-enum Loan {
-    Small(Record),
-    Large(Record, Arc<LargeCollection>, CollectionStats),
-}
-
 impl OpenCollection {
     /// Opens the collection of a key's entry in the map. `self` must be the default.
     #[inline]
@@ -74,12 +63,12 @@ impl OpenCollection {
     }
 
     /// Opens a reader's snapshot. The result is never closed, and the table never sees its edits.
-    pub(super) fn detached(snapshot: Collection) -> OpenCollection {
+    fn detached(snapshot: Collection) -> OpenCollection {
         OpenCollection { collection: Some(snapshot), ..OpenCollection::default() }
     }
 
     /// Lets the next [`OpenCollection::view`] have another time than the last one.
-    pub(super) fn forget_time(&mut self) {
+    fn forget_time(&mut self) {
         self.is_settled = false;
     }
 
@@ -338,6 +327,18 @@ impl OpenCollection {
     }
 }
 
+/// A collection after its last edit, which readers do not see yet.
+pub(crate) struct ClosedCollection {
+    /// The standing before and after the edits. `None` stands for a key without a collection.
+    pub(crate) stats_change: [Option<CollectionStats>; 2],
+    /// `Some` if the map must get another record, or must lose the one that it has.
+    pub(crate) replacement: Option<Option<Record>>,
+    /// Bytes of replaced pages that a reader or a capture keeps.
+    copied: usize,
+    /// The record that readers wait for.
+    loan: Option<Loan>,
+}
+
 impl ClosedCollection {
     /// Returns true if readers wait for [`ClosedCollection::release`].
     #[inline]
@@ -369,6 +370,11 @@ impl ClosedCollection {
     }
 }
 
+enum Loan {
+    Small(Record),
+    Large(Record, Arc<LargeCollection>, CollectionStats),
+}
+
 impl Loan {
     #[inline]
     fn end(self) {
@@ -380,12 +386,6 @@ impl Loan {
         }
     }
 }
-
-// MERGED: The clone of a collection that a staged transaction edits.
-//
-// A clone is an [`OpenCollection`] that the table does not know of. It begins with the record and
-// the pages of a reader's snapshot. Those are shared, so the first edit of each copies it, and the
-// table's own collection never changes.
 
 /// A private clone of one collection. The default has no records.
 #[derive(Default)]

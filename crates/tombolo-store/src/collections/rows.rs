@@ -3,6 +3,8 @@
 //! A small collection is one page, and a large one is a [`Tree`] of pages. [`Rows`] hides that
 //! difference from readers: it finds the page for a name or a rank, and a [`RowCursor`] continues
 //! from one page to the next.
+//!
+//! The borrowed pages of a small collection or of a leaf, on their way into or out of the store.
 
 use super::tree::Tree;
 use crate::page::{self, Anchor, Page, PageKind, RecordAddress, RowRef, SortKey, elements_in};
@@ -19,27 +21,6 @@ use tombolo_data::encoding::CollectionType;
 pub(super) struct Rows<'a> {
     pub(super) kind: PageKind,
     source: RowSource<'a>,
-}
-
-#[derive(Clone, Copy)]
-enum RowSource<'a> {
-    /// A page without some of its first members.
-    Page {
-        anchor: &'a Anchor,
-        bytes: &'a [u8],
-        skipped: usize,
-    },
-    Tree(&'a Tree),
-}
-
-/// A place among [`Rows`], from which their members are read one after the other.
-pub(super) struct RowCursor<'a> {
-    rows: Rows<'a>,
-    page: Page<'a>,
-    /// The number of members before the place in `page`.
-    within: usize,
-    /// The number of members before the place.
-    rank: usize,
 }
 
 impl<'a> Rows<'a> {
@@ -86,7 +67,7 @@ impl<'a> Rows<'a> {
     /// The page in which the member at `sort_key` is or would be. Calls `pass` with numbers that
     /// add up to that of the members in earlier pages.
     #[inline(always)]
-    pub(super) fn page_for(self, sort_key: SortKey<'_>, pass: impl FnMut(usize)) -> Page<'a> {
+    fn page_for(self, sort_key: SortKey<'_>, pass: impl FnMut(usize)) -> Page<'a> {
         let RowSource::Tree(tree) = self.source else { return self.page(None) };
         self.page(tree.leaf_for(sort_key, pass))
     }
@@ -259,6 +240,27 @@ impl<'a> Rows<'a> {
     }
 }
 
+#[derive(Clone, Copy)]
+enum RowSource<'a> {
+    /// A page without some of its first members.
+    Page {
+        anchor: &'a Anchor,
+        bytes: &'a [u8],
+        skipped: usize,
+    },
+    Tree(&'a Tree),
+}
+
+/// A place among [`Rows`], from which their members are read one after the other.
+pub(super) struct RowCursor<'a> {
+    rows: Rows<'a>,
+    page: Page<'a>,
+    /// The number of members before the place in `page`.
+    within: usize,
+    /// The number of members before the place.
+    rank: usize,
+}
+
 impl<'a> RowCursor<'a> {
     /// The member after the place.
     #[inline(always)]
@@ -314,8 +316,6 @@ impl<'a> RowCursor<'a> {
         *self = self.rows.at(rank);
     }
 }
-
-// MERGED: The borrowed pages of a small collection or of a leaf, on their way into or out of the store.
 
 /// A page of members, and the page of the TTL record if that has the same anchor.
 #[derive(Clone, Copy)]

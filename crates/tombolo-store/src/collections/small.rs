@@ -97,7 +97,7 @@ impl<'a> SmallCollection<'a> {
 
     /// Number of odd events.
     #[inline]
-    pub(super) fn irregular(self) -> usize {
+    fn irregular(self) -> usize {
         usize::from(self.head >> 3 & 15)
     }
 

@@ -11,6 +11,13 @@
 //! | length | 1 | the length of the next part; 0 for a leaf |
 //! | TTL record | | the page of the TTL record |
 //! | members | | the page of the members |
+//!
+//! Builds the pages of a transaction before its commit, without the table's lock.
+//!
+//! The dots and timestamps of the rows are not known before the commit. But a row stores them only
+//! as distances from the anchor of its page, which is the version of the first row. So the rows get
+//! consecutive numbers as placeholders, and the commit replaces each anchor without touching a row.
+//! The core then adopts the pages like those of a sync (`tombolo_core::PrebuiltPages`).
 
 use super::large::is_element;
 use super::rows::PageBytes;
@@ -179,13 +186,6 @@ pub(super) fn parts_of(
 ) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + Clone {
     records.iter().map(|(key, entry)| (PartKey::parse(key).expect("a page has parts"), entry))
 }
-
-// MERGED: Builds the pages of a transaction before its commit, without the table's lock.
-//
-// The dots and timestamps of the rows are not known before the commit. But a row stores them only
-// as distances from the anchor of its page, which is the version of the first row. So the rows get
-// consecutive numbers as placeholders, and the commit replaces each anchor without touching a row.
-// The core then adopts the pages like those of a sync (`tombolo_core::PrebuiltPages`).
 
 /// Packs `rows` into full leaves.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {

@@ -25,6 +25,8 @@ mod large;
 mod pages;
 #[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
 mod plain;
+#[cfg(not(all(feature = "huge-pages", target_os = "linux", not(miri))))]
+use {plain as arenas, plain as compaction, plain as large, plain as pages};
 mod usage;
 
 pub use arenas::set_heap_limit;

@@ -40,7 +40,7 @@ use std::ptr::{NonNull, null_mut};
 pub(crate) const CURSOR_SHIFT: u32 = 13;
 
 /// Number of keys or items that are touched together.
-pub(crate) const PREFETCH_BATCH: usize = 64;
+const PREFETCH_BATCH: usize = 64;
 
 /// An item with a key, which can be converted to a single pointer.
 ///
@@ -203,7 +203,7 @@ impl<T: MapItem> Map<T> {
 
     /// The shard of the keys with this hash.
     #[inline]
-    pub(crate) fn shard_of(&self, hash: u64) -> usize {
+    fn shard_of(&self, hash: u64) -> usize {
         hash.checked_shr(u64::BITS - self.shard_bits).unwrap_or(0) as usize
     }
 
@@ -366,7 +366,7 @@ impl<T: MapItem> PinnedMap<'_, T> {
 
     /// The first position that the step with `position` can meet. That is the beginning of its
     /// shard, or of its part in a larger shard. In a very large shard it is `position` itself.
-    pub(crate) fn begin_of_step(&self, position: u64) -> u64 {
+    fn begin_of_step(&self, position: u64) -> u64 {
         let shard = u64::MAX.checked_shr(self.map.shard_bits).unwrap_or(0);
         let groups = self.array(self.map.shard_of(position)).map_or(1, SlotArray::groups) as u64;
         let within = if groups <= self.map.step {

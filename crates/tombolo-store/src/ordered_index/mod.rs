@@ -9,6 +9,12 @@
 //! for a range of keys. A reader takes from a leaf only the keys in its range, and continues where
 //! the range ends. A replaced node is never changed, so that a reader that still holds its parent
 //! finds all keys that existed when it began. It may miss keys that were added since.
+//!
+//! Sorted keys, packed into one block of memory.
+//!
+//! Keys that are adjacent in byte order tend to have a common prefix. A block stores that prefix
+//! once, followed by the suffix of each key. Blocks are immutable: a changed one is packed from
+//! runs of old keys and the new one.
 
 use arc_swap::{ArcSwap, Guard};
 use std::cmp::Ordering;
@@ -26,35 +32,14 @@ const MIN_CHILDREN_TO_SPLIT: usize = 4;
 /// Size in bytes below which a node is merged with a neighbour that has room.
 const MERGE_BELOW_BYTES: usize = MAX_NODE_BYTES / 4;
 
-enum Node {
-    Leaf(KeyBlock),
-    /// An inner node. Boxed, because inner nodes are rare and would make every leaf larger.
-    Inner(Box<Inner>),
-}
-
-struct Inner {
-    /// The lower bound of each child except the first. These are separators, not necessarily
-    /// existing keys.
-    lows: KeyBlock,
-    children: Box<[ArcSwap<Node>]>,
-}
-
-/// Result of an insertion, as reported to the parent node.
-enum InsertResult {
-    Done,
-    /// The node was split. The key is the lower bound of the second part.
-    Split(Arc<Node>, Vec<u8>, Arc<Node>),
-}
+/// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of this, which matches
+/// glibc's block sizes. With such coarse steps, the block that an insert frees has the size that
+/// another insert needs.
+const SIZE_STEP: usize = 64;
 
 /// The ordered set of a table's keys. One writer at a time; readers never wait.
 pub(crate) struct OrderedIndex {
     root: ArcSwap<Node>,
-}
-
-impl Default for OrderedIndex {
-    fn default() -> OrderedIndex {
-        OrderedIndex { root: ArcSwap::from_pointee(Node::Leaf(KeyBlock::default())) }
-    }
 }
 
 impl OrderedIndex {
@@ -171,6 +156,18 @@ impl OrderedIndex {
     }
 }
 
+impl Default for OrderedIndex {
+    fn default() -> OrderedIndex {
+        OrderedIndex { root: ArcSwap::from_pointee(Node::Leaf(KeyBlock::default())) }
+    }
+}
+
+enum Node {
+    Leaf(KeyBlock),
+    /// An inner node. Boxed, because inner nodes are rare and would make every leaf larger.
+    Inner(Box<Inner>),
+}
+
 impl Node {
     fn inner(lows: KeyBlock, children: Box<[ArcSwap<Node>]>) -> Node {
         Node::Inner(Box::new(Inner { lows, children }))
@@ -202,6 +199,13 @@ impl Node {
     }
 }
 
+struct Inner {
+    /// The lower bound of each child except the first. These are separators, not necessarily
+    /// existing keys.
+    lows: KeyBlock,
+    children: Box<[ArcSwap<Node>]>,
+}
+
 impl Inner {
     fn size(&self) -> usize {
         self.lows.size() + size_of_val(&*self.children)
@@ -229,6 +233,13 @@ impl Inner {
         let new = new.map(ArcSwap::new);
         before.iter().map(clone_slot).chain(new).chain(after.iter().map(clone_slot)).collect()
     }
+}
+
+/// Result of an insertion, as reported to the parent node.
+enum InsertResult {
+    Done,
+    /// The node was split. The key is the lower bound of the second part.
+    Split(Arc<Node>, Vec<u8>, Arc<Node>),
 }
 
 /// True if `to` excludes `key` and all greater keys.
@@ -402,17 +413,6 @@ fn merged(left: &Node, low: KeyRun<'_>, right: &Node) -> Option<Node> {
         }
     }
 }
-
-// MERGED: Sorted keys, packed into one block of memory.
-//
-// Keys that are adjacent in byte order tend to have a common prefix. A block stores that prefix
-// once, followed by the suffix of each key. Blocks are immutable: a changed one is packed from
-// runs of old keys and the new one.
-
-/// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of this, which matches
-/// glibc's block sizes. With such coarse steps, the block that an insert frees has the size that
-/// another insert needs.
-const SIZE_STEP: usize = 64;
 
 /// A set of keys that owns its memory.
 struct KeyBlock {

@@ -14,6 +14,12 @@
 //! allocate nothing ([`Record::resize`]).
 //!
 //! Invariant: an edit that fails has changed nothing.
+//!
+//! Building pages: for a first record, and from the members of other pages.
+//!
+//! A tree builds pages when it splits a leaf or merges two, and an edit does when its row names a
+//! process that the page does not list yet. A [`PageBuilder`] copies cells as they are if their
+//! page has the same bases, which is the usual case. Otherwise it packs each row anew.
 
 use super::row::{PackedRow, SEVERAL, is_usual, length_of, packed_value, put_version, rows_in};
 use super::{
@@ -25,6 +31,10 @@ use std::ops::Range;
 use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::Bytes;
+
+/// Number of processes up to which a new page takes over the list of the old one. A longer list is
+/// made anew, without the processes that no row names any more.
+const INHERITED_PROCESSES: usize = 4;
 
 /// The place of a page in its record, and the rules for its growth.
 #[derive(Clone)]
@@ -432,16 +442,6 @@ impl Splice {
     }
 }
 
-// MERGED: Building pages: for a first record, and from the members of other pages.
-//
-// A tree builds pages when it splits a leaf or merges two, and an edit does when its row names a
-// process that the page does not list yet. A [`PageBuilder`] copies cells as they are if their
-// page has the same bases, which is the usual case. Otherwise it packs each row anew.
-
-/// Number of processes up to which a new page takes over the list of the old one. A longer list is
-/// made anew, without the processes that no row names any more.
-const INHERITED_PROCESSES: usize = 4;
-
 /// A page that is being built, member by member.
 pub(crate) struct PageBuilder {
     kind: PageKind,
@@ -519,7 +519,7 @@ impl PageBuilder {
     }
 
     /// Lists the processes that the rows of `change` name.
-    pub(super) fn admit(&mut self, change: &RecordChange<'_>) {
+    fn admit(&mut self, change: &RecordChange<'_>) {
         let origin = self.anchor.origin;
         // An owner is listed even if it is the anchor's origin, because its flag has another use.
         let owners = change.versions.iter().filter_map(|version| version.mark.owner);
@@ -598,7 +598,7 @@ impl PageBuilder {
 
 /// Appends the rows of `change` to a cell, each behind its length if the cell has several. Returns
 /// false if `bases` lack a process.
-pub(super) fn append_rows(
+fn append_rows(
     cell: &mut Vec<u8>,
     bases: PageBases<'_>,
     change: &RecordChange<'_>,
@@ -614,7 +614,7 @@ pub(super) fn append_rows(
 
 /// Does [`append_rows`] for one row that is packed already.
 #[inline]
-pub(super) fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
+fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
     if are_several {
         cell.extend_from_slice(&Bytes::of_numbers([length_of(row) as u64]));
     }

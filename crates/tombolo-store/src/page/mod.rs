@@ -27,6 +27,13 @@
 //! [`check`] validates the pages of peers and files.
 //!
 //! Invariant: a page with several members is shorter than 64 KiB. One without members has no bytes.
+//!
+//! Finding a member in a page.
+//!
+//! - A lookup in a hash, a set or a sorted set compares many tags at a time, and then mostly reads
+//!   one name. Only a new member needs its rank, which a binary search finds by hashing some names.
+//! - All other pages are searched by bisection. Queues change at their ends, so the search tries
+//!   those first.
 
 mod check;
 mod edit;
@@ -55,125 +62,6 @@ const MAY_EXPIRE: u16 = 1 << 14;
 /// Flag of the header: a row holds or held increments.
 const MAY_HAVE_INCREMENTS: u16 = 1 << 15;
 
-/// The records that a page holds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum PageKind {
-    TtlRecord,
-    RangeTombstones,
-    /// The members of a type, with their increments.
-    Of(CollectionType),
-    /// No records, but names in the order of a number.
-    Index,
-}
-
-impl PageKind {
-    /// Returns true if members are in the order of their hashes, which is the same on every node.
-    /// So a scan can continue on any node.
-    #[inline]
-    pub(crate) fn is_hashed(self) -> bool {
-        use CollectionType::{Hash, Set, SortedSet};
-        matches!(self, PageKind::Of(Hash | Set | SortedSet))
-    }
-
-    /// Returns true if members mostly come and go at the ends.
-    #[inline]
-    pub(crate) fn is_queue(self) -> bool {
-        matches!(self, PageKind::Of(CollectionType::List | CollectionType::Stream))
-    }
-
-    /// Returns the length of the base in a page of this kind.
-    #[inline]
-    fn base_length(self) -> usize {
-        if self.is_queue() || self == PageKind::Index { 8 } else { 0 }
-    }
-
-    /// Does [`for_type`] for any kind.
-    #[inline(always)]
-    fn specialize<R>(self, run: impl FnOnce(PageKind) -> R) -> R {
-        match self {
-            PageKind::Of(of) => for_type(
-                of,
-                #[inline(always)]
-                |of| run(PageKind::Of(of)),
-            ),
-            PageKind::Index => run(PageKind::Index),
-            PageKind::TtlRecord | PageKind::RangeTombstones => run(self),
-        }
-    }
-
-    /// Returns the sort key of the member with this name.
-    #[inline(always)]
-    pub(crate) fn sort_key(self, name: &[u8]) -> SortKey<'_> {
-        SortKey { order: if self.is_hashed() { xxh3_64(name) } else { 0 }, name }
-    }
-}
-
-/// Calls `run` with `of` as a constant.
-///
-/// Reading or packing a row asks for the type a dozen times. If `run` is inlined, the compiler
-/// makes a copy of it for each type, and answers those questions in advance. That halves the work
-/// of a command, which runs only one of the copies.
-#[inline(always)]
-pub(crate) fn for_type<R>(of: CollectionType, run: impl FnOnce(CollectionType) -> R) -> R {
-    match of {
-        CollectionType::Counter => run(CollectionType::Counter),
-        CollectionType::Hash => run(CollectionType::Hash),
-        CollectionType::SortedSet => run(CollectionType::SortedSet),
-        CollectionType::Set => run(CollectionType::Set),
-        CollectionType::List => run(CollectionType::List),
-        CollectionType::Stream => run(CollectionType::Stream),
-    }
-}
-
-impl From<Role> for PageKind {
-    #[inline]
-    fn from(role: Role) -> PageKind {
-        match role {
-            Role::Lifetime => PageKind::TtlRecord,
-            Role::Cleared => PageKind::RangeTombstones,
-            Role::Member(of) | Role::Increments(of) => PageKind::Of(of),
-        }
-    }
-}
-
-/// The sort key of a member.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SortKey<'a> {
-    pub(crate) order: u64,
-    pub(crate) name: &'a [u8],
-}
-
-impl SortKey<'_> {
-    /// The member's tag. It is the lowest byte, because the members of a leaf share the highest.
-    #[inline]
-    fn tag(self) -> u8 {
-        self.order as u8
-    }
-}
-
-/// All that the rows of a page are relative to.
-#[derive(Clone, Copy)]
-struct PageBases<'a> {
-    kind: PageKind,
-    anchor: &'a Anchor,
-    /// The base, and then the processes.
-    numbers: &'a [u8],
-}
-
-impl<'a> PageBases<'a> {
-    /// The base of a page that has one.
-    #[inline]
-    fn base(self) -> u64 {
-        self.numbers.first_chunk().map_or(0, |base| u64::from_le_bytes(*base))
-    }
-
-    /// The processes that rows name by their index.
-    #[inline]
-    fn processes(self) -> &'a [[u8; 8]] {
-        self.numbers[self.kind.base_length()..].as_chunks().0
-    }
-}
-
 /// A view of a page.
 #[derive(Clone, Copy)]
 pub(crate) struct Page<'a> {
@@ -186,36 +74,6 @@ pub(crate) struct Page<'a> {
     start: usize,
     ends: &'a [[u8; 2]],
     tags: &'a [u8],
-}
-
-#[inline]
-fn header_of(bytes: &[u8]) -> u16 {
-    bytes.first_chunk().map_or(0, |header| u16::from_le_bytes(*header))
-}
-
-/// Returns the number of members in the page `bytes`.
-#[inline]
-pub(crate) fn elements_in(bytes: &[u8]) -> usize {
-    usize::from(header_of(bytes) & ELEMENT_COUNT)
-}
-
-/// Returns false if no row of the page `bytes` has an expiry.
-#[inline]
-pub(crate) fn may_expire(bytes: &[u8]) -> bool {
-    header_of(bytes) & MAY_EXPIRE != 0
-}
-
-/// Returns false if no row of the page `bytes` holds increments.
-#[inline]
-pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
-    header_of(bytes) & MAY_HAVE_INCREMENTS != 0
-}
-
-/// Returns the place of the base and the processes, in a page that has processes.
-#[cold]
-fn numbers_with_processes(kind: PageKind, bytes: &[u8]) -> std::ops::Range<usize> {
-    let processes = usize::from(header_of(&bytes[HEADER..]));
-    2 * HEADER..2 * HEADER + kind.base_length() + 8 * processes
 }
 
 impl<'a> Page<'a> {
@@ -314,19 +172,7 @@ impl<'a> Page<'a> {
     pub(crate) fn all(self) -> impl Iterator<Item = RowRef<'a>> {
         self.elements().flat_map(RowRef::rows)
     }
-}
 
-// MERGED: Finding a member in a page.
-//
-// - A lookup in a hash, a set or a sorted set compares many tags at a time, and then mostly reads
-//   one name. Only a new member needs its rank, which a binary search finds by hashing some names.
-// - All other pages are searched by bisection. Queues change at their ends, so the search tries
-//   those first.
-
-/// The rank of a member, or else the rank that the member would have.
-pub(crate) type SearchResult = Result<usize, usize>;
-
-impl<'a> Page<'a> {
     /// Returns the first row of the member at `sort_key`.
     #[inline(always)]
     pub(crate) fn element(&self, sort_key: SortKey<'_>) -> Option<RowRef<'a>> {
@@ -371,6 +217,158 @@ impl<'a> Page<'a> {
             rank += 1;
         }
     }
+}
+
+/// The records that a page holds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum PageKind {
+    TtlRecord,
+    RangeTombstones,
+    /// The members of a type, with their increments.
+    Of(CollectionType),
+    /// No records, but names in the order of a number.
+    Index,
+}
+
+impl PageKind {
+    /// Returns true if members are in the order of their hashes, which is the same on every node.
+    /// So a scan can continue on any node.
+    #[inline]
+    pub(crate) fn is_hashed(self) -> bool {
+        use CollectionType::{Hash, Set, SortedSet};
+        matches!(self, PageKind::Of(Hash | Set | SortedSet))
+    }
+
+    /// Returns true if members mostly come and go at the ends.
+    #[inline]
+    pub(crate) fn is_queue(self) -> bool {
+        matches!(self, PageKind::Of(CollectionType::List | CollectionType::Stream))
+    }
+
+    /// Returns the length of the base in a page of this kind.
+    #[inline]
+    fn base_length(self) -> usize {
+        if self.is_queue() || self == PageKind::Index { 8 } else { 0 }
+    }
+
+    /// Does [`for_type`] for any kind.
+    #[inline(always)]
+    fn specialize<R>(self, run: impl FnOnce(PageKind) -> R) -> R {
+        match self {
+            PageKind::Of(of) => for_type(
+                of,
+                #[inline(always)]
+                |of| run(PageKind::Of(of)),
+            ),
+            PageKind::Index => run(PageKind::Index),
+            PageKind::TtlRecord | PageKind::RangeTombstones => run(self),
+        }
+    }
+
+    /// Returns the sort key of the member with this name.
+    #[inline(always)]
+    pub(crate) fn sort_key(self, name: &[u8]) -> SortKey<'_> {
+        SortKey { order: if self.is_hashed() { xxh3_64(name) } else { 0 }, name }
+    }
+}
+
+impl From<Role> for PageKind {
+    #[inline]
+    fn from(role: Role) -> PageKind {
+        match role {
+            Role::Lifetime => PageKind::TtlRecord,
+            Role::Cleared => PageKind::RangeTombstones,
+            Role::Member(of) | Role::Increments(of) => PageKind::Of(of),
+        }
+    }
+}
+
+/// The sort key of a member.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SortKey<'a> {
+    pub(crate) order: u64,
+    pub(crate) name: &'a [u8],
+}
+
+impl SortKey<'_> {
+    /// The member's tag. It is the lowest byte, because the members of a leaf share the highest.
+    #[inline]
+    fn tag(self) -> u8 {
+        self.order as u8
+    }
+}
+
+/// All that the rows of a page are relative to.
+#[derive(Clone, Copy)]
+struct PageBases<'a> {
+    kind: PageKind,
+    anchor: &'a Anchor,
+    /// The base, and then the processes.
+    numbers: &'a [u8],
+}
+
+impl<'a> PageBases<'a> {
+    /// The base of a page that has one.
+    #[inline]
+    fn base(self) -> u64 {
+        self.numbers.first_chunk().map_or(0, |base| u64::from_le_bytes(*base))
+    }
+
+    /// The processes that rows name by their index.
+    #[inline]
+    fn processes(self) -> &'a [[u8; 8]] {
+        self.numbers[self.kind.base_length()..].as_chunks().0
+    }
+}
+
+/// The rank of a member, or else the rank that the member would have.
+pub(crate) type SearchResult = Result<usize, usize>;
+
+/// Calls `run` with `of` as a constant.
+///
+/// Reading or packing a row asks for the type a dozen times. If `run` is inlined, the compiler
+/// makes a copy of it for each type, and answers those questions in advance. That halves the work
+/// of a command, which runs only one of the copies.
+#[inline(always)]
+pub(crate) fn for_type<R>(of: CollectionType, run: impl FnOnce(CollectionType) -> R) -> R {
+    match of {
+        CollectionType::Counter => run(CollectionType::Counter),
+        CollectionType::Hash => run(CollectionType::Hash),
+        CollectionType::SortedSet => run(CollectionType::SortedSet),
+        CollectionType::Set => run(CollectionType::Set),
+        CollectionType::List => run(CollectionType::List),
+        CollectionType::Stream => run(CollectionType::Stream),
+    }
+}
+
+#[inline]
+fn header_of(bytes: &[u8]) -> u16 {
+    bytes.first_chunk().map_or(0, |header| u16::from_le_bytes(*header))
+}
+
+/// Returns the number of members in the page `bytes`.
+#[inline]
+pub(crate) fn elements_in(bytes: &[u8]) -> usize {
+    usize::from(header_of(bytes) & ELEMENT_COUNT)
+}
+
+/// Returns false if no row of the page `bytes` has an expiry.
+#[inline]
+pub(crate) fn may_expire(bytes: &[u8]) -> bool {
+    header_of(bytes) & MAY_EXPIRE != 0
+}
+
+/// Returns false if no row of the page `bytes` holds increments.
+#[inline]
+pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
+    header_of(bytes) & MAY_HAVE_INCREMENTS != 0
+}
+
+/// Returns the place of the base and the processes, in a page that has processes.
+#[cold]
+fn numbers_with_processes(kind: PageKind, bytes: &[u8]) -> std::ops::Range<usize> {
+    let processes = usize::from(header_of(&bytes[HEADER..]));
+    2 * HEADER..2 * HEADER + kind.base_length() + 8 * processes
 }
 
 #[inline(never)]

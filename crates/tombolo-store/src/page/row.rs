@@ -21,6 +21,25 @@
 //!
 //! Invariant: every name and every value is read back exactly as it was written. Whatever does not
 //! have the expected form is stored as it is.
+//!
+//! Packing a version of a record into a [row](crate::page::row).
+//!
+//! These names and values have a short form:
+//!
+//! | record | short form |
+//! |---|---|
+//! | an integer in a set | its lowest bytes |
+//! | the place of a list's element, the id of a stream's entry | two numbers |
+//! | the name of a counter shard, or its end after that of a field | two numbers |
+//! | the order of an index's entry | its distance from the base, without trailing zero bits |
+//! | the value of a set's member without a position | no bytes |
+//! | a score | its bytes without trailing zeros |
+//! | a counter shard, a TTL record | [`Sum::pack`], [`Lifetime::pack`] |
+//!
+//! A version is three numbers: the distance of its millisecond from the anchor's, the counter of
+//! its timestamp, and the distance of its dot. The writes of one command mostly follow the anchor
+//! in the same millisecond, so that dot and timestamp have the same distance. Then that one number
+//! is enough, and its lowest bit says so.
 
 use super::{Anchor, MAY_EXPIRE, MAY_HAVE_INCREMENTS, PageBases, PageKind, SortKey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
@@ -54,7 +73,7 @@ pub(super) const ORIGINAL: u32 = 1 << 4;
 /// Flag: the origin of the original is not the anchor's.
 pub(super) const ORIGINAL_ORIGIN: u32 = 1 << 5;
 pub(super) const CONFIG_VERSION: u32 = 1 << 6;
-pub(super) const MARKS: u32 = (1 << 7) - 1;
+const MARKS: u32 = (1 << 7) - 1;
 /// Flag: the value is stored as it is, although such values are usually packed.
 pub(super) const VERBATIM: u32 = 1 << 7;
 pub(super) const TOMBSTONE: u32 = 1 << 8;
@@ -69,7 +88,10 @@ const NUMBERS: u32 = 1 << 12;
 const SHARED: u32 = 1 << 13;
 
 /// The bit by which the numbers of a list's places differ from signed numbers.
-pub(super) const SIGN: u64 = 1 << 63;
+const SIGN: u64 = 1 << 63;
+
+/// Room for all parts of a row but its name and its value. They take fewer than 100 bytes.
+const NUMBERS_LENGTH: usize = 128;
 
 /// Takes a row that lies behind its length.
 #[inline(always)]
@@ -473,7 +495,7 @@ impl<'a> RowRef<'a> {
 
 /// Returns true if the values of these records are counter shards.
 #[inline(always)]
-pub(super) fn has_shard_values(kind: PageKind, address: &RecordAddress<'_>) -> bool {
+fn has_shard_values(kind: PageKind, address: &RecordAddress<'_>) -> bool {
     kind == PageKind::Of(Counter)
         || matches!(kind, PageKind::Of(Hash | SortedSet)) && address.is_increments
 }
@@ -546,28 +568,6 @@ fn marked_version<'a>(
     let mark = Mark { epoch, outcome: has(RESOLUTION), owner, original };
     (EntryRef { dot: Dot { origin, seq }, stamp, mark, expires, value: None }, rest)
 }
-
-// MERGED: Packing a version of a record into a [row](crate::page::row).
-//
-// These names and values have a short form:
-//
-// | record | short form |
-// |---|---|
-// | an integer in a set | its lowest bytes |
-// | the place of a list's element, the id of a stream's entry | two numbers |
-// | the name of a counter shard, or its end after that of a field | two numbers |
-// | the order of an index's entry | its distance from the base, without trailing zero bits |
-// | the value of a set's member without a position | no bytes |
-// | a score | its bytes without trailing zeros |
-// | a counter shard, a TTL record | [`Sum::pack`], [`Lifetime::pack`] |
-//
-// A version is three numbers: the distance of its millisecond from the anchor's, the counter of
-// its timestamp, and the distance of its dot. The writes of one command mostly follow the anchor
-// in the same millisecond, so that dot and timestamp have the same distance. Then that one number
-// is enough, and its lowest bit says so.
-
-/// Room for all parts of a row but its name and its value. They take fewer than 100 bytes.
-const NUMBERS_LENGTH: usize = 128;
 
 /// A record of a collection, as pages find it.
 #[derive(Clone, Copy)]

@@ -147,10 +147,12 @@ proptest! {
             let cut = page.middle().min(page.len() - 1);
             let leaves = [0..cut, cut..page.len()].map(|ranks| PageBuilder::part_of(&page, ranks));
             let halves = leaves.each_ref().map(|leaf| Page::of(kind, leaf));
-            prop_assert_eq!(halves.each_ref().map(stored_versions).concat(), stored_versions(&page));
+            let rejoined = halves.each_ref().map(stored_versions).concat();
+            prop_assert_eq!(rejoined, stored_versions(&page));
             let mut both = PageBuilder::like(&halves[1]);
             halves.iter().for_each(|half| both.extend(half, 0..half.len()));
-            prop_assert_eq!(stored_versions(&Page::of(kind, &both.into_leaf())), stored_versions(&page));
+            let merged = both.into_leaf();
+            prop_assert_eq!(stored_versions(&Page::of(kind, &merged)), stored_versions(&page));
         }
     }
 }

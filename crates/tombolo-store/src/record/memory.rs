@@ -8,6 +8,28 @@
 //! owner frees the record. The highest bits of `count` say how much the record is used, for
 //! eviction. [`entry`] describes the records that are items of a table's map, and the one exception
 //! to immutability: a record that the map lends to its writer.
+//!
+//! Key entries: the items of a table's map. One entry holds all records of one key.
+//!
+//! Most keys have either a string or a collection, and their entry is simply that one [`Record`].
+//! Some keys have both. For example, after `SET hits 10` and `INCR hits`, the key has the string
+//! `10` and a collection with one counter shard. The entry is then the record of the collection,
+//! which owns a pointer to the record of the string. So one lookup finds everything under a key.
+//!
+//! # Editing in place
+//!
+//! Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
+//! new one. For a small collection it can avoid that copy. If no reader has a reference to the
+//! record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
+//! [`Record::resize`] changes the bytes in place. [`Record::end_loan`] clears the mark.
+//!
+//! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
+//! The reader then looks the key up again, because the writer may have outgrown the record and
+//! stored another one. A record that was replaced stays busy for ever, so nobody sees the
+//! unfinished edits in it.
+//!
+//! Invariant: of a collection in the map, readers use only the key, the level of use and the string
+//! until `try_share` has succeeded. These never change in place.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
 
@@ -64,6 +86,9 @@ const REFERENCES: u32 = BUSY - 1;
 /// in 4 bytes.
 const LONG_KEY: u16 = u16::MAX;
 
+const HEADER: usize = size_of::<Header>();
+const _: () = assert!(HEADER == 36);
+
 /// The beginning of a record. The 64-bit numbers are not aligned, which avoids padding: with a key
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
 #[repr(C)]
@@ -110,9 +135,6 @@ impl Header {
     }
 }
 
-const HEADER: usize = size_of::<Header>();
-const _: () = assert!(HEADER == 36);
-
 /// Optional data between the header and the key.
 enum OptionalFields {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
@@ -126,12 +148,6 @@ enum OptionalFields {
 /// A reference-counted record. Clones refer to the same memory.
 #[repr(transparent)]
 pub(crate) struct Record(NonNull<Header>);
-
-// SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
-// numbers and a `Indirect`) is `Send` and `Sync`.
-unsafe impl Send for Record {}
-// SAFETY: As above.
-unsafe impl Sync for Record {}
 
 impl Record {
     /// Creates a record with one event of `key`.
@@ -409,141 +425,7 @@ impl Record {
         // lives until the record is dropped.
         is_indirect.then(|| unsafe { &*self.at::<*mut Indirect>(HEADER) })
     }
-}
 
-/// The place of the owner, if there is one.
-#[inline]
-fn owner_at(flags: u8) -> usize {
-    HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
-}
-
-/// The place of the original, if there is one.
-#[inline]
-fn original_at(flags: u8) -> usize {
-    owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
-}
-
-#[inline]
-fn key_at(flags: u8) -> usize {
-    let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
-    original_at(flags) + original
-}
-
-/// The place of the pointer to the string, in a collection that has one. It is aligned.
-fn string_at(flags: u8) -> usize {
-    original_at(flags).next_multiple_of(align_of::<Record>())
-}
-
-impl Clone for Record {
-    #[inline]
-    fn clone(&self) -> Record {
-        let before = self.header().count.fetch_add(1, Ordering::Relaxed);
-        if before & REFERENCES > REFERENCES / 2 {
-            // As in `Arc`: only a program that leaks clones on purpose can reach this number.
-            std::process::abort();
-        }
-        Record(self.0)
-    }
-}
-
-impl Drop for Record {
-    fn drop(&mut self) {
-        let count = &self.header().count;
-        // The atomic decrement is slow when many records are freed, because the processor cannot
-        // overlap their cache misses. A sole owner may skip it: no other thread can clone the
-        // record, because the map keeps its reference until its readers have left.
-        let is_shared = count.load(Ordering::Relaxed) & REFERENCES > 1;
-        if is_shared && count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
-            return;
-        }
-        // All accesses by other owners must happen before the memory is freed.
-        fence(Ordering::Acquire);
-        let flags = self.header().flags;
-        let length = self.header().block_length(self.length());
-        // SAFETY: This was the last reference. The length is computed from the same fields as at
-        // the allocation, so it is equal, and the box is dropped once.
-        unsafe {
-            if flags & INDIRECT != 0 {
-                drop(Box::from_raw(self.at::<*mut Indirect>(HEADER)));
-            }
-            if flags & (COLLECTION | STRING) == COLLECTION | STRING {
-                self.0.cast::<u8>().add(string_at(flags)).cast::<Record>().drop_in_place();
-            }
-            block::free(self.0.cast(), length);
-        }
-    }
-}
-
-// SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
-// count.
-unsafe impl MapItem for Record {
-    type Target = Header;
-
-    fn key(&self) -> &[u8] {
-        Record::key(self)
-    }
-
-    #[inline]
-    fn has_key(&self, key: &[u8]) -> bool {
-        Record::has_key(self, key)
-    }
-
-    #[inline]
-    fn shown(&self) -> Option<&Record> {
-        match self.as_indirect() {
-            Some(Indirect::Pending(pending)) => pending.shown(),
-            _ => Some(self),
-        }
-    }
-
-    #[inline]
-    fn owned_bytes(&self) -> usize {
-        let string = self.string().filter(|_| self.is_collection()).map_or(0, MapItem::owned_bytes);
-        self.length() + self.as_indirect().map_or(0, Indirect::owned_bytes) + string
-    }
-
-    #[inline]
-    fn into_raw(self) -> NonNull<Header> {
-        let mark = if self.is_collection() { COLLECTION_MARK } else { 0 };
-        std::mem::ManuallyDrop::new(self).0.map_addr(|address| address | mark)
-    }
-
-    #[inline]
-    unsafe fn from_raw(raw: NonNull<Header>) -> Record {
-        let header = raw.as_ptr().map_addr(|address| address & !COLLECTION_MARK);
-        // SAFETY: Without the mark, this is the pointer that `into_raw` got.
-        Record(unsafe { NonNull::new_unchecked(header) })
-    }
-
-    #[inline]
-    fn is_marked(raw: NonNull<Header>) -> bool {
-        raw.addr().get() & COLLECTION_MARK != 0
-    }
-}
-
-// MERGED: Key entries: the items of a table's map. One entry holds all records of one key.
-//
-// Most keys have either a string or a collection, and their entry is simply that one [`Record`].
-// Some keys have both. For example, after `SET hits 10` and `INCR hits`, the key has the string
-// `10` and a collection with one counter shard. The entry is then the record of the collection,
-// which owns a pointer to the record of the string. So one lookup finds everything under a key.
-//
-// # Editing in place
-//
-// Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
-// new one. For a small collection it can avoid that copy. If no reader has a reference to the
-// record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
-// [`Record::resize`] changes the bytes in place. [`Record::end_loan`] clears the mark.
-//
-// A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
-// The reader then looks the key up again, because the writer may have outgrown the record and
-// stored another one. A record that was replaced stays busy for ever, so nobody sees the
-// unfinished edits in it.
-//
-// Invariant: of a collection in the map, readers use only the key, the level of use and the string
-// until `try_share` has succeeded. These never change in place.
-
-impl Record {
     /// Creates the record of a collection whose content is not in its value: a large collection,
     /// or the pending change of a batch.
     pub(crate) fn indirect_collection(key: &[u8], indirect: Indirect) -> Record {
@@ -697,6 +579,123 @@ impl Record {
             false => count.fetch_and(!BUSY, Ordering::Release),
         };
     }
+}
+
+// SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
+// numbers and a `Indirect`) is `Send` and `Sync`.
+unsafe impl Send for Record {}
+
+// SAFETY: As above.
+unsafe impl Sync for Record {}
+
+impl Clone for Record {
+    #[inline]
+    fn clone(&self) -> Record {
+        let before = self.header().count.fetch_add(1, Ordering::Relaxed);
+        if before & REFERENCES > REFERENCES / 2 {
+            // As in `Arc`: only a program that leaks clones on purpose can reach this number.
+            std::process::abort();
+        }
+        Record(self.0)
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        let count = &self.header().count;
+        // The atomic decrement is slow when many records are freed, because the processor cannot
+        // overlap their cache misses. A sole owner may skip it: no other thread can clone the
+        // record, because the map keeps its reference until its readers have left.
+        let is_shared = count.load(Ordering::Relaxed) & REFERENCES > 1;
+        if is_shared && count.fetch_sub(1, Ordering::Release) & REFERENCES > 1 {
+            return;
+        }
+        // All accesses by other owners must happen before the memory is freed.
+        fence(Ordering::Acquire);
+        let flags = self.header().flags;
+        let length = self.header().block_length(self.length());
+        // SAFETY: This was the last reference. The length is computed from the same fields as at
+        // the allocation, so it is equal, and the box is dropped once.
+        unsafe {
+            if flags & INDIRECT != 0 {
+                drop(Box::from_raw(self.at::<*mut Indirect>(HEADER)));
+            }
+            if flags & (COLLECTION | STRING) == COLLECTION | STRING {
+                self.0.cast::<u8>().add(string_at(flags)).cast::<Record>().drop_in_place();
+            }
+            block::free(self.0.cast(), length);
+        }
+    }
+}
+
+// SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
+// count.
+unsafe impl MapItem for Record {
+    type Target = Header;
+
+    fn key(&self) -> &[u8] {
+        Record::key(self)
+    }
+
+    #[inline]
+    fn has_key(&self, key: &[u8]) -> bool {
+        Record::has_key(self, key)
+    }
+
+    #[inline]
+    fn shown(&self) -> Option<&Record> {
+        match self.as_indirect() {
+            Some(Indirect::Pending(pending)) => pending.shown(),
+            _ => Some(self),
+        }
+    }
+
+    #[inline]
+    fn owned_bytes(&self) -> usize {
+        let string = self.string().filter(|_| self.is_collection()).map_or(0, MapItem::owned_bytes);
+        self.length() + self.as_indirect().map_or(0, Indirect::owned_bytes) + string
+    }
+
+    #[inline]
+    fn into_raw(self) -> NonNull<Header> {
+        let mark = if self.is_collection() { COLLECTION_MARK } else { 0 };
+        std::mem::ManuallyDrop::new(self).0.map_addr(|address| address | mark)
+    }
+
+    #[inline]
+    unsafe fn from_raw(raw: NonNull<Header>) -> Record {
+        let header = raw.as_ptr().map_addr(|address| address & !COLLECTION_MARK);
+        // SAFETY: Without the mark, this is the pointer that `into_raw` got.
+        Record(unsafe { NonNull::new_unchecked(header) })
+    }
+
+    #[inline]
+    fn is_marked(raw: NonNull<Header>) -> bool {
+        raw.addr().get() & COLLECTION_MARK != 0
+    }
+}
+
+/// The place of the owner, if there is one.
+#[inline]
+fn owner_at(flags: u8) -> usize {
+    HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
+}
+
+/// The place of the original, if there is one.
+#[inline]
+fn original_at(flags: u8) -> usize {
+    owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
+}
+
+#[inline]
+fn key_at(flags: u8) -> usize {
+    let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
+    original_at(flags) + original
+}
+
+/// The place of the pointer to the string, in a collection that has one. It is aligned.
+fn string_at(flags: u8) -> usize {
+    original_at(flags).next_multiple_of(align_of::<Record>())
 }
 
 #[cfg(test)]

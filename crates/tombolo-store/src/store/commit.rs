@@ -18,6 +18,13 @@
 //! gains a collection, or whose collection a reader still has.
 //!
 //! Invariant: a reader that has seen one change of a batch sees all of them from then on.
+//!
+//! Keeps the index of a bag in step with the writes to its records.
+//!
+//! Readers must not find an object in the map and miss it in the index, or the reverse. So the
+//! writer holds the lock of the index from before a change becomes visible in the map until the
+//! index has the change too. A large batch would keep readers waiting, so its changes are applied
+//! to a copy of the index beforehand, and the commit only swaps the copy in.
 
 use super::ConcurrentStore;
 use super::edit::CommitMarker;
@@ -30,33 +37,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{BatchKind, EntryRef, LeaseId, Replacement, Store};
 
-/// An open key after its last edit.
-struct ClosedKey {
-    number: usize,
-    collection: ClosedCollection,
-    /// `Some` if the map must get another entry for the key, or must lose the one that it has.
-    entry: Option<Option<Record>>,
-}
-
-impl TableMemory {
-    /// Replaces the entry of a key that has no collection by `string`. Returns whether the key has
-    /// a value, before and after.
-    #[inline(always)]
-    pub(crate) fn publish_string(
-        &self,
-        slot: WriteSlot<'_, Record>,
-        key: &[u8],
-        string: Option<Record>,
-    ) -> [bool; 2] {
-        let before = KeyTotals::new(slot.get().as_deref(), None);
-        let after = KeyTotals::new(string.as_ref(), None);
-        self.count_change();
-        slot.set(string);
-        self.account(key, before, after);
-        self.count_change();
-        [before.has_string(), after.has_string()]
-    }
-}
+/// Approximate memory of an object in the index, beside three copies of its record's key.
+const INDEX_OVERHEAD: usize = 60;
 
 impl ConcurrentStore {
     /// Does [`Store::commit`].
@@ -258,22 +240,10 @@ impl ConcurrentStore {
             self.snapshots.pin(copied);
         }
     }
-}
 
-// MERGED: Keeps the index of a bag in step with the writes to its records.
-//
-// Readers must not find an object in the map and miss it in the index, or the reverse. So the
-// writer holds the lock of the index from before a change becomes visible in the map until the
-// index has the change too. A large batch would keep readers waiting, so its changes are applied
-// to a copy of the index beforehand, and the commit only swaps the copy in.
-
-/// Approximate memory of an object in the index, beside three copies of its record's key.
-const INDEX_OVERHEAD: usize = 60;
-
-impl ConcurrentStore {
     /// Returns true if `record` belongs into the index of a bag.
     #[inline]
-    pub(crate) fn is_object(&self, record: &[u8]) -> bool {
+    fn is_object(&self, record: &[u8]) -> bool {
         self.records.bag.is_some() && !record.starts_with(&LeaseId::RECORDS)
     }
 
@@ -288,7 +258,7 @@ impl ConcurrentStore {
 
     /// Calls `publish`, which shows the open keys to readers, and makes the index follow.
     #[inline(always)]
-    pub(crate) fn with_bag_index(&mut self, publish: impl FnOnce(&mut Self)) {
+    fn with_bag_index(&mut self, publish: impl FnOnce(&mut Self)) {
         let records = self.records.bag.is_some().then(|| Arc::clone(&self.records));
         let state = records.as_ref().and_then(|it| Some(it.bag.as_ref()?.lock_for_change()));
         publish(self);
@@ -301,7 +271,7 @@ impl ConcurrentStore {
     }
 
     /// Does the part of a commit that readers need not wait for.
-    pub(crate) fn prepare_bag_commit(&mut self) {
+    fn prepare_bag_commit(&mut self) {
         let Some(index) = &self.records.bag else { return };
         let mut changes = mem::take(&mut self.bag_changes);
         changes.prepare(index, &*self.records, &*self);
@@ -323,5 +293,33 @@ impl ConcurrentStore {
             after = after.max(size(&entry).filter(|_| !change.gone.contains(&entry.dot)));
         });
         after.unwrap_or(0) as i64 - before.unwrap_or(0) as i64
+    }
+}
+
+/// An open key after its last edit.
+struct ClosedKey {
+    number: usize,
+    collection: ClosedCollection,
+    /// `Some` if the map must get another entry for the key, or must lose the one that it has.
+    entry: Option<Option<Record>>,
+}
+
+impl TableMemory {
+    /// Replaces the entry of a key that has no collection by `string`. Returns whether the key has
+    /// a value, before and after.
+    #[inline(always)]
+    pub(crate) fn publish_string(
+        &self,
+        slot: WriteSlot<'_, Record>,
+        key: &[u8],
+        string: Option<Record>,
+    ) -> [bool; 2] {
+        let before = KeyTotals::new(slot.get().as_deref(), None);
+        let after = KeyTotals::new(string.as_ref(), None);
+        self.count_change();
+        slot.set(string);
+        self.account(key, before, after);
+        self.count_change();
+        [before.has_string(), after.has_string()]
     }
 }

@@ -19,6 +19,22 @@
 //!
 //! Invariant: the writer reads an open key only through its [`OpenKey`]. The entry in the map lacks
 //! the edits, and may be busy until the commit, so the writer would wait for itself.
+//!
+//! The keys that the writer has opened since the last commit.
+//!
+//! One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
+//! changes the open keys, and `commit.rs` shows them to readers.
+//!
+//! A key that was only read is closed when the next one is opened, so only the changed keys and
+//! the last one can make their readers wait until the commit.
+//!
+//! The undo journal of a direct transaction.
+//!
+//! A direct transaction edits its keys at once, and may still fail. So each edit first saves what
+//! it replaces. For example, `HSET h f 1 g 2` saves the old version of `f`, and that `g` had none.
+//! A rollback writes the saved versions back, the last one first.
+//!
+//! No other change of the store can fail, so the journal is empty outside of direct transactions.
 
 use super::ConcurrentStore;
 use crate::collections::{self, IncomingPage, OpenCollection, RangeDeletes, UndoBounds};
@@ -36,33 +52,14 @@ use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
 
-impl OpenKeys for ConcurrentStore {
-    #[inline]
-    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
-        assert!(self.batch.is_some(), "{IN_BATCH}");
-        let number = self.open_number(key);
-        let OpenKey { string, collection, .. } = &mut self.open.keys[number];
-        let has_siblings = string.as_ref().is_some_and(|string| string.as_indirect().is_some());
-        KeyView {
-            string: string.as_ref().map(Record::entry).filter(|entry| entry.is_visible(now)),
-            has_siblings,
-            collection: collection.view(now).map(|collection| collection as _),
-        }
-    }
+/// Number of open keys up to which a search compares them all, which is faster than an index.
+const UNINDEXED_KEYS: usize = 8;
 
-    #[inline]
-    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
-        assert!(self.batch.is_some(), "{IN_BATCH}");
-        let number = self.open_number(key);
-        self.open.keys[number].collection.view(now).map(|collection| collection as _)
-    }
+/// Number of items for which a list keeps its memory after a commit.
+const RETAINED_ITEMS: usize = 64;
 
-    fn note_use_of_string(&mut self, key: &[u8]) {
-        assert!(self.batch.is_some(), "{IN_BATCH}");
-        let number = self.open_number(key);
-        self.records.note_use_of_string(self.open.keys[number].string.as_ref());
-    }
-}
+/// Bytes for which a buffer keeps its memory after a commit.
+const RETAINED_BYTES: usize = 16 << 10;
 
 /// The result of [`Store::open_key`](tombolo_core::Store::open_key).
 pub(crate) struct StoreCursor<'s> {
@@ -279,22 +276,33 @@ impl ConcurrentStore {
     }
 }
 
-// MERGED: The keys that the writer has opened since the last commit.
-//
-// One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
-// changes the open keys, and `commit.rs` shows them to readers.
-//
-// A key that was only read is closed when the next one is opened, so only the changed keys and
-// the last one can make their readers wait until the commit.
+impl OpenKeys for ConcurrentStore {
+    #[inline]
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        let OpenKey { string, collection, .. } = &mut self.open.keys[number];
+        let has_siblings = string.as_ref().is_some_and(|string| string.as_indirect().is_some());
+        KeyView {
+            string: string.as_ref().map(Record::entry).filter(|entry| entry.is_visible(now)),
+            has_siblings,
+            collection: collection.view(now).map(|collection| collection as _),
+        }
+    }
 
-/// Number of open keys up to which a search compares them all, which is faster than an index.
-const UNINDEXED_KEYS: usize = 8;
+    #[inline]
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        self.open.keys[number].collection.view(now).map(|collection| collection as _)
+    }
 
-/// Number of items for which a list keeps its memory after a commit.
-pub(crate) const RETAINED_ITEMS: usize = 64;
-
-/// Bytes for which a buffer keeps its memory after a commit.
-pub(crate) const RETAINED_BYTES: usize = 16 << 10;
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        self.records.note_use_of_string(self.open.keys[number].string.as_ref());
+    }
+}
 
 /// The open keys, each with a number. The list is empty between two batches.
 #[derive(Default)]
@@ -309,45 +317,6 @@ pub(crate) struct OpenKeyList {
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
-}
-
-/// The content of a key, with the edits so far.
-pub(crate) struct OpenKey {
-    /// The place of the key in [`OpenKeyList::key_bytes`].
-    pub(crate) bytes: Range<usize>,
-    pub(crate) hash: u64,
-    pub(crate) string: Option<Record>,
-    pub(crate) is_string_changed: bool,
-    pub(crate) collection: OpenCollection,
-    /// Set once the commit has to visit the key's entry a second time.
-    pub(crate) marker: Option<CommitMarker>,
-}
-
-/// The way in which a commit of several keys hides the change of one key until all are ready.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommitMarker {
-    /// The map has a [pending](Record::pending) entry.
-    Pending,
-    /// The map has the new string, or the one that is to be removed, and it is busy.
-    Busy,
-}
-
-/// The changes of a batch that belong to no key, and wait for the commit.
-#[derive(Default)]
-pub(crate) struct TableChanges {
-    /// The visible owners, if the batch changes them.
-    pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
-    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
-    pub(crate) hidden_keys: Option<usize>,
-    /// The records that may have to leave the ordered index.
-    pub(crate) index_removals: Vec<Box<[u8]>>,
-}
-
-/// Appends `piece` to `bytes`, and returns its range there.
-#[inline]
-pub(crate) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
-    bytes.extend_from_slice(piece);
-    bytes.len() - piece.len()..bytes.len()
 }
 
 impl OpenKeyList {
@@ -369,7 +338,7 @@ impl OpenKeyList {
     /// Leaves the current key, and makes `key` the current one if it is open. Returns its number
     /// then. After `None`, the caller must [push](Self::push) the key.
     #[inline]
-    pub(crate) fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
+    fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
         if self.keys.is_empty() {
             return None;
         }
@@ -430,13 +399,37 @@ impl OpenKeyList {
     }
 }
 
-// MERGED: The undo journal of a direct transaction.
-//
-// A direct transaction edits its keys at once, and may still fail. So each edit first saves what
-// it replaces. For example, `HSET h f 1 g 2` saves the old version of `f`, and that `g` had none.
-// A rollback writes the saved versions back, the last one first.
-//
-// No other change of the store can fail, so the journal is empty outside of direct transactions.
+/// The content of a key, with the edits so far.
+pub(crate) struct OpenKey {
+    /// The place of the key in [`OpenKeyList::key_bytes`].
+    pub(crate) bytes: Range<usize>,
+    pub(crate) hash: u64,
+    pub(crate) string: Option<Record>,
+    pub(crate) is_string_changed: bool,
+    pub(crate) collection: OpenCollection,
+    /// Set once the commit has to visit the key's entry a second time.
+    pub(crate) marker: Option<CommitMarker>,
+}
+
+/// The way in which a commit of several keys hides the change of one key until all are ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitMarker {
+    /// The map has a [pending](Record::pending) entry.
+    Pending,
+    /// The map has the new string, or the one that is to be removed, and it is busy.
+    Busy,
+}
+
+/// The changes of a batch that belong to no key, and wait for the commit.
+#[derive(Default)]
+pub(crate) struct TableChanges {
+    /// The visible owners, if the batch changes them.
+    pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
+    pub(crate) hidden_keys: Option<usize>,
+    /// The records that may have to leave the ordered index.
+    pub(crate) index_removals: Vec<Box<[u8]>>,
+}
 
 /// What it takes to undo the edits of a transaction, the oldest first.
 #[derive(Default)]
@@ -449,18 +442,6 @@ pub(crate) struct Journal {
     bytes: Vec<u8>,
 }
 
-enum Undo {
-    String(Option<Record>),
-    Part {
-        role: Role,
-        name: Range<usize>,
-        /// The number of the first saved version. The others follow up to those of the next edit.
-        first_version: usize,
-        /// The bounds of the collection, if it was large.
-        bounds: Option<UndoBounds>,
-    },
-}
-
 impl Journal {
     /// Returns the number of edits.
     #[inline]
@@ -470,21 +451,21 @@ impl Journal {
 
     /// Saves the `string` that an edit has taken from the open key with this number.
     #[inline]
-    pub(crate) fn save_string(&mut self, key: usize, string: Option<Record>) {
+    fn save_string(&mut self, key: usize, string: Option<Record>) {
         self.edits.push((key, Undo::String(string)));
     }
 
     /// Notes an edit of the record `part`, in the open key with this number. The caller must then
     /// pass each version that the record has to [`Journal::save_version`].
     #[inline]
-    pub(crate) fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
+    fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
         let name = append(&mut self.bytes, part.name);
         let first_version = self.versions.len();
         self.edits.push((key, Undo::Part { role: part.role, name, first_version, bounds }));
     }
 
     #[inline]
-    pub(crate) fn save_version(&mut self, version: &EntryRef<'_>) {
+    fn save_version(&mut self, version: &EntryRef<'_>) {
         let value = version.value.map(|value| append(&mut self.bytes, value));
         self.versions.push((EntryRef { value: None, ..*version }, value));
     }
@@ -545,4 +526,23 @@ impl Journal {
     fn free_memory(&mut self) {
         *self = Journal::default();
     }
+}
+
+enum Undo {
+    String(Option<Record>),
+    Part {
+        role: Role,
+        name: Range<usize>,
+        /// The number of the first saved version. The others follow up to those of the next edit.
+        first_version: usize,
+        /// The bounds of the collection, if it was large.
+        bounds: Option<UndoBounds>,
+    },
+}
+
+/// Appends `piece` to `bytes`, and returns its range there.
+#[inline]
+pub(crate) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
+    bytes.extend_from_slice(piece);
+    bytes.len() - piece.len()..bytes.len()
 }

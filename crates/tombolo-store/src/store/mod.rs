@@ -2,6 +2,12 @@
 //!
 //! Every change opens its key (`open_keys.rs`), edits it (`editing.rs`), and is shown to readers by
 //! a commit (`commit.rs`). Start with `editing.rs`.
+//!
+//! The core's questions about collections. The answers include the edits of an open batch.
+//!
+//! The writer's walk over all records, which includes the edits of an open batch.
+//!
+//! The store's part in a compaction of the heap.
 
 mod commit;
 mod edit;
@@ -48,6 +54,12 @@ const GROUPS_PER_STEP: u64 = 64;
 /// correct node stops filling a chunk at 32 KiB, and its last page unpacks to 6 MiB at most.
 const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
 
+/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
+const MIN_STEP_RECORDS: usize = 256;
+
+/// Number of members in a page that count as one examined record, because only their dots are read.
+const ELEMENTS_PER_RECORD: usize = 8;
+
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyOrder {
@@ -59,48 +71,6 @@ pub enum KeyOrder {
     /// Byte order, for a table whose keys are the composites of a bag. The store also keeps an
     /// index by which the objects of a key are counted and paged in logarithmic time.
     Bag,
-}
-
-impl TableMemory {
-    /// Creates the store of an empty table. Returns its write handle and its read handle.
-    ///
-    /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
-    /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
-    /// table down.
-    pub fn open(order: KeyOrder, seed: u64) -> (ConcurrentStore, Reader) {
-        key_usage::reset_random();
-        let (writer, map) = Map::open(SHARD_BITS, seed, GROUPS_PER_STEP);
-        let index = (order != KeyOrder::Hashed).then(OrderedIndex::default);
-        let records = Arc::new(TableMemory {
-            commits: 0.into(),
-            is_catching_up: false.into(),
-            hidden_keys: 0.into(),
-            strings: 0.into(),
-            keys_with_siblings: 0.into(),
-            changes: 0.into(),
-            collections: Collections::new(Arc::clone(&map)),
-            map,
-            index,
-            bag: (order == KeyOrder::Bag).then(BagIndex::default),
-            settings: ReadSettings::default(),
-            bytes: AtomicUsize::default(),
-            uses: RecentUses::default(),
-        });
-        let store = ConcurrentStore {
-            records: Arc::clone(&records),
-            writer,
-            batch: None,
-            open: OpenKeyList::default(),
-            journal: Journal::default(),
-            at_commit: TableChanges::default(),
-            bag_changes: BagChanges::default(),
-            compaction_progress: CompactionProgress::default(),
-            arrivals: Arrivals::default(),
-            snapshots: OpenSnapshots::default(),
-            range_deletes: RangeDeletes::default(),
-        };
-        (store, Reader::new(records))
-    }
 }
 
 /// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::open_key`]
@@ -154,6 +124,241 @@ impl ConcurrentStore {
     /// something to free.
     pub fn free_removed(&mut self) {
         self.writer.free_removed();
+    }
+
+    /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
+    /// may be busy, and the caller must not read the collection.
+    #[inline]
+    fn stored_collection(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
+        self.writer.get(key).filter(|entry| entry.is_collection())
+    }
+
+    /// Returns the record of the collection `key`, with the edits so far.
+    fn current_collection(&self, key: &[u8]) -> Option<Record> {
+        match self.opened(key) {
+            Some(open) => open.collection.snapshot(),
+            None => self.stored_collection(key).as_deref().cloned(),
+        }
+    }
+
+    /// Does [`Store::note_expiry`] for the collection `key`, and returns the deadline that has
+    /// passed. That is the deadline which the table counts, whatever an open batch has written.
+    fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
+        let entry = self.stored_collection(key)?;
+        let counted = match self.opened(key) {
+            Some(open) => open.collection.counted()?,
+            None => CollectionStats::of_record(&entry),
+        };
+        let has_string = entry.string().is_some_and(Record::has_value);
+        let current = || Collection::at(self.current_collection(key)?, now);
+        self.records.collections.note_expiry(key, counted, has_string, now, current)
+    }
+
+    /// Does [`Store::announce_expiry`].
+    fn announce_fields(&self, key: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
+        let hash = Collection::at(self.current_collection(key)?, time)?;
+        let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
+        if fields.peek().is_none() {
+            return Some(Vec::new());
+        }
+        // A field outlasts the expiry of some of its records.
+        let is_left = |name| {
+            hash.of() == Some(CollectionType::Hash)
+                && hash.get(name).is_some_and(|field| field.is_visible(time))
+        };
+        fields.find(|name| !is_left(name))?;
+        let mut is_emptied = hash.of().is_none();
+        self.entries(key, &mut |string| is_emptied &= !string.is_visible(time));
+        Some(Announcement::of_expired_fields(key, is_emptied))
+    }
+
+    /// Returns the name of the field to which `record` would count at `time`, but for its expiry.
+    /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
+    fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
+        let part = PartKey::parse(record)?;
+        let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
+        let mut counts = false;
+        self.entries(record, &mut |entry| {
+            counts |= entry.value.is_some_and(|value| !part.is_reset(value))
+                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().stamp.millis())
+                && !self.is_cleared(record, &entry);
+        });
+        counts.then(|| part.member_name())
+    }
+
+    /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
+    fn walk_step(
+        &self,
+        from: &Cursor,
+        offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Cursor> {
+        // In a batch, a step must not end within a collection.
+        let mut offer = offer.filter(|_| self.batch.is_none());
+        let examined = Cell::new(0);
+        let mut next = Some(from.clone());
+        while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
+            next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
+        }
+        // No walk spans a commit, so an open key may be visited at any point of its step.
+        for open in &self.open.keys {
+            let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
+            if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
+                walk_string(open.string.as_ref(), visit);
+                let collection = StoredCollection::of(open.collection.snapshot().as_ref());
+                collection.walk(RecordFilter::All, None, |key, versions| {
+                    versions.iter().for_each(|version| visit(key, version.entry()));
+                    ControlFlow::Continue(())
+                });
+            }
+        }
+        next
+    }
+
+    /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
+    fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        let open = self.opened(key);
+        let entry = if open.is_none() { self.writer.get(key) } else { None };
+        let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
+        string.into_iter().flat_map(Record::versions).try_for_each(|it| visit(key, it.entry()))?;
+        let edited = open.and_then(|open| open.collection.snapshot());
+        let collection =
+            StoredCollection::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
+        let mut flow = ControlFlow::Continue(());
+        collection.walk(RecordFilter::All, None, |record, versions| {
+            flow?;
+            flow = versions.iter().try_for_each(|version| visit(record, version.entry()));
+            flow
+        });
+        flow
+    }
+
+    /// Visits some entries of the map, without those of the open keys.
+    fn walk_entries(
+        &self,
+        from: &Cursor,
+        examined: &Cell<usize>,
+        mut offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Cursor> {
+        let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
+        let step = self.writer.step(walk::position(from.place)?);
+        let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
+        // Without collections the step is short enough as a whole, and so needs no sorting.
+        if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
+            examined.update(|count| count + entries.len());
+            let closed = entries.iter().filter(|entry| is_closed(entry));
+            closed.for_each(|entry| walk_string(entry.string(), visit));
+            return step.next.and_then(walk::next_cursor).map(Cursor::at);
+        }
+        walk::resume(&self.records.map, from, |entry, after| {
+            if !is_closed(entry) {
+                return ControlFlow::Continue(());
+            }
+            let last = self.walk_entry(entry, after, examined, offer.as_deref_mut(), visit);
+            if examined.get() < MIN_STEP_RECORDS {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(last)
+            }
+        })
+    }
+
+    /// Visits the records of one key that follow the record `after`. Returns the last record that
+    /// was visited, if the step has ended within the key.
+    fn walk_entry(
+        &self,
+        entry: &Record,
+        after: Option<PartKey<'_>>,
+        examined: &Cell<usize>,
+        offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Box<[u8]>> {
+        let is_enough_after = |records: usize| {
+            examined.update(|count| count + records);
+            examined.get() >= MIN_STEP_RECORDS
+        };
+        let mut offer = offer.map(|offer| {
+            move |page: &OutgoingPage<'_>| {
+                let records = match offer(page) {
+                    PageChoice::VisitRecords => return PageChoice::VisitRecords,
+                    PageChoice::Skip => 1 + page.len() / ELEMENTS_PER_RECORD,
+                    PageChoice::SkipAndPause => MIN_STEP_RECORDS,
+                };
+                if is_enough_after(records) { PageChoice::SkipAndPause } else { PageChoice::Skip }
+            }
+        });
+        if after.is_none() && entry.string().is_some() {
+            is_enough_after(1);
+            walk_string(entry.string(), visit);
+        } else if let Some(offer) = offer.as_mut().filter(|_| after.is_none())
+            && let Some(page) = entry.collection().and_then(StoredCollection::entire_page)
+            && offer(&page) != PageChoice::VisitRecords
+        {
+            return None;
+        }
+        let offer = offer.as_mut().map(|offer| offer as PageOffer<'_, '_>);
+        StoredCollection::of(entry.collection()).walk_leaves(
+            RecordFilter::All,
+            after,
+            offer,
+            |key, versions| {
+                versions.iter().for_each(|version| visit(key, version.entry()));
+                let stops = is_enough_after(1) && self.batch.is_none();
+                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            },
+        )
+    }
+
+    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
+    /// closed arenas. Returns the start of the next step, or `None` at the end.
+    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
+        block::clear_cache();
+        if self.move_pages(compaction) {
+            return Some(from);
+        }
+        if from >= POSITIONS {
+            return None;
+        }
+        let map = &mut self.writer;
+        map.move_slots(from, |slots| compaction.moves(slots));
+        let WalkStep { items, next } = map.step(from);
+        let mut copies: Vec<Record> = Vec::new();
+        for (_, old) in items {
+            self.compaction_progress.keys.extend(LargeSlot::of(&old).map(|_| old.key().into()));
+            copies.extend(old.moved(compaction));
+        }
+        copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
+        let next = next.unwrap_or(POSITIONS);
+        if next >= POSITIONS {
+            // The remaining steps move the trees that belong to the whole table.
+            map.free_removed();
+            self.compaction_progress.deadlines = Some(0);
+            self.compaction_progress.bag = Some((0, 0));
+        }
+        Some(next)
+    }
+
+    /// Moves some pages of trees. Returns false if none is waiting.
+    fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
+        let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
+        if let Some(key) = keys.last() {
+            let found = self.writer.get(key);
+            let next = found
+                .as_deref()
+                .and_then(LargeSlot::of)
+                .and_then(|it| it.compact(*within, compaction));
+            *within = next.unwrap_or_default();
+            keys.pop_if(|_| next.is_none());
+            return true;
+        }
+        if let Some((position, index)) = bag.zip(self.records.bag.as_ref()) {
+            *bag = index.lock_for_change().compact(position, compaction);
+            return true;
+        }
+        let Some(rank) = *deadlines else { return false };
+        *deadlines = self.records.collections.compact(rank, compaction);
+        true
     }
 }
 
@@ -382,217 +587,47 @@ impl Store for ConcurrentStore {
     }
 }
 
-// MERGED: The core's questions about collections. The answers include the edits of an open batch.
-
-impl ConcurrentStore {
-    /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
-    /// may be busy, and the caller must not read the collection.
-    #[inline]
-    pub(super) fn stored_collection(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
-        self.writer.get(key).filter(|entry| entry.is_collection())
-    }
-
-    /// Returns the record of the collection `key`, with the edits so far.
-    pub(super) fn current_collection(&self, key: &[u8]) -> Option<Record> {
-        match self.opened(key) {
-            Some(open) => open.collection.snapshot(),
-            None => self.stored_collection(key).as_deref().cloned(),
-        }
-    }
-
-    /// Does [`Store::note_expiry`] for the collection `key`, and returns the deadline that has
-    /// passed. That is the deadline which the table counts, whatever an open batch has written.
-    pub(super) fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
-        let entry = self.stored_collection(key)?;
-        let counted = match self.opened(key) {
-            Some(open) => open.collection.counted()?,
-            None => CollectionStats::of_record(&entry),
-        };
-        let has_string = entry.string().is_some_and(Record::has_value);
-        let current = || Collection::at(self.current_collection(key)?, now);
-        self.records.collections.note_expiry(key, counted, has_string, now, current)
-    }
-
-    /// Does [`Store::announce_expiry`].
-    pub(super) fn announce_fields(
-        &self,
-        key: &[u8],
-        records: &[&[u8]],
-        time: Millis,
-    ) -> Option<Vec<u8>> {
-        let hash = Collection::at(self.current_collection(key)?, time)?;
-        let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
-        if fields.peek().is_none() {
-            return Some(Vec::new());
-        }
-        // A field outlasts the expiry of some of its records.
-        let is_left = |name| {
-            hash.of() == Some(CollectionType::Hash)
-                && hash.get(name).is_some_and(|field| field.is_visible(time))
-        };
-        fields.find(|name| !is_left(name))?;
-        let mut is_emptied = hash.of().is_none();
-        self.entries(key, &mut |string| is_emptied &= !string.is_visible(time));
-        Some(Announcement::of_expired_fields(key, is_emptied))
-    }
-
-    /// Returns the name of the field to which `record` would count at `time`, but for its expiry.
-    /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
-    fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
-        let part = PartKey::parse(record)?;
-        let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
-        let mut counts = false;
-        self.entries(record, &mut |entry| {
-            counts |= entry.value.is_some_and(|value| !part.is_reset(value))
-                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().stamp.millis())
-                && !self.is_cleared(record, &entry);
+impl TableMemory {
+    /// Creates the store of an empty table. Returns its write handle and its read handle.
+    ///
+    /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
+    /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
+    /// table down.
+    pub fn open(order: KeyOrder, seed: u64) -> (ConcurrentStore, Reader) {
+        key_usage::reset_random();
+        let (writer, map) = Map::open(SHARD_BITS, seed, GROUPS_PER_STEP);
+        let index = (order != KeyOrder::Hashed).then(OrderedIndex::default);
+        let records = Arc::new(TableMemory {
+            commits: 0.into(),
+            is_catching_up: false.into(),
+            hidden_keys: 0.into(),
+            strings: 0.into(),
+            keys_with_siblings: 0.into(),
+            changes: 0.into(),
+            collections: Collections::new(Arc::clone(&map)),
+            map,
+            index,
+            bag: (order == KeyOrder::Bag).then(BagIndex::default),
+            settings: ReadSettings::default(),
+            bytes: AtomicUsize::default(),
+            uses: RecentUses::default(),
         });
-        counts.then(|| part.member_name())
+        let store = ConcurrentStore {
+            records: Arc::clone(&records),
+            writer,
+            batch: None,
+            open: OpenKeyList::default(),
+            journal: Journal::default(),
+            at_commit: TableChanges::default(),
+            bag_changes: BagChanges::default(),
+            compaction_progress: CompactionProgress::default(),
+            arrivals: Arrivals::default(),
+            snapshots: OpenSnapshots::default(),
+            range_deletes: RangeDeletes::default(),
+        };
+        (store, Reader::new(records))
     }
 }
-
-// MERGED: The writer's walk over all records, which includes the edits of an open batch.
-
-/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
-const MIN_STEP_RECORDS: usize = 256;
-
-/// Number of members in a page that count as one examined record, because only their dots are read.
-const ELEMENTS_PER_RECORD: usize = 8;
-
-type Visitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
-
-fn walk_string(string: Option<&Record>, visit: &mut Visitor<'_>) {
-    let versions = string.into_iter().flat_map(Record::versions);
-    versions.for_each(|version| visit(version.key(), version.entry()));
-}
-
-impl ConcurrentStore {
-    /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
-    pub(super) fn walk_step(
-        &self,
-        from: &Cursor,
-        offer: Option<PageOffer<'_, '_>>,
-        visit: &mut Visitor<'_>,
-    ) -> Option<Cursor> {
-        // In a batch, a step must not end within a collection.
-        let mut offer = offer.filter(|_| self.batch.is_none());
-        let examined = Cell::new(0);
-        let mut next = Some(from.clone());
-        while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
-            next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
-        }
-        // No walk spans a commit, so an open key may be visited at any point of its step.
-        for open in &self.open.keys {
-            let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
-            if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
-                walk_string(open.string.as_ref(), visit);
-                let collection = StoredCollection::of(open.collection.snapshot().as_ref());
-                collection.walk(RecordFilter::All, None, |key, versions| {
-                    versions.iter().for_each(|version| visit(key, version.entry()));
-                    ControlFlow::Continue(())
-                });
-            }
-        }
-        next
-    }
-
-    /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
-    pub(super) fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
-        let open = self.opened(key);
-        let entry = if open.is_none() { self.writer.get(key) } else { None };
-        let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
-        string.into_iter().flat_map(Record::versions).try_for_each(|it| visit(key, it.entry()))?;
-        let edited = open.and_then(|open| open.collection.snapshot());
-        let collection =
-            StoredCollection::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
-        let mut flow = ControlFlow::Continue(());
-        collection.walk(RecordFilter::All, None, |record, versions| {
-            flow?;
-            flow = versions.iter().try_for_each(|version| visit(record, version.entry()));
-            flow
-        });
-        flow
-    }
-
-    /// Visits some entries of the map, without those of the open keys.
-    fn walk_entries(
-        &self,
-        from: &Cursor,
-        examined: &Cell<usize>,
-        mut offer: Option<PageOffer<'_, '_>>,
-        visit: &mut Visitor<'_>,
-    ) -> Option<Cursor> {
-        let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
-        let step = self.writer.step(walk::position(from.place)?);
-        let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
-        // Without collections the step is short enough as a whole, and so needs no sorting.
-        if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
-            examined.update(|count| count + entries.len());
-            let closed = entries.iter().filter(|entry| is_closed(entry));
-            closed.for_each(|entry| walk_string(entry.string(), visit));
-            return step.next.and_then(walk::next_cursor).map(Cursor::at);
-        }
-        walk::resume(&self.records.map, from, |entry, after| {
-            if !is_closed(entry) {
-                return ControlFlow::Continue(());
-            }
-            let last = self.walk_entry(entry, after, examined, offer.as_deref_mut(), visit);
-            if examined.get() < MIN_STEP_RECORDS {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(last)
-            }
-        })
-    }
-
-    /// Visits the records of one key that follow the record `after`. Returns the last record that
-    /// was visited, if the step has ended within the key.
-    fn walk_entry(
-        &self,
-        entry: &Record,
-        after: Option<PartKey<'_>>,
-        examined: &Cell<usize>,
-        offer: Option<PageOffer<'_, '_>>,
-        visit: &mut Visitor<'_>,
-    ) -> Option<Box<[u8]>> {
-        let is_enough_after = |records: usize| {
-            examined.update(|count| count + records);
-            examined.get() >= MIN_STEP_RECORDS
-        };
-        let mut offer = offer.map(|offer| {
-            move |page: &OutgoingPage<'_>| {
-                let records = match offer(page) {
-                    PageChoice::VisitRecords => return PageChoice::VisitRecords,
-                    PageChoice::Skip => 1 + page.len() / ELEMENTS_PER_RECORD,
-                    PageChoice::SkipAndPause => MIN_STEP_RECORDS,
-                };
-                if is_enough_after(records) { PageChoice::SkipAndPause } else { PageChoice::Skip }
-            }
-        });
-        if after.is_none() && entry.string().is_some() {
-            is_enough_after(1);
-            walk_string(entry.string(), visit);
-        } else if let Some(offer) = offer.as_mut().filter(|_| after.is_none())
-            && let Some(page) = entry.collection().and_then(StoredCollection::entire_page)
-            && offer(&page) != PageChoice::VisitRecords
-        {
-            return None;
-        }
-        let offer = offer.as_mut().map(|offer| offer as PageOffer<'_, '_>);
-        StoredCollection::of(entry.collection()).walk_leaves(
-            RecordFilter::All,
-            after,
-            offer,
-            |key, versions| {
-                versions.iter().for_each(|version| visit(key, version.entry()));
-                let stops = is_enough_after(1) && self.batch.is_none();
-                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            },
-        )
-    }
-}
-
-// MERGED: The store's part in a compaction of the heap.
 
 /// The trees of pages that a compaction has met, and not finished.
 #[derive(Default)]
@@ -607,55 +642,9 @@ pub(super) struct CompactionProgress {
     bag: Option<(usize, usize)>,
 }
 
-impl ConcurrentStore {
-    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
-    /// closed arenas. Returns the start of the next step, or `None` at the end.
-    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
-        block::clear_cache();
-        if self.move_pages(compaction) {
-            return Some(from);
-        }
-        if from >= POSITIONS {
-            return None;
-        }
-        let map = &mut self.writer;
-        map.move_slots(from, |slots| compaction.moves(slots));
-        let WalkStep { items, next } = map.step(from);
-        let mut copies: Vec<Record> = Vec::new();
-        for (_, old) in items {
-            self.compaction_progress.keys.extend(LargeSlot::of(&old).map(|_| old.key().into()));
-            copies.extend(old.moved(compaction));
-        }
-        copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
-        let next = next.unwrap_or(POSITIONS);
-        if next >= POSITIONS {
-            // The remaining steps move the trees that belong to the whole table.
-            map.free_removed();
-            self.compaction_progress.deadlines = Some(0);
-            self.compaction_progress.bag = Some((0, 0));
-        }
-        Some(next)
-    }
+type Visitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
 
-    /// Moves some pages of trees. Returns false if none is waiting.
-    fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
-        let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
-        if let Some(key) = keys.last() {
-            let found = self.writer.get(key);
-            let next = found
-                .as_deref()
-                .and_then(LargeSlot::of)
-                .and_then(|it| it.compact(*within, compaction));
-            *within = next.unwrap_or_default();
-            keys.pop_if(|_| next.is_none());
-            return true;
-        }
-        if let Some((position, index)) = bag.zip(self.records.bag.as_ref()) {
-            *bag = index.lock_for_change().compact(position, compaction);
-            return true;
-        }
-        let Some(rank) = *deadlines else { return false };
-        *deadlines = self.records.collections.compact(rank, compaction);
-        true
-    }
+fn walk_string(string: Option<&Record>, visit: &mut Visitor<'_>) {
+    let versions = string.into_iter().flat_map(Record::versions);
+    versions.for_each(|version| visit(version.key(), version.entry()));
 }

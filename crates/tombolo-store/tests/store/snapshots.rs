@@ -25,8 +25,8 @@ fn string(key: u16) -> Vec<u8> {
     format!("string {key}").into_bytes()
 }
 
-fn begin(writer: &mut Writer, grain: SnapshotUnit, room: usize) -> CowSnapshot {
-    writer.store.cow_snapshot(grain, room)
+fn begin(writer: &mut Writer, unit: SnapshotUnit, room: usize) -> CowSnapshot {
+    writer.store.cow_snapshot(unit, room)
 }
 
 /// Adds what a capture has yielded to `content`, which must not have it yet.
@@ -69,8 +69,9 @@ proptest! {
         let mut model = Content::new();
         let mut open = Vec::new();
         for (number, (writes, random, count)) in steps.into_iter().enumerate() {
-            if let Some(grain) = [SnapshotUnit::Keys, SnapshotUnit::Records].get(usize::from(random)) {
-                open.push((begin(&mut writer, *grain, usize::MAX), Content::new(), model.clone()));
+            let units = [SnapshotUnit::Keys, SnapshotUnit::Records];
+            if let Some(unit) = units.get(usize::from(random)) {
+                open.push((begin(&mut writer, *unit, usize::MAX), Content::new(), model.clone()));
             }
             if writes.len() > 1 {
                 let kinds = [BatchKind::Short, BatchKind::Long, BatchKind::Direct];
@@ -106,7 +107,7 @@ fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
     }
     expected.iter().for_each(|(key, value)| writer.put(key, value));
     let snapshots = [SnapshotUnit::Keys, SnapshotUnit::Records]
-        .map(|grain| begin(&mut writer, grain, usize::MAX));
+        .map(|unit| begin(&mut writer, unit, usize::MAX));
     let is_over = AtomicBool::new(false);
     let contents = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -132,13 +133,13 @@ fn a_large_table_is_snapshotted_beside_a_thread_that_rewrites_it() {
 #[test]
 fn a_snapshot_fails_only_if_its_reader_falls_behind() {
     let keys: [fn(u16) -> Vec<u8>; 2] = [string, |name| member(name % 4, name)];
-    for (key, grain) in
+    for (key, unit) in
         keys.into_iter().flat_map(|it| [(it, SnapshotUnit::Keys), (it, SnapshotUnit::Records)])
     {
         let (mut writer, _) = Writer::open(KeyOrder::Hashed);
         (0..1_000).for_each(|number| writer.put(&key(number), &[0; 1_000]));
-        let mut stalled = begin(&mut writer, grain, 100_000);
-        let mut quick = begin(&mut writer, grain, 100_000);
+        let mut stalled = begin(&mut writer, unit, 100_000);
+        let mut quick = begin(&mut writer, unit, 100_000);
         let mut content = Content::new();
         for number in 0..1_000 {
             writer.put(&key(number), b"new");
@@ -146,7 +147,7 @@ fn a_snapshot_fails_only_if_its_reader_falls_behind() {
         }
         read(&mut quick, usize::MAX, &mut content);
         assert_eq!(content.values().filter(|value| value.len() == 1_000).count(), 1_000);
-        assert_eq!(stalled.next().unwrap().err(), Some(SnapshotOverrun), "{grain:?}");
+        assert_eq!(stalled.next().unwrap().err(), Some(SnapshotOverrun), "{unit:?}");
     }
 }
 

@@ -34,6 +34,12 @@
 //!
 //! This module has the messages and the decisions. Connections, clock, random numbers and
 //! encryption belong to the caller.
+//!
+//! Encoding of the handshake.
+//!
+//! Three things have the same position in every version of the protocol, so that different releases
+//! can tell each other why they do not link: the magic bytes, the version after the kind of a hello
+//! and a welcome, and the refusal because of the version.
 
 mod proof;
 mod refusal;
@@ -64,6 +70,35 @@ pub const PROTOCOLS: RangeInclusive<u16> = OLDEST_PROTOCOL..=PROTOCOL;
 
 /// Largest number of secrets, and of cluster names, that a node may accept at once.
 pub const MAX_ACCEPTED: usize = 8;
+
+// Kinds of frames.
+const HELLO: u8 = 32;
+const WELCOME: u8 = 33;
+const PROVE: u8 = 34;
+const ACCEPTED: u8 = 35;
+const REFUSE: u8 = 36;
+const CONFIRM: u8 = 37;
+const SEALED: u8 = 38;
+
+// Tags of the refusal reasons.
+const NOT_TOMBOLO: u8 = 1;
+const OTHER_PROTOCOL: u8 = 2;
+const OTHER_CLUSTER: u8 = 3;
+const OTHER_SECRET: u8 = 4;
+const NAME_TAKEN: u8 = 5;
+const SUPERSEDED: u8 = 6;
+const CLOCK_DRIFT: u8 = 7;
+const ONE_SELF: u8 = 8;
+const CUT: u8 = 9;
+const ALREADY_LINKED: u8 = 10;
+const TOO_LARGE: u8 = 11;
+const GARBLED: u8 = 12;
+const DAMAGED: u8 = 13;
+const NO_CERTIFICATE: u8 = 15;
+const BARRED: u8 = 16;
+
+const CONNECTION_KINDS: Tags<ConnectionKind> =
+    &[(1, ConnectionKind::Data), (2, ConnectionKind::Control), (3, ConnectionKind::Topics)];
 
 /// Key of a dialer for one connection: the first message of the key exchange.
 pub type DialerKey = [u8; 32];
@@ -300,41 +335,6 @@ pub fn check_node(
     }
     Ok(())
 }
-
-// MERGED: Encoding of the handshake.
-//
-// Three things have the same position in every version of the protocol, so that different releases
-// can tell each other why they do not link: the magic bytes, the version after the kind of a hello
-// and a welcome, and the refusal because of the version.
-
-// Kinds of frames.
-const HELLO: u8 = 32;
-const WELCOME: u8 = 33;
-const PROVE: u8 = 34;
-const ACCEPTED: u8 = 35;
-const REFUSE: u8 = 36;
-const CONFIRM: u8 = 37;
-const SEALED: u8 = 38;
-
-// Tags of the refusal reasons.
-const NOT_TOMBOLO: u8 = 1;
-const OTHER_PROTOCOL: u8 = 2;
-const OTHER_CLUSTER: u8 = 3;
-const OTHER_SECRET: u8 = 4;
-const NAME_TAKEN: u8 = 5;
-const SUPERSEDED: u8 = 6;
-const CLOCK_DRIFT: u8 = 7;
-const ONE_SELF: u8 = 8;
-const CUT: u8 = 9;
-const ALREADY_LINKED: u8 = 10;
-const TOO_LARGE: u8 = 11;
-const GARBLED: u8 = 12;
-const DAMAGED: u8 = 13;
-const NO_CERTIFICATE: u8 = 15;
-const BARRED: u8 = 16;
-
-const CONNECTION_KINDS: Tags<ConnectionKind> =
-    &[(1, ConnectionKind::Data), (2, ConnectionKind::Control), (3, ConnectionKind::Topics)];
 
 /// Appends the first message on a connection: the magic bytes and a frame.
 pub fn encode_opening(out: &mut Vec<u8>, message: &Handshake) {

@@ -25,6 +25,17 @@
 //!
 //! Invariant: decoded records are at most a constant factor larger than their frame. For that, an
 //! op with a long key and very many short records is split, so that the key is sent again.
+//!
+//! The kinds, flags and rules on which the encoder and the decoder of ops agree.
+//!
+//! Splits the key of a record into the key that users know, and the rest.
+//!
+//! The record of the field `f` in the hash `h` has the key `FF 'T' FF | role | 1 | h | f`, where 1
+//! is the length of `h`. `PartKey` of `tombolo-data` defines that form. This module needs only its
+//! shape, and does not know what a role means.
+//!
+//! Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
+//! it is, so a change of `PartKey` could make ops larger, but never wrong.
 
 mod decode;
 mod encode;
@@ -33,8 +44,6 @@ pub use decode::{Commit, DecodedOps, OpsBuffer, OpsFrame, decode_ops};
 pub use encode::OpsEncoder;
 
 use tombolo_core::Dot;
-
-// MERGED: The kinds, flags and rules on which the encoder and the decoder of ops agree.
 
 /// Frame kind of the sender's own ops.
 pub(crate) const OPS: u8 = 1;
@@ -73,6 +82,12 @@ const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | 
 /// How many bytes of repeated keys one byte of an op may stand for.
 const MAX_KEY_EXPANSION: usize = 16;
 
+/// The first bytes of the key of every record that belongs to a collection.
+const PART_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
+
+/// A length from this value on is written as this byte and a big-endian `u32`.
+const LONG_KEY: u8 = u8::MAX;
+
 /// Returns true if an op that has `records` records in `op_bytes` bytes may take another record.
 ///
 /// The receiver copies the key for each record. Without this rule, a key of 1 MiB with a million
@@ -89,21 +104,6 @@ fn may_continue_op(key_bytes: usize, records: usize, op_bytes: usize) -> bool {
 fn distance(dot: Dot, own: Dot) -> u64 {
     if dot.origin == own.origin { own.seq.saturating_sub(dot.seq) } else { 0 }
 }
-
-// MERGED: Splits the key of a record into the key that users know, and the rest.
-//
-// The record of the field `f` in the hash `h` has the key `FF 'T' FF | role | 1 | h | f`, where 1
-// is the length of `h`. `PartKey` of `tombolo-data` defines that form. This module needs only its
-// shape, and does not know what a role means.
-//
-// Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
-// it is, so a change of `PartKey` could make ops larger, but never wrong.
-
-/// The first bytes of the key of every record that belongs to a collection.
-const PART_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
-
-/// A length from this value on is written as this byte and a big-endian `u32`.
-const LONG_KEY: u8 = u8::MAX;
 
 /// What tells a record from the other records of its collection.
 #[derive(Clone, Copy)]
