@@ -14,19 +14,31 @@
 //! allocate nothing ([`Record::resize`]).
 //!
 //! Invariant: an edit that fails has changed nothing.
+//!
+//! Building pages: for a first record, and from the members of other pages.
+//!
+//! A tree builds pages when it splits a leaf or merges two, and an edit does when its row names a
+//! process that the page does not list yet. A [`PageBuilder`] copies cells as they are if their
+//! page has the same bases, which is the usual case. Otherwise it packs each row anew.
 
-use super::build::{append_row, append_rows};
-use super::pack::{PackedRow, is_usual, length_of, packed_value, put_version};
-use super::row::{SEVERAL, rows_in};
-use super::search::Found;
-use super::{Anchor, Bases, Builder, Change, HEADER, Kind, MEMBERS, Page, RowRef, header_of};
+use super::row::{PackedRow, SEVERAL, is_usual, length_of, packed_value, put_version, rows_in};
+use super::{
+    Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageKind, RecordChange, RowRef,
+    SearchResult, header_of,
+};
 use crate::record::Record;
 use std::ops::Range;
+use std::slice;
 use tombolo_core::EntryRef;
+use tombolo_data::encoding::Bytes;
+
+/// Number of processes up to which a new page takes over the list of the old one. A longer list is
+/// made anew, without the processes that no row names any more.
+const INHERITED_PROCESSES: usize = 4;
 
 /// The place of a page in its record, and the rules for its growth.
 #[derive(Clone)]
-pub(crate) struct Placement {
+pub(crate) struct PagePlacement {
     /// The page's bytes in the value of the record.
     pub(crate) bytes: Range<usize>,
     /// The length beyond which the page must not grow.
@@ -43,11 +55,11 @@ pub(crate) struct Placement {
 
 /// Error for an edit that would make its page too long. It tells where the member lies.
 #[derive(Debug)]
-pub(crate) struct Full(pub(crate) Found);
+pub(crate) struct PageFull(pub(crate) SearchResult);
 
 /// The member that an edit is about to change.
 #[derive(Clone, Copy)]
-pub(crate) enum Old<'a> {
+pub(crate) enum OldElement<'a> {
     /// The member consists of this one version of the record, which holds no increments of a field.
     Version(&'a EntryRef<'a>),
     /// The first row of any other member.
@@ -55,51 +67,51 @@ pub(crate) enum Old<'a> {
 }
 
 /// A function that gets the member before an edit. It returns false to cancel the edit.
-pub(crate) type See<'s, 'f> = Option<&'s mut (dyn FnMut(Old<'_>) -> bool + 'f)>;
+pub(crate) type OnOldElement<'s, 'f> = Option<&'s mut (dyn FnMut(OldElement<'_>) -> bool + 'f)>;
 
 /// Gives the record of `change` its new versions, in a page that lies in `record`. If the page has
-/// the record's member and room for the change, the member is first passed to `see`.
+/// the record's member and room for the change, the member is first passed to `visit`.
 #[inline(never)]
 pub(crate) fn edit(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
     change.address.kind.specialize(
         #[inline(always)]
-        |kind| edit_as(kind, record, place, change, see),
+        |kind| edit_as(kind, record, placement, change, visit),
     )
 }
 
 /// Does [`edit`], and leaves all but the usual cases to [`edit_rows`].
 #[inline(always)]
 fn edit_as(
-    kind: Kind,
+    kind: PageKind,
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
-    let Change { address, versions, .. } = *change;
-    let page = Page::new(kind, record.anchor(), &record.value()[place.bytes.clone()]);
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let RecordChange { address, versions, .. } = *change;
+    let page = Page::new(kind, record.anchor(), &record.value()[placement.bytes.clone()]);
     if page.len == 0 {
-        return add_page(record, place, change);
+        return add_page(record, placement, change);
     }
-    let rank = match (page.find(address.spot, !versions.is_empty()), versions) {
+    let rank = match (page.find(address.sort_key, !versions.is_empty()), versions) {
         (Ok(rank), [] | [_]) => rank,
         (Err(_), []) => return Ok(()),
         (Err(rank), [new]) => {
             let mut row = PackedRow::new();
             if !row.pack_inline(page.bases, change, new) {
-                return add_processes(record, place, change, see);
+                return add_processes(record, placement, change, visit);
             }
             let splice = Splice::new(&page, Err(rank), row.len());
-            splice.check(place, change, Err(rank))?;
-            splice.apply(record, place, change, row.pieces());
+            splice.check(placement, change, Err(rank))?;
+            splice.apply(record, placement, change, row.pieces());
             return Ok(());
         }
-        (found, _) => return edit_rows(record, place, change, found, see),
+        (found, _) => return edit_rows(record, placement, change, found, visit),
     };
     let removal = Splice::new(&page, Ok(rank), 0);
     let old = RowRef::first_in(page.bases, &page.cells[removal.start..removal.old_end]);
@@ -107,37 +119,36 @@ fn edit_as(
         #[inline(always)]
         |_| old.is_of(address),
     ) else {
-        return edit_rows(record, place, change, Ok(rank), see);
+        return edit_rows(record, placement, change, Ok(rank), visit);
     };
     let Some(new) = versions.first() else {
-        if show(old, see) {
-            removal.apply(record, place, change, [&[]; 4]);
+        if offer_old(old, visit) {
+            removal.apply(record, placement, change, [&[]; 4]);
         }
         return Ok(());
     };
     // A counter has one row, which stays short as its own anchor.
-    let is_only_row = page.len == 1 && place.owns_anchor;
+    let is_only_row = page.len == 1 && placement.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
     let keeps_marks = new.mark.owner == owner && is_usual(page.bases.anchor.origin, change, new);
+    let shard_base = old.shard_base();
     let value = match new.value {
-        Some(value) if kind != Kind::Index && keeps_marks => {
-            packed_value(Bases { anchor: &anchor, ..page.bases }, address, value, old.sum_base())
+        Some(value) if kind != PageKind::Index && keeps_marks => {
+            packed_value(PageBases { anchor: &anchor, ..page.bases }, address, value, shard_base)
         }
         _ => None,
     };
-    let Some(value) = &value else { return edit_rows(record, place, change, Ok(rank), see) };
+    let Some(value) = &value else { return edit_rows(record, placement, change, Ok(rank), visit) };
     // The beginning of the row and its name stay as they are.
     let at = removal.old_end - ending;
     let mut version = [0; 24];
     let version_length = put_version(&mut version, 0, anchor, new);
     let cell_growth = (version_length + value.len()).cast_signed() - ending.cast_signed();
-    let splice = Splice { cell_growth, added: 0, members: page.len, ..removal };
-    splice.check(place, change, Ok(rank))?;
-    if show(old, see) {
-        write(
-            write(&mut splice.prepare(record, place, 0)[at..], &version[..version_length]),
-            value,
-        );
+    let splice = Splice { cell_growth, added: 0, elements: page.len, ..removal };
+    splice.check(placement, change, Ok(rank))?;
+    if offer_old(old, visit) {
+        let target = &mut splice.prepare(record, placement, 0)[at..];
+        write(write(target, &version[..version_length]), value);
         if is_only_row {
             record.set_anchor(anchor);
         }
@@ -145,16 +156,16 @@ fn edit_as(
     Ok(())
 }
 
-/// Passes a member to `see` that is one row of the edited record. Returns false if that cancels the
-/// edit.
+/// Passes a member to `visit` that is one row of the edited record. Returns false if that cancels
+/// the edit.
 #[inline(always)]
-fn show(old: RowRef<'_>, see: See<'_, '_>) -> bool {
-    let Some(see) = see else { return true };
+fn offer_old(old: RowRef<'_>, visit: OnOldElement<'_, '_>) -> bool {
+    let Some(visit) = visit else { return true };
     match old.is_increments() || old.is_derived() {
-        true => see(Old::Rows(&{ old })),
+        true => visit(OldElement::Rows(&{ old })),
         false => old.with_entry(
             #[inline(always)]
-            |version| see(Old::Version(version)),
+            |version| visit(OldElement::Version(version)),
         ),
     }
 }
@@ -163,12 +174,12 @@ fn show(old: RowRef<'_>, see: See<'_, '_>) -> bool {
 #[inline(never)]
 fn edit_rows(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    found: Found,
-    see: See<'_, '_>,
-) -> Result<(), Full> {
-    let bytes = &record.value()[place.bytes.clone()];
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    found: SearchResult,
+    visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let bytes = &record.value()[placement.bytes.clone()];
     let page = Page::new(change.address.kind, record.anchor(), bytes);
     let old = found.ok().map(|rank| page.row(rank));
     let is_only_record =
@@ -183,17 +194,17 @@ fn edit_rows(
             several.as_ref().map(|cell| [cell, &[][..], &[], &[]])
         }
     };
-    let Some(cell) = cell else { return add_processes(record, place, change, see) };
+    let Some(cell) = cell else { return add_processes(record, placement, change, visit) };
     let splice = Splice::new(&page, found, length_of(&cell));
-    splice.check(place, change, found)?;
+    splice.check(placement, change, found)?;
     // A lone row of another record is no version of this one.
-    let goes_on = match (old, see) {
-        (Some(old), see) if is_only_record => show(old, see),
-        (Some(old), Some(see)) => see(Old::Rows(&old)),
+    let goes_on = match (old, visit) {
+        (Some(old), visit) if is_only_record => offer_old(old, visit),
+        (Some(old), Some(visit)) => visit(OldElement::Rows(&old)),
         _ => true,
     };
     if goes_on {
-        splice.apply(record, place, change, cell);
+        splice.apply(record, placement, change, cell);
     }
     Ok(())
 }
@@ -201,7 +212,7 @@ fn edit_rows(
 /// Returns the cell with the rows of `change`, and those of other records in the `old` cell. `None`
 /// if `bases` lack a process.
 #[inline(never)]
-fn cell_with(bases: Bases<'_>, old: &[u8], change: &Change<'_>) -> Option<Vec<u8>> {
+fn cell_with(bases: PageBases<'_>, old: &[u8], change: &RecordChange<'_>) -> Option<Vec<u8>> {
     let is_other = |row: &&[u8]| !RowRef::first_in(bases, row).is_of(change.address);
     let others: Vec<_> = rows_in(old).filter(is_other).collect();
     let are_several = others.len() + change.versions.len() > 1;
@@ -213,16 +224,20 @@ fn cell_with(bases: Bases<'_>, old: &[u8], change: &Change<'_>) -> Option<Vec<u8
 
 /// Does [`edit`] for a page without members.
 #[inline(never)]
-fn add_page(record: &mut Record, place: &Placement, change: &Change<'_>) -> Result<(), Full> {
+fn add_page(
+    record: &mut Record,
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+) -> Result<(), PageFull> {
     if change.versions.is_empty() {
         return Ok(());
     }
     let anchor = *record.anchor();
     change.with_page(&anchor, |page| {
-        if length_of(page) > place.limit && !place.is_leaf {
-            return Err(Full(Err(0)));
+        if length_of(page) > placement.limit && !placement.is_leaf {
+            return Err(PageFull(Err(0)));
         }
-        replace_page(record, place, page);
+        replace_page(record, placement, page);
         Ok(())
     })
 }
@@ -231,50 +246,51 @@ fn add_page(record: &mut Record, place: &Placement, change: &Change<'_>) -> Resu
 #[cold]
 fn add_processes(
     record: &mut Record,
-    place: &Placement,
-    change: &Change<'_>,
-    mut see: See<'_, '_>,
-) -> Result<(), Full> {
-    let bytes = &record.value()[place.bytes.clone()];
+    placement: &PagePlacement,
+    change: &RecordChange<'_>,
+    mut visit: OnOldElement<'_, '_>,
+) -> Result<(), PageFull> {
+    let bytes = &record.value()[placement.bytes.clone()];
     let page = Page::new(change.address.kind, record.anchor(), bytes);
-    let mut builder = Builder::like(&page);
+    let mut builder = PageBuilder::like(&page);
     builder.admit(change);
     builder.extend(&page, 0..page.len);
     let mut copy = builder.into_leaf();
-    let within = Placement { bytes: 0..copy.value().len(), owns_anchor: false, ..place.clone() };
+    let within =
+        PagePlacement { bytes: 0..copy.value().len(), owns_anchor: false, ..placement.clone() };
     let mut is_accepted = true;
-    let ask = &mut |old: Old<'_>| {
-        is_accepted = see.as_mut().is_none_or(|see| see(old));
+    let forward = &mut |old: OldElement<'_>| {
+        is_accepted = visit.as_mut().is_none_or(|visit| visit(old));
         is_accepted
     };
-    edit(&mut copy, &within, change, Some(ask))?;
+    edit(&mut copy, &within, change, Some(forward))?;
     if is_accepted {
-        replace_page(record, place, &[copy.value()]);
+        replace_page(record, placement, &[copy.value()]);
     }
     Ok(())
 }
 
 /// Replaces all bytes of the page.
 #[inline(never)]
-fn replace_page(record: &mut Record, place: &Placement, page: &[&[u8]]) {
-    let Range { start, end } = place.bytes;
+fn replace_page(record: &mut Record, placement: &PagePlacement, page: &[&[u8]]) {
+    let Range { start, end } = placement.bytes;
     let old_length = record.value().len();
     let new_end = start + length_of(page);
     let length = old_length - end + new_end;
-    let value = record.resize(length.max(old_length), place.step);
+    let value = record.resize(length.max(old_length), placement.step);
     value.copy_within(end..old_length, new_end);
-    page.iter().fold(&mut value[start..], |room, piece| write(room, piece));
-    record.resize(length, place.step);
+    page.iter().fold(&mut value[start..], |target, piece| write(target, piece));
+    record.resize(length, placement.step);
 }
 
-/// Writes `piece` to the start of `room`, and returns the rest.
+/// Writes `piece` to the start of `target`, and returns the rest.
 #[inline(always)]
-fn write<'r>(room: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
-    let (place, rest) = room.split_at_mut(piece.len());
+fn write<'r>(target: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
+    let (front, rest) = target.split_at_mut(piece.len());
     match piece {
         [] => {}
-        [only] => place[0] = *only,
-        _ => place.copy_from_slice(piece),
+        [only] => front[0] = *only,
+        _ => front.copy_from_slice(piece),
     }
     rest
 }
@@ -291,7 +307,7 @@ struct Splice {
     /// The change of the number of members: -1, 0 or 1.
     added: isize,
     /// The number of members afterwards.
-    members: usize,
+    elements: usize,
     /// The old offset of the directory.
     directory: usize,
     has_tags: bool,
@@ -300,7 +316,7 @@ struct Splice {
 impl Splice {
     /// Prepares a cell of `length` bytes for the member that was `found`. 0 removes the member.
     #[inline(always)]
-    fn new(page: &Page<'_>, found: Found, length: usize) -> Splice {
+    fn new(page: &Page<'_>, found: SearchResult, length: usize) -> Splice {
         let rank = found.unwrap_or_else(|rank| rank);
         let start = page.start_of(rank);
         let old_end = if found.is_ok() { page.end_of(rank) } else { start };
@@ -311,7 +327,7 @@ impl Splice {
             start,
             old_end,
             added,
-            members: page.len.wrapping_add_signed(added),
+            elements: page.len.wrapping_add_signed(added),
             directory: page.cells.len(),
             has_tags: page.bases.kind.is_hashed(),
         }
@@ -325,19 +341,33 @@ impl Splice {
 
     /// Fails if the page would become too long. A removal always succeeds.
     #[inline(always)]
-    fn check(&self, place: &Placement, change: &Change<'_>, found: Found) -> Result<(), Full> {
-        let length = (place.bytes.end - place.bytes.start).wrapping_add_signed(self.growth());
-        let is_limited = || !change.versions.is_empty() && (self.members > 1 || !place.is_leaf);
-        if length > place.limit && is_limited() { Err(Full(found)) } else { Ok(()) }
+    fn check(
+        &self,
+        placement: &PagePlacement,
+        change: &RecordChange<'_>,
+        found: SearchResult,
+    ) -> Result<(), PageFull> {
+        let length =
+            (placement.bytes.end - placement.bytes.start).wrapping_add_signed(self.growth());
+        let is_limited =
+            || !change.versions.is_empty() && (self.elements > 1 || !placement.is_leaf);
+        if length > placement.limit && is_limited() { Err(PageFull(found)) } else { Ok(()) }
     }
 
     #[inline(always)]
-    fn apply(self, record: &mut Record, place: &Placement, change: &Change<'_>, cell: [&[u8]; 4]) {
-        if self.members == 0 {
-            return replace_page(record, place, &[]);
+    fn apply(
+        self,
+        record: &mut Record,
+        placement: &PagePlacement,
+        change: &RecordChange<'_>,
+        cell: [&[u8]; 4],
+    ) {
+        if self.elements == 0 {
+            return replace_page(record, placement, &[]);
         }
-        let page = self.prepare(record, place, change.address.spot.tag());
-        let header = header_of(page) & !MEMBERS | self.members as u16 | change.header_flags();
+        let page = self.prepare(record, placement, change.address.sort_key.tag());
+        let header =
+            header_of(page) & !ELEMENT_COUNT | self.elements as u16 | change.header_flags();
         page[..HEADER].copy_from_slice(&header.to_le_bytes());
         let [first, second, third, fourth] = cell;
         write(write(write(write(&mut page[self.start..], first), second), third), fourth);
@@ -346,21 +376,26 @@ impl Splice {
     /// Gives the cell its new length. Returns the record's value from the start of the page on.
     /// `tag` is that of a new member.
     #[inline(always)]
-    fn prepare<'r>(self, record: &'r mut Record, place: &Placement, tag: u8) -> &'r mut [u8] {
+    fn prepare<'r>(
+        self,
+        record: &'r mut Record,
+        placement: &PagePlacement,
+        tag: u8,
+    ) -> &'r mut [u8] {
         if self.cell_growth != 0 {
-            Splice::resize(&{ self }, record, place, tag);
+            Splice::resize(&{ self }, record, placement, tag);
         }
-        &mut record.value_mut(place.step)[place.bytes.start..]
+        &mut record.value_mut(placement.step)[placement.bytes.start..]
     }
 
     #[inline(never)]
-    fn resize(&self, record: &mut Record, place: &Placement, tag: u8) {
-        let is_at_end = self.rank == 0 || self.rank + 1 >= self.members;
-        let step = if is_at_end { place.step_at_ends } else { place.step };
+    fn resize(&self, record: &mut Record, placement: &PagePlacement, tag: u8) {
+        let is_at_end = self.rank == 0 || self.rank + 1 >= self.elements;
+        let step = if is_at_end { placement.step_at_ends } else { placement.step };
         let old_length = record.value().len();
         let length = old_length.wrapping_add_signed(self.growth());
-        let page = &mut record.resize(length.max(old_length), step)[place.bytes.start..];
-        self.make_room(page, old_length - place.bytes.start, tag);
+        let page = &mut record.resize(length.max(old_length), step)[placement.bytes.start..];
+        self.shift_bytes(page, old_length - placement.bytes.start, tag);
         if length < old_length {
             record.resize(length, step);
         }
@@ -368,12 +403,12 @@ impl Splice {
 
     /// Moves the bytes between the old cell and `page_end`, and updates the directory.
     #[inline(always)]
-    fn make_room(&self, page: &mut [u8], page_end: usize, tag: u8) {
-        let Splice { rank, cell_growth, added, members, directory, .. } = *self;
-        let old_members = members.wrapping_add_signed(-added);
+    fn shift_bytes(&self, page: &mut [u8], page_end: usize, tag: u8) {
+        let Splice { rank, cell_growth, added, elements, directory, .. } = *self;
+        let old_elements = elements.wrapping_add_signed(-added);
         // The last member has no end in the directory. It gains or loses that of its predecessor.
-        let end_at = directory + 2 * rank.min(members.max(old_members).saturating_sub(2));
-        let tag_at = directory + 2 * (old_members - 1) + rank;
+        let end_at = directory + 2 * rank.min(elements.max(old_elements).saturating_sub(2));
+        let tag_at = directory + 2 * (old_elements - 1) + rank;
         let removed = usize::from(added < 0);
         let mut shift = |bytes: Range<usize>, by: isize| {
             if !bytes.is_empty() {
@@ -400,9 +435,230 @@ impl Splice {
             shift(ends, cell_growth - 2);
             shift(tags, cell_growth - 3);
         }
-        let ends = &mut page[directory.wrapping_add_signed(cell_growth)..][..2 * (members - 1)];
+        let ends = &mut page[directory.wrapping_add_signed(cell_growth)..][..2 * (elements - 1)];
         for end in ends.as_chunks_mut().0.get_mut(rank..).unwrap_or_default() {
             *end = u16::from_le_bytes(*end).wrapping_add(cell_growth as u16).to_le_bytes();
         }
+    }
+}
+
+/// A page that is being built, member by member.
+pub(crate) struct PageBuilder {
+    kind: PageKind,
+    anchor: Anchor,
+    /// The base, and then the processes.
+    numbers: Vec<u8>,
+    flags: u16,
+    cells: Vec<u8>,
+    /// The end of each cell in `cells`.
+    ends: Vec<usize>,
+    tags: Vec<u8>,
+}
+
+impl PageBuilder {
+    fn new(kind: PageKind, anchor: Anchor, base: u64) -> PageBuilder {
+        let numbers = base.to_le_bytes()[..kind.base_length()].to_vec();
+        PageBuilder { kind, anchor, numbers, flags: 0, cells: vec![], ends: vec![], tags: vec![] }
+    }
+
+    /// Returns an empty page with the bases of `page`, which must have members.
+    pub(crate) fn like(page: &Page<'_>) -> PageBuilder {
+        let PageBases { kind, anchor, .. } = page.bases;
+        let mut builder = PageBuilder::new(kind, *anchor, page.bases.base());
+        if page.bases.processes().len() <= INHERITED_PROCESSES {
+            builder.numbers.extend_from_slice(page.bases.processes().as_flattened());
+        }
+        builder
+    }
+
+    /// Returns a page whose first member is the record of `change`, which has one version.
+    pub(crate) fn beginning_with(change: &RecordChange<'_>, capacity: usize) -> PageBuilder {
+        let anchor = Anchor::of(&change.versions[0]);
+        let mut builder =
+            PageBuilder::new(change.address.kind, anchor, change.address.base(&anchor));
+        builder.cells.reserve(capacity);
+        builder.try_push(change, usize::MAX);
+        builder
+    }
+
+    /// Appends the record of `change` as the last member. It must have one version. Returns false,
+    /// and changes nothing, if the page would be longer than `limit` bytes.
+    #[inline]
+    pub(crate) fn try_push(&mut self, change: &RecordChange<'_>, limit: usize) -> bool {
+        let cells_before = self.cells.len();
+        let numbers_before = self.numbers.len();
+        self.push_rows(change, false);
+        let tag = &[change.address.sort_key.tag()][..self.kind.is_hashed().into()];
+        let directory = 2 * self.ends.len() + self.tags.len() + tag.len();
+        if 2 * HEADER + self.numbers.len() + self.cells.len() + directory > limit {
+            self.cells.truncate(cells_before);
+            self.numbers.truncate(numbers_before);
+            return false;
+        }
+        self.flags |= change.header_flags();
+        self.ends.push(self.cells.len());
+        self.tags.extend(tag);
+        true
+    }
+
+    /// Returns a leaf with the members of `page` that have these ranks. There must be some.
+    pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
+        let mut builder = PageBuilder::like(page);
+        // Neighbours in an index have similar orders. Those in other pages may have any versions.
+        if builder.kind == PageKind::Index && ranks.start > 0 {
+            let first = page.row(ranks.start);
+            let anchor = Anchor::of(&RecordChange::index_entry(first.expires(), &[]));
+            builder = PageBuilder::new(PageKind::Index, anchor, first.order());
+        }
+        builder.extend(page, ranks);
+        builder.into_leaf()
+    }
+
+    fn bases(&self) -> PageBases<'_> {
+        PageBases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers }
+    }
+
+    /// Lists the processes that the rows of `change` name.
+    fn admit(&mut self, change: &RecordChange<'_>) {
+        let origin = self.anchor.origin;
+        // An owner is listed even if it is the anchor's origin, because its flag has another use.
+        let owners = change.versions.iter().filter_map(|version| version.mark.owner);
+        for process in change.processes(origin).filter(|it| *it != origin).chain(owners) {
+            if !self.bases().processes().contains(&process.0.to_le_bytes()) {
+                self.numbers.extend_from_slice(&process.0.to_le_bytes());
+            }
+        }
+    }
+
+    /// Appends the members of `page` that have these ranks.
+    pub(crate) fn extend(&mut self, page: &Page<'_>, ranks: Range<usize>) {
+        let bytes = page.start_of(ranks.start)..page.start_of(ranks.end);
+        self.tags.extend_from_slice(page.tags.get(ranks.clone()).unwrap_or_default());
+        self.flags |= page.header & !(ELEMENT_COUNT | HAS_PROCESSES);
+        self.cells.reserve(bytes.len());
+        self.ends.reserve(ranks.len());
+        if self.anchor == *page.bases.anchor && self.numbers.starts_with(page.bases.numbers) {
+            let start = self.cells.len();
+            self.ends.extend(ranks.map(|rank| start + page.end_of(rank) - bytes.start));
+            return self.cells.extend_from_slice(&page.cells[bytes]);
+        }
+        for first in ranks.map(|rank| page.row(rank)) {
+            self.cells.extend((!first.is_alone()).then_some(SEVERAL));
+            first.rows().for_each(|row| self.repack(&row));
+            self.ends.push(self.cells.len());
+        }
+    }
+
+    fn repack(&mut self, row: &RowRef<'_>) {
+        row.with_address(|address| {
+            row.with_entry(|version| {
+                let versions = slice::from_ref(version);
+                let change = RecordChange { address, versions, is_derived: row.is_derived() };
+                self.push_rows(&change, !row.is_alone());
+            });
+        });
+    }
+
+    fn push_rows(&mut self, change: &RecordChange<'_>, are_several: bool) {
+        let length = self.cells.len();
+        loop {
+            let bases = PageBases { kind: self.kind, anchor: &self.anchor, numbers: &self.numbers };
+            if append_rows(&mut self.cells, bases, change, are_several) {
+                return;
+            }
+            self.cells.truncate(length);
+            self.admit(change);
+        }
+    }
+
+    /// Calls `store` with the bytes of the page, which must have members.
+    fn finish<R>(mut self, store: impl FnOnce(&[&[u8]]) -> R) -> R {
+        let short = |number: usize| u16::try_from(number).expect("a page is short").to_le_bytes();
+        let processes = self.bases().processes().len();
+        self.flags |= if processes > 0 { HAS_PROCESSES } else { 0 };
+        let header = [short(self.ends.len() | usize::from(self.flags)), short(processes)];
+        let header = header[..1 + usize::from(processes > 0)].as_flattened();
+        let start = header.len() + self.numbers.len();
+        self.ends.pop();
+        let ends: Vec<_> = self.ends.iter().map(|end| short(start + end)).collect();
+        store(&[header, &self.numbers, &self.cells, ends.as_flattened(), &self.tags])
+    }
+
+    /// Returns the anchor and the bytes of the page, which must have members.
+    pub(crate) fn into_bytes(self) -> (Anchor, Vec<u8>) {
+        (self.anchor, self.finish(|page| page.concat()))
+    }
+
+    /// Returns the page, which must have members, as the leaf of a tree.
+    pub(crate) fn into_leaf(self) -> Record {
+        let anchor = self.anchor;
+        self.finish(|page| Record::leaf(anchor, page))
+    }
+}
+
+/// Appends the rows of `change` to a cell, each behind its length if the cell has several. Returns
+/// false if `bases` lack a process.
+fn append_rows(
+    cell: &mut Vec<u8>,
+    bases: PageBases<'_>,
+    change: &RecordChange<'_>,
+    are_several: bool,
+) -> bool {
+    change.versions.iter().all(|version| {
+        let mut row = PackedRow::new();
+        let is_complete = row.pack(bases, change, version);
+        append_row(cell, &row.pieces(), are_several);
+        is_complete
+    })
+}
+
+/// Does [`append_rows`] for one row that is packed already.
+#[inline]
+fn append_row(cell: &mut Vec<u8>, row: &[&[u8]], are_several: bool) {
+    if are_several {
+        cell.extend_from_slice(&Bytes::of_numbers([length_of(row) as u64]));
+    }
+    row.iter().filter(|piece| !piece.is_empty()).for_each(|piece| cell.extend_from_slice(piece));
+}
+
+impl RecordChange<'_> {
+    /// Calls `store` with the bytes of a page that has only this record, which must have versions.
+    #[inline]
+    pub(crate) fn with_page<R>(&self, anchor: &Anchor, store: impl FnOnce(&[&[u8]]) -> R) -> R {
+        let kind = self.address.kind;
+        let base = self.address.base(anchor);
+        let tag = &[self.address.sort_key.tag()][..kind.is_hashed().into()];
+        // Every new key takes this way, which allocates nothing.
+        let mut front = [0; HEADER + 8];
+        front[..HEADER].copy_from_slice(&(1 | self.header_flags()).to_le_bytes());
+        front[HEADER..].copy_from_slice(&base.to_le_bytes());
+        let front = &front[..HEADER + kind.base_length()];
+        let mut row = PackedRow::new();
+        if let [only] = self.versions
+            && row.pack(PageBases { kind, anchor, numbers: &front[HEADER..] }, self, only)
+        {
+            let [opening, name, numbers, value] = row.pieces();
+            return store(&[front, opening, name, numbers, value, tag]);
+        }
+        self.to_builder(anchor, base, tag).finish(store)
+    }
+
+    #[cold]
+    fn to_builder(self, anchor: &Anchor, base: u64, tag: &[u8]) -> PageBuilder {
+        let mut builder = PageBuilder::new(self.address.kind, *anchor, base);
+        let are_several = self.versions.len() > 1;
+        builder.flags = self.header_flags();
+        builder.cells.extend(are_several.then_some(SEVERAL));
+        builder.push_rows(&self, are_several);
+        builder.ends.push(builder.cells.len());
+        builder.tags.extend_from_slice(tag);
+        builder
+    }
+
+    /// Returns a leaf that has only this record, which must have versions.
+    #[inline(never)]
+    pub(crate) fn to_leaf(self) -> Record {
+        let anchor = Anchor::of(&self.versions[0]);
+        self.with_page(&anchor, |page| Record::leaf(anchor, page))
     }
 }

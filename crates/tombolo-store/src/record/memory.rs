@@ -8,36 +8,56 @@
 //! owner frees the record. The highest bits of `count` say how much the record is used, for
 //! eviction. [`entry`] describes the records that are items of a table's map, and the one exception
 //! to immutability: a record that the map lends to its writer.
+//!
+//! Key entries: the items of a table's map. One entry holds all records of one key.
+//!
+//! Most keys have either a string or a collection, and their entry is simply that one [`Record`].
+//! Some keys have both. For example, after `SET hits 10` and `INCR hits`, the key has the string
+//! `10` and a collection with one counter shard. The entry is then the record of the collection,
+//! which owns a pointer to the record of the string. So one lookup finds everything under a key.
+//!
+//! # Editing in place
+//!
+//! Readers follow the map's pointers without a lock, so the writer normally replaces an entry by a
+//! new one. For a small collection it can avoid that copy. If no reader has a reference to the
+//! record, [`Record::lend`] marks it as *busy*, and gives the writer a handle through which
+//! [`Record::resize`] changes the bytes in place. [`Record::end_loan`] clears the mark.
+//!
+//! A reader takes its reference with [`Record::try_share`], which fails while the record is busy.
+//! The reader then looks the key up again, because the writer may have outgrown the record and
+//! stored another one. A record that was replaced stays busy for ever, so nobody sees the
+//! unfinished edits in it.
+//!
+//! Invariant: of a collection in the map, readers use only the key, the level of use and the string
+//! until `try_share` has succeeded. These never change in place.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
 
-mod entry;
-mod pages;
-mod rare;
+mod page_values;
 
-pub(crate) use pages::Anchor;
-pub(crate) use rare::{Attachment, Rare};
+use super::Indirect;
+pub(crate) use page_values::Anchor;
 
 use crate::block;
 use crate::heap::Compaction;
-use crate::map::Keyed;
-use pages::Filler;
+use crate::map::MapItem;
+use page_values::ValueFiller;
 use std::cell::UnsafeCell;
-use std::iter;
 use std::ptr::NonNull;
-use std::slice;
-use std::sync::atomic::{AtomicU8, AtomicU32, Ordering, fence};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering, fence};
+use std::{iter, mem, slice};
 use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
 use tombolo_data::Usage;
 
 /// Flag: the event is the outcome of a conflict.
-const OUTCOME: u8 = 1;
+const RESOLUTION: u8 = 1;
 /// Flag: the event has no value.
 const TOMBSTONE: u8 = 2;
 /// Flag: the expiry time precedes the key, in 8 bytes.
 const EXPIRES: u8 = 4;
-/// Flag: a pointer to a [`Rare`] precedes the key. The record has no event of its own.
-const RARE: u8 = 8;
+/// Flag: a pointer to a [`Indirect`] precedes the key. The record has no event of its own.
+const INDIRECT: u8 = 8;
 /// Flag: the record holds a collection or one of its pages, and not a string.
 const COLLECTION: u8 = 16;
 /// The owner is not the origin of the dot; it lies in 8 bytes before the key, after the expiry.
@@ -54,10 +74,10 @@ const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
-const USE: u32 = u32::BITS - Usage::BITS;
+const USAGE_SHIFT: u32 = u32::BITS - Usage::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
-const BUSY: u32 = 1 << (USE - 1);
+const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
 
 /// The bits of `count` that count references.
 const REFERENCES: u32 = BUSY - 1;
@@ -65,6 +85,9 @@ const REFERENCES: u32 = BUSY - 1;
 /// The value of `Header::key` for a key that is this long or longer. Its length then precedes it,
 /// in 4 bytes.
 const LONG_KEY: u16 = u16::MAX;
+
+const HEADER: usize = size_of::<Header>();
+const _: () = assert!(HEADER == 36);
 
 /// The beginning of a record. The 64-bit numbers are not aligned, which avoids padding: with a key
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
@@ -79,7 +102,7 @@ pub(crate) struct Header {
     key: u16,
     /// The epoch of a string. In a collection, the size classes by which the block is larger than
     /// the record needs.
-    epoch_or_spare: AtomicU8,
+    config_version_or_slack: AtomicU8,
     flags: u8,
 }
 
@@ -87,10 +110,10 @@ impl Header {
     fn empty() -> Header {
         Header {
             version: Anchor::NONE.into(),
-            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USE),
+            count: AtomicU32::new(1 | u32::from(Usage::NEW.bits()) << USAGE_SHIFT),
             value: AtomicU32::new(0),
             key: 0,
-            epoch_or_spare: AtomicU8::new(0),
+            config_version_or_slack: AtomicU8::new(0),
             flags: 0,
         }
     }
@@ -106,32 +129,25 @@ impl Header {
         if self.flags & COLLECTION == 0 {
             return length;
         }
-        length + block::STEP * usize::from(self.epoch_or_spare.load(Ordering::Relaxed))
+        length
+            + block::CLASS_SPACING
+                * usize::from(self.config_version_or_slack.load(Ordering::Relaxed))
     }
 }
 
-const HEADER: usize = size_of::<Header>();
-const _: () = assert!(HEADER == 36);
-
 /// Optional data between the header and the key.
-enum Extra {
+enum OptionalFields {
     /// Of an event: its expiry, its owner if that is not the origin, and its original.
-    Event { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
+    Version { expires: Option<u64>, owner: Option<u64>, original: Option<Original> },
     /// Of a string that has no event of its own.
-    Rare(*mut Rare),
+    Indirect(*mut Indirect),
     /// Of a collection: its content if that is not in the value, and the string under its key.
-    Collection { rare: Option<*mut Rare>, string: Option<Record> },
+    Collection { indirect: Option<*mut Indirect>, string: Option<Record> },
 }
 
 /// A reference-counted record. Clones refer to the same memory.
 #[repr(transparent)]
 pub(crate) struct Record(NonNull<Header>);
-
-// SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
-// numbers and a `Rare`) is `Send` and `Sync`.
-unsafe impl Send for Record {}
-// SAFETY: As above.
-unsafe impl Sync for Record {}
 
 impl Record {
     /// Creates a record with one event of `key`.
@@ -139,42 +155,44 @@ impl Record {
         let expires = entry.expires.map(|at| at.0);
         let owner = entry.mark.owner.map(|owner| owner.0);
         let original = entry.mark.original;
-        let flags = if entry.mark.outcome { OUTCOME } else { 0 }
+        let flags = if entry.mark.outcome { RESOLUTION } else { 0 }
             | if entry.value.is_none() { TOMBSTONE } else { 0 };
         let header = Header {
             version: Anchor::of(&entry).into(),
-            epoch_or_spare: entry.mark.epoch.into(),
+            config_version_or_slack: entry.mark.epoch.into(),
             flags,
             ..Header::empty()
         };
-        let extra = Extra::Event { expires, owner, original };
+        let extra = OptionalFields::Version { expires, owner, original };
         let value = entry.value.unwrap_or_default();
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
     /// Creates the record of a string that does not have exactly one event.
-    pub(crate) fn rare(key: &[u8], rare: Rare) -> Record {
-        let rare = Box::into_raw(Box::new(rare));
-        Record::allocate(Header::empty(), Extra::Rare(rare), key, 0, |_| ())
+    pub(crate) fn indirect(key: &[u8], indirect: Indirect) -> Record {
+        let indirect = Box::into_raw(Box::new(indirect));
+        Record::allocate(Header::empty(), OptionalFields::Indirect(indirect), key, 0, |_| ())
     }
 
     /// Creates a record whose value has the `length` bytes that `fill` puts.
     #[inline]
     fn allocate(
         mut header: Header,
-        extra: Extra,
+        extra: OptionalFields,
         key: &[u8],
         length: usize,
-        fill: impl FnOnce(&mut Filler<'_>),
+        fill: impl FnOnce(&mut ValueFiller<'_>),
     ) -> Record {
         header.flags |= match extra {
-            Extra::Event { expires, owner, original } => {
+            OptionalFields::Version { expires, owner, original } => {
                 let expires = expires.map_or(0, |_| EXPIRES);
                 expires | owner.map_or(0, |_| OWNER) | original.map_or(0, |_| ORIGINAL)
             }
-            Extra::Rare(_) => RARE,
-            Extra::Collection { rare, ref string } => {
-                COLLECTION | rare.map_or(0, |_| RARE) | string.as_ref().map_or(0, |_| STRING)
+            OptionalFields::Indirect(_) => INDIRECT,
+            OptionalFields::Collection { indirect, ref string } => {
+                COLLECTION
+                    | indirect.map_or(0, |_| INDIRECT)
+                    | string.as_ref().map_or(0, |_| STRING)
             }
         };
         header.key = u16::try_from(key.len()).unwrap_or(LONG_KEY);
@@ -182,14 +200,14 @@ impl Record {
         *header.value.get_mut() = u32::try_from(length).expect("a value is shorter than 4 GiB");
         let flags = header.flags;
         let key_at = key_at(flags) + if is_long { 4 } else { 0 };
-        let record = block::take(header.block_length(key_at + key.len() + length));
+        let record = block::allocate(header.block_length(key_at + key.len() + length));
         // SAFETY: The block has room for the header, the optional data included in `key_at`, the
         // key and the value. Nothing else refers to it yet.
         unsafe {
             record.cast::<Header>().write(header);
             let extra_at = record.add(HEADER);
             match extra {
-                Extra::Event { expires, owner, original } => {
+                OptionalFields::Version { expires, owner, original } => {
                     if let Some(expires) = expires {
                         extra_at.cast::<u64>().write_unaligned(expires);
                     }
@@ -197,14 +215,16 @@ impl Record {
                         record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
                     }
                     if let Some(Original { stamp, origin }) = original {
-                        let place = record.add(original_at(flags)).cast::<[u64; 2]>();
-                        place.write_unaligned([stamp.0, origin.0]);
+                        let target = record.add(original_at(flags)).cast::<[u64; 2]>();
+                        target.write_unaligned([stamp.0, origin.0]);
                     }
                 }
-                Extra::Rare(rare) => extra_at.cast::<*mut Rare>().write_unaligned(rare),
-                Extra::Collection { rare, string } => {
-                    if let Some(rare) = rare {
-                        extra_at.cast::<*mut Rare>().write_unaligned(rare);
+                OptionalFields::Indirect(indirect) => {
+                    extra_at.cast::<*mut Indirect>().write_unaligned(indirect)
+                }
+                OptionalFields::Collection { indirect, string } => {
+                    if let Some(indirect) = indirect {
+                        extra_at.cast::<*mut Indirect>().write_unaligned(indirect);
                     }
                     if let Some(string) = string {
                         record.add(original_at(flags)).write_bytes(0, 16);
@@ -218,7 +238,7 @@ impl Record {
             }
             record.add(key_at).copy_from_nonoverlapping(NonNull::from(key).cast(), key.len());
             let value = record.add(key_at + key.len()).cast().as_ptr();
-            Filler::fill(slice::from_raw_parts_mut(value, length), fill);
+            ValueFiller::fill(slice::from_raw_parts_mut(value, length), fill);
         }
         Record(record.cast())
     }
@@ -227,7 +247,8 @@ impl Record {
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
         let moves = |record: &Record| compaction.moves(record.0.as_ptr());
         let string = self.string();
-        let siblings = string.filter(|it| it.as_rare().is_some()).map_or(&[][..], Record::events);
+        let siblings =
+            string.filter(|it| it.as_indirect().is_some()).map_or(&[][..], Record::versions);
         iter::once(self).chain(string).chain(siblings).any(moves).then(|| self.copy())
     }
 
@@ -236,20 +257,23 @@ impl Record {
         if self.is_collection() {
             return self.copy_of_collection(self.string().map(Record::copy));
         }
-        if let Some(rare) = self.as_rare() {
-            let copy = match rare {
-                Rare::Siblings(all) => Rare::Siblings(all.iter().map(Record::copy).collect()),
-                Rare::Pending(_) | Rare::Attached(_) => rare.clone(),
+        if let Some(indirect) = self.as_indirect() {
+            let copy = match indirect {
+                Indirect::Siblings(all) => {
+                    Indirect::Siblings(all.iter().map(Record::copy).collect())
+                }
+                Indirect::Pending(_) | Indirect::Attached(_) => indirect.clone(),
             };
-            return Record::rare(self.key(), copy);
+            return Record::indirect(self.key(), copy);
         }
         let length = self.length();
-        let copy = block::take(length);
+        let copy = block::allocate(length);
         let header = self.header();
-        let count = AtomicU32::new(header.count.load(Ordering::Relaxed) >> USE << USE | 1);
+        let count =
+            AtomicU32::new(header.count.load(Ordering::Relaxed) >> USAGE_SHIFT << USAGE_SHIFT | 1);
         let value = AtomicU32::new(header.value.load(Ordering::Relaxed));
         let version = UnsafeCell::new(*self.anchor());
-        let epoch_or_spare = header.epoch_or_spare.load(Ordering::Relaxed).into();
+        let config_version_or_slack = header.config_version_or_slack.load(Ordering::Relaxed).into();
         // SAFETY: The block is new and has the same length. All that follows the header is plain
         // data, and never changes.
         unsafe {
@@ -257,7 +281,7 @@ impl Record {
                 version,
                 count,
                 value,
-                epoch_or_spare,
+                config_version_or_slack,
                 ..*header
             });
             let rest = self.0.cast::<u8>().add(HEADER);
@@ -314,7 +338,7 @@ impl Record {
     #[inline]
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
-        if header.flags & (EXPIRES | RARE | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
+        if header.flags & (EXPIRES | INDIRECT | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
             return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
         }
         self.key() == key
@@ -323,13 +347,13 @@ impl Record {
     /// Returns true if the record is a string with one version, which has a value.
     #[inline]
     pub(crate) fn is_single_value(&self) -> bool {
-        self.header().flags & (TOMBSTONE | RARE | COLLECTION) == 0
+        self.header().flags & (TOMBSTONE | INDIRECT | COLLECTION) == 0
     }
 
     /// Returns true if the record is a single value, with no optional data except an expiry.
     #[inline]
     pub(crate) fn is_simple_value(&self) -> bool {
-        self.header().flags & !(OUTCOME | EXPIRES) == 0
+        self.header().flags & !(RESOLUTION | EXPIRES) == 0
     }
 
     /// The key.
@@ -339,12 +363,12 @@ impl Record {
         self.bytes(at, length)
     }
 
-    /// The event. A record with a [`Rare`] has none, and returns an empty tombstone.
+    /// The event. A record with a [`Indirect`] has none, and returns an empty tombstone.
     #[inline]
     pub(crate) fn entry(&self) -> EntryRef<'_> {
         let header = self.header();
         let (key_at, key) = self.key_span();
-        let value = header.flags & (TOMBSTONE | RARE) == 0;
+        let value = header.flags & (TOMBSTONE | INDIRECT) == 0;
         let expires = header.flags & EXPIRES != 0;
         let has_owner = header.flags & OWNER != 0;
         // SAFETY: With the flag the owner was written there.
@@ -355,8 +379,8 @@ impl Record {
             let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
             Original { stamp: Stamp(stamp), origin: Incarnation(origin) }
         });
-        let outcome = header.flags & OUTCOME != 0;
-        let epoch = header.epoch_or_spare.load(Ordering::Relaxed);
+        let outcome = header.flags & RESOLUTION != 0;
+        let epoch = header.config_version_or_slack.load(Ordering::Relaxed);
         let Anchor { seq, stamp, origin } = *self.anchor();
         EntryRef {
             dot: Dot { origin, seq },
@@ -372,8 +396,8 @@ impl Record {
     #[inline]
     pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
         let count = self.header().count.load(Ordering::Relaxed);
-        let before = Usage::from_bits((count >> USE) as u8);
-        let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USE;
+        let before = Usage::from_bits((count >> USAGE_SHIFT) as u8);
+        let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
         // Without a write, the cache line of a record that is read all the time stays shared.
         if new != count {
             let order = Ordering::Relaxed;
@@ -387,44 +411,182 @@ impl Record {
     /// Takes over the level of use from the record that this one overwrites. Overwriting counts as
     /// a use.
     #[inline]
-    pub(crate) fn continue_use(&self, old: &Record) {
+    pub(crate) fn inherit_usage(&self, old: &Record) {
         let usage = old.change_usage(|usage| usage).max(Usage::ONCE);
         // Nobody else has this record yet, so that it needs no atomic addition.
-        self.header().count.store(1 | u32::from(usage.bits()) << USE, Ordering::Relaxed);
+        self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
 
     /// The content of a key that does not hold exactly one event.
     #[inline]
-    pub(crate) fn as_rare(&self) -> Option<&Rare> {
-        let is_rare = self.header().flags & RARE != 0;
+    pub(crate) fn as_indirect(&self) -> Option<&Indirect> {
+        let is_indirect = self.header().flags & INDIRECT != 0;
         // SAFETY: The flag says that a pointer follows the header. It came out of a box, which
         // lives until the record is dropped.
-        is_rare.then(|| unsafe { &*self.at::<*mut Rare>(HEADER) })
+        is_indirect.then(|| unsafe { &*self.at::<*mut Indirect>(HEADER) })
+    }
+
+    /// Creates the record of a collection whose content is not in its value: a large collection,
+    /// or the pending change of a batch.
+    pub(crate) fn indirect_collection(key: &[u8], indirect: Indirect) -> Record {
+        let indirect = Some(Box::into_raw(Box::new(indirect)));
+        Record::allocate(
+            Header::empty(),
+            OptionalFields::Collection { indirect, string: None },
+            key,
+            0,
+            |_| (),
+        )
+    }
+
+    /// Creates an entry that shows `before` to readers until `is_committed` is set, and then
+    /// `after`.
+    pub(crate) fn pending(
+        key: &[u8],
+        before: Option<Record>,
+        after: Option<Record>,
+        is_committed: &Arc<AtomicBool>,
+    ) -> Record {
+        // A scan of collections passes over the entries that are not marked as one.
+        let has_collection = before.iter().chain(&after).any(Record::is_collection);
+        let indirect = Indirect::pending(before, after, is_committed);
+        if has_collection {
+            Record::indirect_collection(key, indirect)
+        } else {
+            Record::indirect(key, indirect)
+        }
+    }
+
+    /// Returns the entry that takes the place of a pending one, which shows `self`.
+    ///
+    /// The pending entry owns `self` until its readers have left. A small collection is copied,
+    /// because it could not be [lent](Record::lend) meanwhile, and each commit would renew that.
+    pub(crate) fn for_map(&self) -> Record {
+        if self.is_collection() && self.as_indirect().is_none() {
+            return self.copy_of_collection(self.string().cloned());
+        }
+        self.clone()
+    }
+
+    /// Returns the entry of a key with this string and this collection, or `None` without both.
+    /// The collection is copied unless it owns just this string already.
+    #[inline]
+    pub(crate) fn key_entry(string: Option<Record>, collection: Option<Record>) -> Option<Record> {
+        let Some(collection) = collection else { return string };
+        if collection.string().map(|owned| owned.0) == string.as_ref().map(|wanted| wanted.0) {
+            return Some(collection);
+        }
+        Some(collection.copy_of_collection(string))
+    }
+
+    /// Returns true if this is the record of a collection.
+    #[inline]
+    pub(crate) fn is_collection(&self) -> bool {
+        self.header().flags & COLLECTION != 0
+    }
+
+    /// Returns the collection of a key entry.
+    #[inline]
+    pub(crate) fn collection(&self) -> Option<&Record> {
+        self.is_collection().then_some(self)
+    }
+
+    /// Returns the bytes of a collection's record, without the pointer to a string. So the bytes
+    /// of a key are the sum of those of its parts, and each part can change by itself.
+    #[inline]
+    pub(crate) fn collection_length(&self) -> usize {
+        let flags = self.header().flags;
+        self.length() - (key_at(flags) - key_at(flags & !STRING))
+    }
+
+    /// Returns the string of a key entry.
+    #[inline]
+    pub(crate) fn string(&self) -> Option<&Record> {
+        let flags = self.header().flags;
+        if flags & COLLECTION == 0 {
+            return Some(self);
+        }
+        // SAFETY: The flag says that a record was written to this aligned place when `self` was
+        // created. It stays there until `self` is freed.
+        let owned = || unsafe { self.0.cast::<u8>().add(string_at(flags)).cast().as_ref() };
+        (flags & STRING != 0).then(owned)
+    }
+
+    /// Returns an equal collection in new memory, which owns `string`.
+    #[cold]
+    pub(crate) fn copy_of_collection(&self, string: Option<Record>) -> Record {
+        debug_assert!(self.is_collection());
+        let old = self.header();
+        let count =
+            AtomicU32::new(old.count.load(Ordering::Relaxed) >> USAGE_SHIFT << USAGE_SHIFT | 1);
+        let header = Header { version: (*self.anchor()).into(), count, ..Header::empty() };
+        let indirect = self.as_indirect().map(|indirect| Box::into_raw(Box::new(indirect.clone())));
+        let value = self.value();
+        let extra = OptionalFields::Collection { indirect, string };
+        Record::allocate(header, extra, self.key(), value.len(), |filler| filler.put(value))
+    }
+
+    /// Returns true while the writer is changing the key of this entry. The reader should then
+    /// look the key up again.
+    #[inline]
+    pub(crate) fn is_busy(&self) -> bool {
+        self.header().count.load(Ordering::Acquire) & BUSY != 0
+    }
+
+    /// Returns a new reference to the record, or `None` while it [is busy](Record::is_busy).
+    #[inline]
+    pub(crate) fn try_share(&self) -> Option<Record> {
+        let add = |count: u32| {
+            assert!(count & REFERENCES <= REFERENCES / 2, "references to a record were leaked");
+            (count & BUSY == 0).then_some(count + 1)
+        };
+        // `Acquire` pairs with the `Release` that ends an edit in place.
+        let added = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, add);
+        added.ok().map(|_| Record(self.0))
+    }
+
+    /// Lends the map's record to the writer, and marks it as busy. Returns `None` if the record has
+    /// another owner than the map.
+    ///
+    /// The writer must pass the result to [`Record::end_loan`], or else replace the map's entry.
+    /// It must not clone the result, and must read the value only through the result.
+    #[inline]
+    pub(crate) fn lend(&self) -> Option<Record> {
+        let lend = |count: u32| (count & (BUSY | REFERENCES) == 1).then_some(count + 1 + BUSY);
+        // `Acquire` orders the reads of the owners that have gone before the edits.
+        let lent = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, lend);
+        lent.ok().map(|_| Record(self.0))
+    }
+
+    /// Ends the loan of [`Record::lend`], and shows the edits to readers.
+    #[inline]
+    pub(crate) fn end_loan(self) {
+        let count = self.header().count.load(Ordering::Relaxed);
+        assert!(count & (BUSY | REFERENCES) == BUSY | 2, "a lent record has no other owner");
+        // Nobody else can change the references of a lent record. A concurrent use may get lost.
+        self.header().count.store(count - 1 - BUSY, Ordering::Release);
+        mem::forget(self);
+    }
+
+    /// Makes the readers of a string wait, or ends their wait.
+    #[inline]
+    pub(crate) fn set_busy(&self, is_busy: bool) {
+        // Another owner of a busy collection would take it for a loan, and edit it in place.
+        assert!(!self.is_collection(), "a collection is busy only while it is lent");
+        let count = &self.header().count;
+        match is_busy {
+            true => count.fetch_or(BUSY, Ordering::Relaxed),
+            false => count.fetch_and(!BUSY, Ordering::Release),
+        };
     }
 }
 
-/// The place of the owner, if there is one.
-#[inline]
-fn owner_at(flags: u8) -> usize {
-    HEADER + if flags & (EXPIRES | RARE) != 0 { 8 } else { 0 }
-}
+// SAFETY: A shared record never changes, except for its count, which is atomic. Its content (bytes,
+// numbers and a `Indirect`) is `Send` and `Sync`.
+unsafe impl Send for Record {}
 
-/// The place of the original, if there is one.
-#[inline]
-fn original_at(flags: u8) -> usize {
-    owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
-}
-
-#[inline]
-fn key_at(flags: u8) -> usize {
-    let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
-    original_at(flags) + original
-}
-
-/// The place of the pointer to the string, in a collection that has one. It is aligned.
-fn string_at(flags: u8) -> usize {
-    original_at(flags).next_multiple_of(align_of::<Record>())
-}
+// SAFETY: As above.
+unsafe impl Sync for Record {}
 
 impl Clone for Record {
     #[inline]
@@ -455,20 +617,20 @@ impl Drop for Record {
         // SAFETY: This was the last reference. The length is computed from the same fields as at
         // the allocation, so it is equal, and the box is dropped once.
         unsafe {
-            if flags & RARE != 0 {
-                drop(Box::from_raw(self.at::<*mut Rare>(HEADER)));
+            if flags & INDIRECT != 0 {
+                drop(Box::from_raw(self.at::<*mut Indirect>(HEADER)));
             }
             if flags & (COLLECTION | STRING) == COLLECTION | STRING {
                 self.0.cast::<u8>().add(string_at(flags)).cast::<Record>().drop_in_place();
             }
-            block::give(self.0.cast(), length);
+            block::free(self.0.cast(), length);
         }
     }
 }
 
 // SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
 // count.
-unsafe impl Keyed for Record {
+unsafe impl MapItem for Record {
     type Target = Header;
 
     fn key(&self) -> &[u8] {
@@ -482,16 +644,16 @@ unsafe impl Keyed for Record {
 
     #[inline]
     fn shown(&self) -> Option<&Record> {
-        match self.as_rare() {
-            Some(Rare::Pending(pending)) => pending.shown(),
+        match self.as_indirect() {
+            Some(Indirect::Pending(pending)) => pending.shown(),
             _ => Some(self),
         }
     }
 
     #[inline]
     fn owned_bytes(&self) -> usize {
-        let string = self.string().filter(|_| self.is_collection()).map_or(0, Keyed::owned_bytes);
-        self.length() + self.as_rare().map_or(0, Rare::owned_bytes) + string
+        let string = self.string().filter(|_| self.is_collection()).map_or(0, MapItem::owned_bytes);
+        self.length() + self.as_indirect().map_or(0, Indirect::owned_bytes) + string
     }
 
     #[inline]
@@ -511,6 +673,29 @@ unsafe impl Keyed for Record {
     fn is_marked(raw: NonNull<Header>) -> bool {
         raw.addr().get() & COLLECTION_MARK != 0
     }
+}
+
+/// The place of the owner, if there is one.
+#[inline]
+fn owner_at(flags: u8) -> usize {
+    HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
+}
+
+/// The place of the original, if there is one.
+#[inline]
+fn original_at(flags: u8) -> usize {
+    owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }
+}
+
+#[inline]
+fn key_at(flags: u8) -> usize {
+    let original = if flags & ORIGINAL != 0 { 16 } else { 0 };
+    original_at(flags) + original
+}
+
+/// The place of the pointer to the string, in a collection that has one. It is aligned.
+fn string_at(flags: u8) -> usize {
+    original_at(flags).next_multiple_of(align_of::<Record>())
 }
 
 #[cfg(test)]
@@ -542,7 +727,7 @@ mod tests {
                         let clone = record.clone();
                         drop(record);
                         assert_eq!((clone.key(), clone.entry()), (&key[..], entry));
-                        assert!(clone.as_rare().is_none());
+                        assert!(clone.as_indirect().is_none());
                     }
                 }
             }
@@ -552,10 +737,10 @@ mod tests {
     #[test]
     fn a_rare_content_is_dropped_once() {
         let held = Arc::default();
-        let pending = Rare::pending(None, None, &held);
+        let pending = Indirect::pending(None, None, &held);
         for key in [3, 70_000] {
-            let record = Record::rare(&vec![1; key], pending.clone());
-            assert!(record.as_rare().is_some() && record.entry().value.is_none());
+            let record = Record::indirect(&vec![1; key], pending.clone());
+            assert!(record.as_indirect().is_some() && record.entry().value.is_none());
             let clone = record.clone();
             assert_eq!(Arc::strong_count(&held), 3);
             drop(record);
@@ -573,7 +758,7 @@ mod tests {
         let clone = record.clone();
         drop(record);
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
-        new.continue_use(&clone);
+        new.inherit_usage(&clone);
         assert_eq!(new.change_usage(|_| Usage::from_bits(0)), often);
         // Miri finds the leak if the level is taken for references.
         drop(clone);

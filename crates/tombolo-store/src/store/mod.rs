@@ -2,40 +2,43 @@
 //!
 //! Every change opens its key (`open_keys.rs`), edits it (`editing.rs`), and is shown to readers by
 //! a commit (`commit.rs`). Start with `editing.rs`.
+//!
+//! The core's questions about collections. The answers include the edits of an open batch.
+//!
+//! The writer's walk over all records, which includes the edits of an open batch.
+//!
+//! The store's part in a compaction of the heap.
 
-mod bags;
 mod commit;
-mod compacting;
-mod editing;
-mod journal;
-mod open_keys;
-mod parts;
-mod totals;
-mod walking;
+mod edit;
 
-use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections, IncomingPage, Slot};
-use crate::index::Index;
-use crate::map::{Map, Writer};
+use crate::collections::{
+    self, BagChanges, BagIndex, Collection, CollectionStats, Collections, IncomingPage, LargeSlot,
+    OutgoingPage, PageOffer, RangeDeletes, RecordFilter, StoredCollection,
+};
+use crate::heap::Compaction;
+use crate::key_usage::{self, RecentUses};
+use crate::map::{ItemRef, Map, MapWriter, POSITIONS, WalkStep};
+use crate::ordered_index::OrderedIndex;
 use crate::reader::Reader;
 use crate::record::Record;
-use crate::records::Records;
-use crate::uses::{self, Uses};
-use crate::view::Lens;
-use compacting::Moving;
-use editing::StoreCursor;
-use journal::Journal;
-use open_keys::{OpenKeyList, TableChanges};
+use crate::snapshot::{CowSnapshot, OpenSnapshots, SnapshotUnit};
+use crate::table_memory::TableMemory;
+use crate::view::ReadSettings;
+use crate::{block, walk};
+use edit::{Journal, OpenKeyList, StoreCursor, TableChanges};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{BatchKind, Cursor, Dot, EntryRef, Incarnation, Millis, Original, SeeEntry};
-use tombolo_core::{ChunkPage, MalformedPage, Message, PageChoice, PageRecords};
-use tombolo_core::{KeyCursor, RecordKey, Replacement, Store, VersionVector, VisibleOwners};
-use tombolo_core::{StoredPage, SyncBody};
+use tombolo_core::{
+    BatchKind, ChunkPage, Cursor, Dot, EntryRef, Incarnation, KeyCursor, MalformedPage, Message,
+    Millis, Original, PageChoice, PageRecords, RecordKey, Replacement, SeeEntry, Store, StoredPage,
+    SyncBody, VersionVector, VisibleOwners,
+};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Reach, Role, Sum};
-use tombolo_data::{Announcement, Arrivals, Subject};
+use tombolo_data::{Announcement, Arrivals, Collection as _, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -44,16 +47,22 @@ pub const SHARDS: usize = 1 << SHARD_BITS;
 const SHARD_BITS: u32 = 8;
 
 /// Number of slot groups that one step of a walk examines: about 300 keys.
-const STEP: u64 = 64;
+const GROUPS_PER_STEP: u64 = 64;
 
 /// Limit of the bytes that the pages of one chunk take as single records. A row of three bytes
 /// becomes a record with a copy of the key, so the size of a frame does not bound that memory. A
 /// correct node stops filling a chunk at 32 KiB, and its last page unpacks to 6 MiB at most.
 const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
 
+/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
+const MIN_STEP_RECORDS: usize = 256;
+
+/// Number of members in a page that count as one examined record, because only their dots are read.
+const ELEMENTS_PER_RECORD: usize = 8;
+
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Order {
+pub enum KeyOrder {
     /// Hash order, which is arbitrary.
     #[default]
     Hashed,
@@ -64,63 +73,21 @@ pub enum Order {
     Bag,
 }
 
-impl Records {
-    /// Creates the store of an empty table. Returns its write handle and its read handle.
-    ///
-    /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
-    /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
-    /// table down.
-    pub fn open(order: Order, seed: u64) -> (ConcurrentStore, Reader) {
-        uses::reset_dice();
-        let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
-        let index = (order != Order::Hashed).then(Index::default);
-        let records = Arc::new(Records {
-            commits: 0.into(),
-            is_catching_up: false.into(),
-            hidden_keys: 0.into(),
-            strings: 0.into(),
-            keys_with_siblings: 0.into(),
-            changes: 0.into(),
-            collections: Collections::new(Arc::clone(&map)),
-            map,
-            index,
-            bag: (order == Order::Bag).then(BagIndex::default),
-            lens: Lens::default(),
-            bytes: AtomicUsize::default(),
-            uses: Uses::default(),
-        });
-        let store = ConcurrentStore {
-            records: Arc::clone(&records),
-            writer,
-            batch: None,
-            open: OpenKeyList::default(),
-            journal: Journal::default(),
-            at_commit: TableChanges::default(),
-            bag_changes: BagChanges::default(),
-            moving: Moving::default(),
-            arrivals: Arrivals::default(),
-            captures: Captures::default(),
-            cleared: Cleared::default(),
-        };
-        (store, Reader::new(records))
-    }
-}
-
 /// The write handle of a table. There is only one: the type is not `Clone`, and [`Store::open_key`]
 /// needs exclusive access.
 pub struct ConcurrentStore {
-    records: Arc<Records>,
-    writer: Writer<Record>,
+    records: Arc<TableMemory>,
+    writer: MapWriter<Record>,
     /// `None` outside of a batch.
     batch: Option<BatchKind>,
     open: OpenKeyList,
     journal: Journal,
     at_commit: TableChanges,
     bag_changes: BagChanges,
-    moving: Moving,
+    compaction_progress: CompactionProgress,
     arrivals: Arrivals,
-    captures: Captures,
-    cleared: Cleared,
+    snapshots: OpenSnapshots,
+    range_deletes: RangeDeletes,
 }
 
 impl ConcurrentStore {
@@ -130,10 +97,10 @@ impl ConcurrentStore {
     }
 
     /// Begins a capture of the table as it is now, in constant time. The capture fails once it
-    /// holds `room` bytes of what writers have replaced.
-    pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
+    /// holds `memory_limit` bytes of what writers have replaced.
+    pub fn cow_snapshot(&mut self, unit: SnapshotUnit, memory_limit: usize) -> CowSnapshot {
         assert!(self.batch.is_none(), "a capture holds whole batches");
-        self.captures.begin(&self.records, grain, room)
+        self.snapshots.begin(&self.records, unit, memory_limit)
     }
 
     /// Validates the structure of the pages in a message from a peer or a file.
@@ -158,6 +125,241 @@ impl ConcurrentStore {
     pub fn free_removed(&mut self) {
         self.writer.free_removed();
     }
+
+    /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
+    /// may be busy, and the caller must not read the collection.
+    #[inline]
+    fn stored_collection(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
+        self.writer.get(key).filter(|entry| entry.is_collection())
+    }
+
+    /// Returns the record of the collection `key`, with the edits so far.
+    fn current_collection(&self, key: &[u8]) -> Option<Record> {
+        match self.opened(key) {
+            Some(open) => open.collection.snapshot(),
+            None => self.stored_collection(key).as_deref().cloned(),
+        }
+    }
+
+    /// Does [`Store::note_expiry`] for the collection `key`, and returns the deadline that has
+    /// passed. That is the deadline which the table counts, whatever an open batch has written.
+    fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
+        let entry = self.stored_collection(key)?;
+        let counted = match self.opened(key) {
+            Some(open) => open.collection.counted()?,
+            None => CollectionStats::of_record(&entry),
+        };
+        let has_string = entry.string().is_some_and(Record::has_value);
+        let current = || Collection::at(self.current_collection(key)?, now);
+        self.records.collections.note_expiry(key, counted, has_string, now, current)
+    }
+
+    /// Does [`Store::announce_expiry`].
+    fn announce_fields(&self, key: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
+        let hash = Collection::at(self.current_collection(key)?, time)?;
+        let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
+        if fields.peek().is_none() {
+            return Some(Vec::new());
+        }
+        // A field outlasts the expiry of some of its records.
+        let is_left = |name| {
+            hash.of() == Some(CollectionType::Hash)
+                && hash.get(name).is_some_and(|field| field.is_visible(time))
+        };
+        fields.find(|name| !is_left(name))?;
+        let mut is_emptied = hash.of().is_none();
+        self.entries(key, &mut |string| is_emptied &= !string.is_visible(time));
+        Some(Announcement::of_expired_fields(key, is_emptied))
+    }
+
+    /// Returns the name of the field to which `record` would count at `time`, but for its expiry.
+    /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
+    fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
+        let part = PartKey::parse(record)?;
+        let cutoff = hash.lifetime().map(|ttl_record| ttl_record.cutoff(time));
+        let mut counts = false;
+        self.entries(record, &mut |entry| {
+            counts |= entry.value.is_some_and(|value| !part.is_reset(value))
+                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().stamp.millis())
+                && !self.is_cleared(record, &entry);
+        });
+        counts.then(|| part.member_name())
+    }
+
+    /// Does [`Store::walk_pages`](tombolo_core::Store::walk_pages), or a plain walk.
+    fn walk_step(
+        &self,
+        from: &Cursor,
+        offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Cursor> {
+        // In a batch, a step must not end within a collection.
+        let mut offer = offer.filter(|_| self.batch.is_none());
+        let examined = Cell::new(0);
+        let mut next = Some(from.clone());
+        while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
+            next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
+        }
+        // No walk spans a commit, so an open key may be visited at any point of its step.
+        for open in &self.open.keys {
+            let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
+            if cursor >= from.place && next.as_ref().is_none_or(|next| cursor < next.place) {
+                walk_string(open.string.as_ref(), visit);
+                let collection = StoredCollection::of(open.collection.snapshot().as_ref());
+                collection.walk(RecordFilter::All, None, |key, versions| {
+                    versions.iter().for_each(|version| visit(key, version.entry()));
+                    ControlFlow::Continue(())
+                });
+            }
+        }
+        next
+    }
+
+    /// Does [`Store::walk_key`](tombolo_core::Store::walk_key).
+    fn walk_records_of(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        let open = self.opened(key);
+        let entry = if open.is_none() { self.writer.get(key) } else { None };
+        let string = open.map_or_else(|| entry.as_deref()?.string(), |open| open.string.as_ref());
+        string.into_iter().flat_map(Record::versions).try_for_each(|it| visit(key, it.entry()))?;
+        let edited = open.and_then(|open| open.collection.snapshot());
+        let collection =
+            StoredCollection::of(edited.as_ref().or_else(|| entry.as_deref()?.collection()));
+        let mut flow = ControlFlow::Continue(());
+        collection.walk(RecordFilter::All, None, |record, versions| {
+            flow?;
+            flow = versions.iter().try_for_each(|version| visit(record, version.entry()));
+            flow
+        });
+        flow
+    }
+
+    /// Visits some entries of the map, without those of the open keys.
+    fn walk_entries(
+        &self,
+        from: &Cursor,
+        examined: &Cell<usize>,
+        mut offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Cursor> {
+        let is_closed = |entry: &Record| self.opened(entry.key()).is_none();
+        let step = self.writer.step(walk::position(from.place)?);
+        let entries: Vec<_> = step.items.map(|(_, entry)| entry).collect();
+        // Without collections the step is short enough as a whole, and so needs no sorting.
+        if from.after.is_none() && !entries.iter().any(|entry| entry.is_collection()) {
+            examined.update(|count| count + entries.len());
+            let closed = entries.iter().filter(|entry| is_closed(entry));
+            closed.for_each(|entry| walk_string(entry.string(), visit));
+            return step.next.and_then(walk::next_cursor).map(Cursor::at);
+        }
+        walk::resume(&self.records.map, from, |entry, after| {
+            if !is_closed(entry) {
+                return ControlFlow::Continue(());
+            }
+            let last = self.walk_entry(entry, after, examined, offer.as_deref_mut(), visit);
+            if examined.get() < MIN_STEP_RECORDS {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(last)
+            }
+        })
+    }
+
+    /// Visits the records of one key that follow the record `after`. Returns the last record that
+    /// was visited, if the step has ended within the key.
+    fn walk_entry(
+        &self,
+        entry: &Record,
+        after: Option<PartKey<'_>>,
+        examined: &Cell<usize>,
+        offer: Option<PageOffer<'_, '_>>,
+        visit: &mut Visitor<'_>,
+    ) -> Option<Box<[u8]>> {
+        let is_enough_after = |records: usize| {
+            examined.update(|count| count + records);
+            examined.get() >= MIN_STEP_RECORDS
+        };
+        let mut offer = offer.map(|offer| {
+            move |page: &OutgoingPage<'_>| {
+                let records = match offer(page) {
+                    PageChoice::VisitRecords => return PageChoice::VisitRecords,
+                    PageChoice::Skip => 1 + page.len() / ELEMENTS_PER_RECORD,
+                    PageChoice::SkipAndPause => MIN_STEP_RECORDS,
+                };
+                if is_enough_after(records) { PageChoice::SkipAndPause } else { PageChoice::Skip }
+            }
+        });
+        if after.is_none() && entry.string().is_some() {
+            is_enough_after(1);
+            walk_string(entry.string(), visit);
+        } else if let Some(offer) = offer.as_mut().filter(|_| after.is_none())
+            && let Some(page) = entry.collection().and_then(StoredCollection::entire_page)
+            && offer(&page) != PageChoice::VisitRecords
+        {
+            return None;
+        }
+        let offer = offer.as_mut().map(|offer| offer as PageOffer<'_, '_>);
+        StoredCollection::of(entry.collection()).walk_leaves(
+            RecordFilter::All,
+            after,
+            offer,
+            |key, versions| {
+                versions.iter().for_each(|version| visit(key, version.entry()));
+                let stops = is_enough_after(1) && self.batch.is_none();
+                if stops { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            },
+        )
+    }
+
+    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
+    /// closed arenas. Returns the start of the next step, or `None` at the end.
+    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
+        block::clear_cache();
+        if self.move_pages(compaction) {
+            return Some(from);
+        }
+        if from >= POSITIONS {
+            return None;
+        }
+        let map = &mut self.writer;
+        map.move_slots(from, |slots| compaction.moves(slots));
+        let WalkStep { items, next } = map.step(from);
+        let mut copies: Vec<Record> = Vec::new();
+        for (_, old) in items {
+            self.compaction_progress.keys.extend(LargeSlot::of(&old).map(|_| old.key().into()));
+            copies.extend(old.moved(compaction));
+        }
+        copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
+        let next = next.unwrap_or(POSITIONS);
+        if next >= POSITIONS {
+            // The remaining steps move the trees that belong to the whole table.
+            map.free_removed();
+            self.compaction_progress.deadlines = Some(0);
+            self.compaction_progress.bag = Some((0, 0));
+        }
+        Some(next)
+    }
+
+    /// Moves some pages of trees. Returns false if none is waiting.
+    fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
+        let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
+        if let Some(key) = keys.last() {
+            let found = self.writer.get(key);
+            let next = found
+                .as_deref()
+                .and_then(LargeSlot::of)
+                .and_then(|it| it.compact(*within, compaction));
+            *within = next.unwrap_or_default();
+            keys.pop_if(|_| next.is_none());
+            return true;
+        }
+        if let Some((position, index)) = bag.zip(self.records.bag.as_ref()) {
+            *bag = index.lock_for_change().compact(position, compaction);
+            return true;
+        }
+        let Some(rank) = *deadlines else { return false };
+        *deadlines = self.records.collections.compact(rank, compaction);
+        true
+    }
 }
 
 impl AsMut<Arrivals> for ConcurrentStore {
@@ -170,13 +372,13 @@ impl AsMut<Arrivals> for ConcurrentStore {
 impl Default for ConcurrentStore {
     /// An unordered store without a read handle, with a fixed seed for reproducible runs.
     fn default() -> Self {
-        Records::open(Order::Hashed, 0).0
+        TableMemory::open(KeyOrder::Hashed, 0).0
     }
 }
 
 impl Store for ConcurrentStore {
-    fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.versions(&PartKey::locate(record), see);
+    fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.versions(&PartKey::locate(record), visit);
     }
 
     #[inline]
@@ -207,7 +409,7 @@ impl Store for ConcurrentStore {
 
     fn roll_back(&mut self, savepoint: usize) {
         debug_assert_eq!(self.batch, Some(BatchKind::Direct), "no other batch has a journal");
-        self.journal.undo(savepoint, &mut self.open, &mut self.cleared);
+        self.journal.undo(savepoint, &mut self.open, &mut self.range_deletes);
     }
 
     #[inline]
@@ -220,8 +422,8 @@ impl Store for ConcurrentStore {
         self.arrivals.note(key, value);
     }
 
-    fn reindex_step(&mut self, most: usize) -> bool {
-        self.records.bag.as_ref().is_some_and(|bag| bag.reindex_step(&*self.records, most))
+    fn reindex_step(&mut self, limit: usize) -> bool {
+        self.records.bag.as_ref().is_some_and(|bag| bag.reindex_step(&*self.records, limit))
     }
 
     fn growth<'a>(
@@ -243,12 +445,13 @@ impl Store for ConcurrentStore {
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
-        &self.cleared.markers
+        &self.range_deletes.tombstones
     }
 
-    fn reach_of(&self, marker: &[u8]) -> VersionVector {
-        let reach = PartKey::parse(marker).map(|part| Reach::parse(part.name)).unwrap_or_default();
-        reach.dots().map(|dot| (dot.origin, dot.seq)).collect()
+    fn reach_of(&self, tombstone: &[u8]) -> VersionVector {
+        let range =
+            PartKey::parse(tombstone).map(|part| Reach::parse(part.name)).unwrap_or_default();
+        range.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
@@ -257,7 +460,7 @@ impl Store for ConcurrentStore {
             return open.collection.is_cleared(part, entry);
         }
         let found = self.stored_collection(part.key);
-        found.as_deref().and_then(Slot::of).is_some_and(|slot| slot.is_cleared(part, entry))
+        found.as_deref().and_then(LargeSlot::of).is_some_and(|slot| slot.is_cleared(part, entry))
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
@@ -269,8 +472,8 @@ impl Store for ConcurrentStore {
     }
 
     fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        let member = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
-        Some(PartKey::lifetime(member.key).to_bytes().into())
+        let element = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
+        Some(PartKey::lifetime(element.key).to_bytes().into())
     }
 
     fn lifetime_showing(
@@ -279,8 +482,9 @@ impl Store for ConcurrentStore {
         of: &EntryRef<'_>,
         at: Millis,
     ) -> Option<(Dot, Original)> {
-        let (value, dot, birth) = Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
-        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, birth))
+        let (value, dot, creation) =
+            Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
+        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, creation))
     }
 
     fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
@@ -293,7 +497,7 @@ impl Store for ConcurrentStore {
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
         let found = PartKey::parse(lifetime).and_then(|part| self.current_collection(part.key));
-        found.is_some_and(|found| collections::hides_members(&found, time))
+        found.is_some_and(|found| collections::hides_elements(&found, time))
     }
 
     fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
@@ -331,13 +535,13 @@ impl Store for ConcurrentStore {
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
-        self.cleared.take()
+        self.range_deletes.take()
     }
 
-    fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
+    fn show_owners(&mut self, owners: Option<&VisibleOwners>, toggled: &[Incarnation]) {
         self.at_commit.owners = Some(owners.cloned().map(Arc::new));
         if self.records.bag.is_some() {
-            self.bag_changes.note_owners(turned);
+            self.bag_changes.note_owners(toggled);
         }
         if self.batch.is_none() {
             self.commit_open_keys();
@@ -357,17 +561,17 @@ impl Store for ConcurrentStore {
         self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
-        self.walk_step(from, None, see)
+    fn walk(&self, from: &Cursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        self.walk_step(from, None, visit)
     }
 
     fn walk_pages(
         &self,
         from: &Cursor,
         offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
-        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<Cursor> {
-        self.walk_step(from, Some(&mut |page| offer(page)), see)
+        self.walk_step(from, Some(&mut |page| offer(page)), visit)
     }
 
     fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
@@ -378,7 +582,69 @@ impl Store for ConcurrentStore {
         IncomingPage::checked(page)?.unpack(records)
     }
 
-    fn walk_key(&self, key: &[u8], see: &mut SeeEntry<'_>) -> ControlFlow<()> {
-        self.walk_records_of(key, see)
+    fn walk_key(&self, key: &[u8], visit: &mut SeeEntry<'_>) -> ControlFlow<()> {
+        self.walk_records_of(key, visit)
     }
+}
+
+impl TableMemory {
+    /// Creates the store of an empty table. Returns its write handle and its read handle.
+    ///
+    /// The `seed` decides the order of a scan, so that a cursor is valid for every table with the
+    /// same seed. The seed should be secret: an attacker who knows it can find keys that slow the
+    /// table down.
+    pub fn open(order: KeyOrder, seed: u64) -> (ConcurrentStore, Reader) {
+        key_usage::reset_random();
+        let (writer, map) = Map::open(SHARD_BITS, seed, GROUPS_PER_STEP);
+        let index = (order != KeyOrder::Hashed).then(OrderedIndex::default);
+        let records = Arc::new(TableMemory {
+            commits: 0.into(),
+            is_catching_up: false.into(),
+            hidden_keys: 0.into(),
+            strings: 0.into(),
+            keys_with_siblings: 0.into(),
+            changes: 0.into(),
+            collections: Collections::new(Arc::clone(&map)),
+            map,
+            index,
+            bag: (order == KeyOrder::Bag).then(BagIndex::default),
+            settings: ReadSettings::default(),
+            bytes: AtomicUsize::default(),
+            uses: RecentUses::default(),
+        });
+        let store = ConcurrentStore {
+            records: Arc::clone(&records),
+            writer,
+            batch: None,
+            open: OpenKeyList::default(),
+            journal: Journal::default(),
+            at_commit: TableChanges::default(),
+            bag_changes: BagChanges::default(),
+            compaction_progress: CompactionProgress::default(),
+            arrivals: Arrivals::default(),
+            snapshots: OpenSnapshots::default(),
+            range_deletes: RangeDeletes::default(),
+        };
+        (store, Reader::new(records))
+    }
+}
+
+/// The trees of pages that a compaction has met, and not finished.
+#[derive(Default)]
+pub(super) struct CompactionProgress {
+    /// The keys of large collections. The last one is under way.
+    keys: Vec<Box<[u8]>>,
+    /// The place in that collection.
+    within: (usize, usize),
+    /// The rank among the deadlines, while these are under way.
+    deadlines: Option<usize>,
+    /// The place in the index of a bag, while that is under way.
+    bag: Option<(usize, usize)>,
+}
+
+type Visitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) + 's;
+
+fn walk_string(string: Option<&Record>, visit: &mut Visitor<'_>) {
+    let versions = string.into_iter().flat_map(Record::versions);
+    versions.for_each(|version| visit(version.key(), version.entry()));
 }

@@ -1,7 +1,6 @@
 //! Proofs that a node knows the secret, without sending the secret.
 
-use super::codec::{write_hello, write_welcome};
-use super::{Hello, Refusal, Welcome};
+use super::{Hello, Refusal, Welcome, write_hello, write_welcome};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use std::fmt;
@@ -101,7 +100,7 @@ pub fn prove(secrets: &[Secret], role: Role, hello: &Hello, welcome: &Welcome) -
 /// made the first valid proof in `claimed`.
 ///
 /// Compares in constant time, so that the duration does not reveal how much of a proof is right.
-pub fn recognise(
+pub fn verify_proofs(
     secrets: &[Secret],
     role: Role,
     hello: &Hello,

@@ -1,0 +1,788 @@
+//! The index by which the objects of a bag are counted, drawn and paged without a walk.
+//!
+//! Each object of a bag is a record of its own, and it can vanish without a write: it expires, or
+//! its owner is hidden. So no counter could answer `SCARD`. Instead, the index keeps the objects of
+//! each key sorted by their *deadline*: the latest expiry among the copies whose owner is shown.
+//! For example, if ada, bob and eve have the deadlines 10, 20 and never, then the objects that are
+//! visible at time 15 are the ranks 1 and 2. The trees know ranks, so a count is two searches. The
+//! index contains no current time, so neither an expiry nor a clock that is set back changes it.
+//!
+//! When an owner is hidden or shown, all its records must be indexed again. A lease may have
+//! 10,000, which is too many for one step under the table's lock. The owner is therefore only
+//! queued, and the queue is worked off in steps: one at once, the others by the table's
+//! housekeeping, or by the next reader that needs the index.
+//!
+//! Invariant: a reader gets a snapshot only while the queue is empty, so it never sees a stale
+//! index. The trees are persistent, so a snapshot costs four pointers.
+//!
+//! Reads of a snapshot of a bag's index.
+//!
+//! [`BagView`] answers the questions about all keys, such as `DBSIZE`. [`BagObjects`] shows the
+//! objects of one key as a set, so that the commands of sets need no code of their own for bags.
+//! The module `bag_index` explains the trees.
+
+use super::rows::Rows;
+use super::tree::Tree;
+use crate::heap::Compaction;
+use crate::map::CURSOR_SHIFT;
+use crate::page::{PageKind, RowRef, SortKey};
+use crate::walk::note_visits;
+use arc_swap::ArcSwapOption;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
+use parking_lot::{Mutex, MutexGuard};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::{iter, mem};
+use tombolo_core::{EntryRef, Incarnation, Millis, Store, VisibleOwners};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, Tally, composite};
+use tombolo_data::{BagSnapshot, Collection, Member, Objects, Part, ShownObject};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Number of records that are indexed while the lock of the index is held once.
+const REINDEX_STEP: usize = 256;
+
+/// Number of bytes of a deadline or a hash in the name of a row.
+const NUMBER_LEN: usize = size_of::<u64>();
+
+/// Number of expired objects after which one page of a scan of a key ends.
+const MAX_EXPIRED_OBJECTS: usize = 1_024;
+
+/// Number of expired keys after which one page of a scan of the keys ends.
+const MAX_EXPIRED_KEYS: usize = 256;
+
+/// The records of a bag as readers see them, from which the index is derived.
+pub(crate) trait BagRecords: Send + Sync {
+    /// Returns the owners whose records are shown, or `None` if the table hides none.
+    fn owners(&self) -> Option<Arc<VisibleOwners>>;
+
+    /// Calls `visit` with each committed entry of a record, hidden and expired ones too.
+    fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
+
+    /// Returns the value that the table's policy chooses among the visible entries of a record.
+    fn chosen_value(&self, record: &[u8], now: Millis) -> Option<Vec<u8>>;
+
+    /// Returns the form in which the bag stores its objects.
+    fn form(&self) -> Objects;
+}
+
+/// The sorted views of a bag's objects. An object without a shown copy is only in `by_owner`.
+#[derive(Clone, Default)]
+pub(crate) struct BagTrees {
+    /// The objects by key, deadline and identity.
+    by_deadline: Tree,
+    /// The same objects by key, hash of the identity, and identity. A renewal does not move an
+    /// object here, so scans use this order. The expiry of a row is the object's deadline. Its
+    /// value is empty if the object's is, else a byte for [`ShownObject::has_conflict`] and then
+    /// the object's value.
+    by_hash: Tree,
+    /// The keys of these objects, by their latest deadline.
+    keys: Tree,
+    /// For each owner, the records in which it has a copy.
+    by_owner: Tree,
+}
+
+/// A key of a bag, in the form in which the rows of its objects begin.
+#[derive(Clone)]
+pub(super) struct BagKey {
+    /// The cursor at which a scan of the keys meets this key. It is the same on every node.
+    order: u64,
+    /// The common prefix of the key's records.
+    prefix: Vec<u8>,
+}
+
+impl BagKey {
+    pub(super) fn new(key: &[u8]) -> BagKey {
+        let mut prefix = Vec::with_capacity(key.len() + composite::END_LEN);
+        composite::prefix(&mut prefix, key);
+        BagKey { order: xxh3_64(key) >> 2, prefix }
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// Returns the name of an object's row. `number` is its deadline or its hash.
+    fn row_name(&self, number: u64, identity: &[u8]) -> Bytes<'static> {
+        let mut name = Bytes::with_numbers(&self.prefix, [number]);
+        name.extend(identity);
+        name
+    }
+
+    pub(super) fn sort_key<'n>(&self, name: &'n [u8]) -> SortKey<'n> {
+        SortKey { order: self.order, name }
+    }
+
+    /// Returns the number and the identity in a row, or `None` if the row is of another key.
+    fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
+        let name = row.name();
+        let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
+        let number = u64::from_be_bytes(*number);
+        Some((number, name.skipped(self.prefix.len() + NUMBER_LEN)))
+    }
+}
+
+/// Returns the deadline in a row of [`BagTrees::by_hash`].
+fn deadline_of(row: RowRef<'_>) -> Millis {
+    row.expires().unwrap_or(Lifetime::NEVER)
+}
+
+impl BagTrees {
+    fn by_deadline(&self) -> Rows<'_> {
+        Rows::in_tree(PageKind::Index, &self.by_deadline)
+    }
+
+    fn by_hash(&self) -> Rows<'_> {
+        Rows::in_tree(PageKind::Index, &self.by_hash)
+    }
+
+    pub(super) fn keys(&self) -> Rows<'_> {
+        Rows::in_tree(PageKind::Index, &self.keys)
+    }
+
+    /// Returns the average memory that an object takes in the index, in bytes.
+    fn bytes_per_object(&self) -> usize {
+        (self.by_deadline.bytes() + self.by_hash.bytes()) / self.by_hash.len().max(1)
+    }
+
+    /// Returns the rank in `by_deadline` behind the last object of a key.
+    pub(super) fn end_of(&self, key: &BagKey) -> usize {
+        // A prefix ends with a zero byte, and is the prefix of no other key.
+        let behind = Bytes::joined(&key.prefix[..key.prefix.len() - 1], &[1]);
+        self.by_deadline().rank(key.sort_key(&behind))
+    }
+
+    /// Returns the ranks in `by_deadline` of the objects of a key that are visible at `now`.
+    fn visible_ranks(&self, key: &BagKey, now: Millis) -> Range<usize> {
+        let first = key.row_name(now.0.saturating_add(1), &[]);
+        self.by_deadline().rank(key.sort_key(&first))..self.end_of(key)
+    }
+
+    /// Returns the latest deadline among the objects of a key, if it has any.
+    fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
+        let deadline = |row: RowRef<'_>| key.parse_row(row).map(|(number, _)| Millis(number));
+        self.by_deadline().range_back(0..self.end_of(key), deadline).next()?
+    }
+
+    /// Returns the records in which `owner` has a copy, from the record `first` on.
+    pub(super) fn records_of(
+        &self,
+        owner: Incarnation,
+        first: &[u8],
+    ) -> impl Iterator<Item = Bytes<'_>> + use<'_> {
+        let rows = Rows::in_tree(PageKind::Index, &self.by_owner);
+        let start = rows.rank(SortKey { order: owner.0, name: first });
+        let all = rows.range(start..rows.len(), |row| (row.order(), row.name()));
+        all.map_while(move |(order, record)| (order == owner.0).then_some(record))
+    }
+
+    /// Sets what readers see of the object in `record`. This is the only function that changes
+    /// `by_deadline`, `by_hash` and `keys`.
+    pub(super) fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>) {
+        let Some((name, identity)) = composite::decode(record) else { return };
+        let key = BagKey::new(&name);
+        let hashed = key.row_name(xxh3_64(identity), identity);
+        let stored = shown.filter(|it| !it.value.is_empty());
+        let value = stored.map(|it| Bytes::joined(&[u8::from(it.has_conflict)], it.value));
+        let value = value.unwrap_or_default();
+        let old = self.by_hash().get(key.sort_key(&hashed), |row| {
+            (deadline_of(row), *row.value().unwrap_or_default() == *value)
+        });
+        let deadline = shown.map(|it| it.deadline);
+        if old == deadline.map(|deadline| (deadline, true)) {
+            return;
+        }
+        match deadline {
+            Some(deadline) => {
+                let expires = Some(deadline).filter(|it| *it != Lifetime::NEVER);
+                self.by_hash.insert(key.sort_key(&hashed), expires, &value);
+            }
+            None => _ = self.by_hash.remove(key.sort_key(&hashed)),
+        }
+        let old_deadline = old.map(|(deadline, _)| deadline);
+        if old_deadline == deadline {
+            return;
+        }
+        let last_before = self.last_deadline(&key);
+        if let Some(at) = old_deadline {
+            self.by_deadline.remove(key.sort_key(&key.row_name(at.0, identity)));
+        }
+        if let Some(at) = deadline {
+            self.by_deadline.insert(key.sort_key(&key.row_name(at.0, identity)), None, &[]);
+        }
+        // Only the object that expires last can shorten the life of its key.
+        let may_shorten = old_deadline == last_before && deadline < last_before;
+        let last = if may_shorten { self.last_deadline(&key) } else { last_before.max(deadline) };
+        if last == last_before {
+            return;
+        }
+        if let Some(at) = last_before {
+            self.keys.remove(SortKey { order: at.0, name: &name });
+        }
+        if let Some(at) = last {
+            self.keys.insert(SortKey { order: at.0, name: &name }, None, &[]);
+        }
+    }
+}
+
+/// The trees of a bag, and the work that is left to bring them up to date.
+#[derive(Clone, Default)]
+pub(crate) struct BagState {
+    trees: BagTrees,
+    /// The owners that were hidden or shown, each with the first record that is not indexed again.
+    queued: BTreeMap<Incarnation, Box<[u8]>>,
+}
+
+/// Calls the given function with each entry of one record.
+pub(crate) type Entries<'e> = &'e dyn Fn(&mut dyn FnMut(EntryRef<'_>));
+
+/// Returns the owners that have a value among `entries`, in ascending order.
+pub(crate) fn owners_in(entries: Entries<'_>) -> Vec<Incarnation> {
+    let mut owners = Vec::new();
+    entries(&mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
+    owners.sort_unstable();
+    owners.dedup();
+    owners
+}
+
+impl BagState {
+    /// Follows a write of `record`, which had copies of the owners `before` and now has `entries`.
+    pub(crate) fn update(
+        &mut self,
+        record: &[u8],
+        before: &[Incarnation],
+        entries: Entries<'_>,
+        visible: Option<&VisibleOwners>,
+    ) {
+        let after = owners_in(entries);
+        for owner in before.iter().filter(|owner| after.binary_search(owner).is_err()) {
+            self.trees.by_owner.remove(SortKey { order: owner.0, name: record });
+        }
+        for owner in after.iter().filter(|owner| before.binary_search(owner).is_err()) {
+            self.trees.by_owner.insert(SortKey { order: owner.0, name: record }, None, &[]);
+        }
+        self.refresh(record, entries, visible);
+    }
+
+    /// Indexes `record` by those of its copies whose owner is `visible`. This is idempotent.
+    fn refresh(&mut self, record: &[u8], entries: Entries<'_>, visible: Option<&VisibleOwners>) {
+        let mut deadline = None;
+        let mut newest = None;
+        let mut value = Vec::new();
+        let mut has_conflict = false;
+        entries(&mut |entry| {
+            let is_shown = visible.is_none_or(|owners| owners.contains(entry.owner()));
+            let Some(own) = entry.value.filter(|_| is_shown) else { return };
+            has_conflict |= newest.is_some() && own != value.as_slice();
+            deadline = deadline.max(Some(entry.expires.unwrap_or(Lifetime::NEVER)));
+            if Some(entry.recency()) > newest {
+                newest = Some(entry.recency());
+                own.clone_into(&mut value);
+            }
+        });
+        let shown = deadline.map(|deadline| ShownObject { deadline, value: &value, has_conflict });
+        self.trees.set(record, shown);
+    }
+
+    /// Queues owners that were hidden or shown, and does the first step of indexing their records.
+    fn follow_owners(&mut self, toggled: &[Incarnation], records: &dyn BagRecords) {
+        for owner in toggled {
+            if self.trees.records_of(*owner, &[]).next().is_some() {
+                self.queued.insert(*owner, Box::default());
+            }
+        }
+        self.reindex(records, REINDEX_STEP);
+    }
+
+    /// Indexes up to `limit` records of the queued owners again. Returns the work that was done, in
+    /// records.
+    fn reindex(&mut self, records: &dyn BagRecords, limit: usize) -> usize {
+        if self.queued.is_empty() {
+            return 0;
+        }
+        let visible = records.owners();
+        let mut done = 0;
+        while done < limit
+            && let Some((owner, first)) = self.queued.pop_first()
+        {
+            let rest = self.trees.records_of(owner, &first).take(limit - done + 1);
+            let mut names: Vec<Box<[u8]>> = rest.map(|record| Box::from(&*record)).collect();
+            if names.len() > limit - done {
+                self.queued.extend(names.pop().map(|next| (owner, next)));
+            }
+            for record in &names {
+                self.refresh(record, &|visit| records.entries(record, visit), visible.as_deref());
+            }
+            done += names.len().max(1);
+        }
+        note_visits(done);
+        done
+    }
+
+    /// Does what [`Tree::compact`] describes, for one tree after the other. `position` is the
+    /// number of a tree and a rank in that tree.
+    pub(crate) fn compact(
+        &mut self,
+        (number, rank): (usize, usize),
+        compaction: &mut Compaction,
+    ) -> Option<(usize, usize)> {
+        let BagTrees { by_deadline, by_hash, keys, by_owner } = &mut self.trees;
+        let tree = [by_deadline, by_hash, keys, by_owner].into_iter().nth(number)?;
+        Some(tree.compact(rank, compaction).map_or((number + 1, 0), |next| (number, next)))
+    }
+}
+
+/// The changes that an open batch has made to a bag.
+#[derive(Default)]
+pub(crate) struct BagChanges {
+    /// The changed records, each with the owners that had a copy before the batch.
+    records: IndexMap<Box<[u8]>, Vec<Incarnation>, RandomState>,
+    /// The owners that the batch hides or shows.
+    toggled: Vec<Incarnation>,
+    /// For a large batch, the state of the index after its changes.
+    prepared: Option<BagState>,
+}
+
+impl BagChanges {
+    /// Notes that the batch changes `record`, which has copies of the owners `before` until now.
+    pub(crate) fn note_record(&mut self, record: &[u8], before: Vec<Incarnation>) {
+        self.records.entry(record.into()).or_insert(before);
+    }
+
+    /// Notes that the batch hides or shows these owners.
+    pub(crate) fn note_owners(&mut self, toggled: &[Incarnation]) {
+        self.toggled.extend(toggled);
+    }
+
+    /// Applies the changes of a large batch to a copy of `index`, so that readers need not wait for
+    /// them. `store` has the open batch.
+    ///
+    /// The copy uses the owners from before the batch, which [`BagChanges::apply`] corrects. It
+    /// lacks the records that readers index meanwhile, but their owners are still queued in it.
+    pub(crate) fn prepare(
+        &mut self,
+        index: &BagIndex,
+        records: &dyn BagRecords,
+        store: &dyn Store,
+    ) {
+        if self.records.len() <= REINDEX_STEP {
+            return;
+        }
+        let mut state = index.state.lock().clone();
+        let visible = records.owners();
+        for (record, before) in mem::take(&mut self.records) {
+            state.update(
+                &record,
+                &before,
+                &|visit| store.entries(&record, visit),
+                visible.as_deref(),
+            );
+        }
+        self.prepared = Some(state);
+    }
+
+    /// Applies the changes to the index, once readers see them in `records`. Returns a replaced
+    /// state, for the caller to drop when it has released the lock.
+    pub(crate) fn apply(self, state: &mut BagState, records: &dyn BagRecords) -> Option<BagState> {
+        let replaced = self.prepared.map(|prepared| mem::replace(state, prepared));
+        let visible = records.owners();
+        for (record, before) in &self.records {
+            state.update(
+                record,
+                before,
+                &|visit| records.entries(record, visit),
+                visible.as_deref(),
+            );
+        }
+        if !self.toggled.is_empty() {
+            state.follow_owners(&self.toggled, records);
+        }
+        replaced
+    }
+}
+
+/// The index of one bag, which its writer and its readers share.
+#[derive(Default)]
+pub(crate) struct BagIndex {
+    /// Lock order: the table's lock, this one, the lock of a large collection.
+    state: Mutex<BagState>,
+    /// The snapshot that readers get without the lock.
+    ///
+    /// Invariant: this is `Some` only while it agrees with what readers see in the map.
+    published: ArcSwapOption<BagTrees>,
+}
+
+impl BagIndex {
+    /// Locks the index for a change. Lock it before readers can see the change in the map.
+    pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, BagState> {
+        let state = self.state.lock();
+        // Without a snapshot that shares them, the pages of the trees are changed in place.
+        if self.published.load().is_some() {
+            self.published.store(None);
+        }
+        state
+    }
+
+    /// Indexes up to `limit` records of the queued owners again. Returns true if more are left.
+    pub(crate) fn reindex_step(&self, records: &dyn BagRecords, limit: usize) -> bool {
+        // Nothing is published while an owner is queued.
+        let mut state = self.state.lock();
+        state.reindex(records, limit.min(REINDEX_STEP));
+        !state.queued.is_empty()
+    }
+
+    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
+    pub(super) fn snapshot(
+        &self,
+        records: &dyn BagRecords,
+        may_go_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Option<Arc<BagTrees>> {
+        if let Some(published) = self.published.load_full() {
+            return Some(published);
+        }
+        let mut state = self.state.lock();
+        while !state.queued.is_empty() {
+            let done = state.reindex(records, REINDEX_STEP);
+            // The fair unlock lets a waiting writer in between two steps.
+            if !MutexGuard::unlocked_fair(&mut state, || may_go_on(done)) {
+                return None;
+            }
+        }
+        let trees = Arc::new(state.trees.clone());
+        self.published.store(Some(Arc::clone(&trees)));
+        Some(trees)
+    }
+}
+
+/// The objects of a bag at one moment, with the writes of one transaction.
+pub(crate) struct BagView {
+    trees: Arc<BagTrees>,
+    records: Arc<dyn BagRecords>,
+}
+
+impl BagView {
+    /// Does what [`TableMemory::bag`](tombolo_data::Records::bag) describes.
+    pub(crate) fn of(
+        index: &BagIndex,
+        records: Arc<dyn BagRecords>,
+        may_go_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Option<BagView> {
+        Some(BagView { trees: index.snapshot(&*records, may_go_on)?, records })
+    }
+
+    /// Returns the ranks of the keys that have a visible object at `now`.
+    fn visible_keys(&self, now: Millis) -> Range<usize> {
+        let keys = self.trees.keys();
+        keys.rank(SortKey { order: now.0.saturating_add(1), name: &[] })..keys.len()
+    }
+}
+
+impl BagSnapshot for BagView {
+    fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>) {
+        Arc::make_mut(&mut self.trees).set(record, shown);
+    }
+
+    fn objects(&self, name: &[u8], now: Millis) -> Option<Arc<dyn Collection>> {
+        let key = BagKey::new(name);
+        let ranks = self.trees.visible_ranks(&key, now);
+        if ranks.is_empty() {
+            return None;
+        }
+        Some(Arc::new(BagObjects {
+            trees: Arc::clone(&self.trees),
+            records: Arc::clone(&self.records),
+            form: self.records.form(),
+            name: name.into(),
+            key,
+            ranks,
+            now,
+        }))
+    }
+
+    fn records(&self, name: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool) {
+        let key = BagKey::new(name);
+        let ranks = self.trees.visible_ranks(&key, now);
+        for (_, identity) in self.trees.by_deadline().range(ranks, |it| key.parse_row(it)).flatten()
+        {
+            if !visit(&Bytes::joined(key.prefix(), &identity)) {
+                return;
+            }
+        }
+    }
+
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool) {
+        for record in self.trees.records_of(owner, prefix) {
+            if !record.starts_with(prefix) || !visit(&record) {
+                return;
+            }
+        }
+    }
+
+    fn count_all(&self) -> usize {
+        self.trees.by_hash().len()
+    }
+
+    fn keys(&self, now: Millis) -> usize {
+        self.visible_keys(now).len()
+    }
+
+    fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>> {
+        let ranks = self.visible_keys(now);
+        let rank = ranks.start + random.checked_rem(ranks.len() as u64)? as usize;
+        self.trees.keys().range(rank..rank + 1, |row| Box::from(&*row.name())).next()
+    }
+
+    fn scan(&self, cursor: u64, count: usize, now: Millis, visit: &mut dyn FnMut(&[u8])) -> u64 {
+        let rows = self.trees.by_deadline();
+        let mut rest = rows.from(SortKey { order: cursor, name: &[] });
+        let mut last = cursor;
+        let mut visible = 0;
+        let mut expired = 0;
+        while let Some((position, row_name)) = rest.element().map(|row| (row.order(), row.name())) {
+            // No cursor could resume between two keys with the same cursor.
+            if (visible >= count || expired >= MAX_EXPIRED_KEYS) && position != last {
+                return position;
+            }
+            last = position;
+            let (name, _) = composite::decode(&row_name).expect("a row begins with its key");
+            let key = BagKey::new(&name);
+            if self.trees.last_deadline(&key).is_some_and(|deadline| now < deadline) {
+                visible += 1;
+                visit(&name);
+            } else {
+                expired += 1;
+            }
+            rest = rows.at(self.trees.end_of(&key));
+        }
+        0
+    }
+}
+
+/// The visible objects of one key, as a set. Its ranks are in the order of the deadlines.
+#[derive(Clone)]
+struct BagObjects {
+    trees: Arc<BagTrees>,
+    records: Arc<dyn BagRecords>,
+    form: Objects,
+    name: Box<[u8]>,
+    key: BagKey,
+    /// The ranks of the objects among those of all keys. Invariant: the range is not empty.
+    ranks: Range<usize>,
+    now: Millis,
+}
+
+fn element_named(name: Bytes<'_>) -> Member<'_> {
+    Member::placed(name, 0, Bytes::default(), None)
+}
+
+impl BagObjects {
+    /// Converts ranks among the objects of this key to ranks among those of all keys.
+    fn in_tree(&self, ranks: Range<usize>) -> Range<usize> {
+        let shift = |rank: usize| self.ranks.start + rank.min(self.ranks.len());
+        shift(ranks.start)..shift(ranks.end)
+    }
+
+    /// Returns the member for a row of the tree that is sorted by deadlines.
+    fn element_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
+        let (_, identity) = self.key.parse_row(row).expect("the rank is one of this key");
+        if self.form.0.is_none() {
+            return element_named(identity);
+        }
+        self.find(&identity).expect("both trees have the same objects")
+    }
+
+    /// Returns the member with this identity, if it is visible.
+    fn find(&self, identity: &[u8]) -> Option<Member<'_>> {
+        let name = self.key.row_name(xxh3_64(identity), identity);
+        self.trees.by_hash().get(self.key.sort_key(&name), |row| self.element_by_hash(row))?
+    }
+
+    /// Returns the member for a row of the tree that is sorted by hashes, if it is visible.
+    fn element_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
+        let (_, identity) = self.key.parse_row(row).filter(|_| self.now < deadline_of(row))?;
+        if self.form.0.is_none() {
+            return Some(element_named(identity));
+        }
+        let stored = row.value().unwrap_or_default();
+        let Some(has_conflict) = stored.first().map(|flag| *flag != 0) else {
+            return Some(element_named(stored));
+        };
+        // The record may be gone since the snapshot. The member is listed all the same, because
+        // the caller has counted it.
+        let chosen = has_conflict.then(|| self.choice_of_policy(&identity)).flatten();
+        Some(element_named(chosen.unwrap_or_else(|| stored.skipped(1))))
+    }
+
+    /// Returns the version of an object that the table's policy chooses among concurrent ones.
+    fn choice_of_policy<'a>(&self, identity: &[u8]) -> Option<Bytes<'a>> {
+        let record = Bytes::joined(self.key.prefix(), identity);
+        self.records.chosen_value(&record, self.now).map(Bytes::from)
+    }
+}
+
+impl Collection for BagObjects {
+    fn snapshot(&self) -> Arc<dyn Collection> {
+        Arc::new(self.clone())
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.name
+    }
+
+    fn lifetime(&self) -> Option<Lifetime> {
+        let deadline = self.trees.last_deadline(&self.key).filter(|it| *it != Lifetime::NEVER)?;
+        Some(Lifetime { deadline, ..Lifetime::default() })
+    }
+
+    fn of(&self) -> Option<CollectionType> {
+        Some(CollectionType::Set)
+    }
+
+    fn types(&self) -> usize {
+        1
+    }
+
+    fn count(&self) -> usize {
+        self.ranks.len()
+    }
+
+    fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+        let (record, _) = self.form.place(&self.name, name);
+        self.find(&record[self.key.prefix().len()..]).filter(|element| element.name() == name)
+    }
+
+    fn nth(&self, rank: usize) -> Option<Member<'_>> {
+        self.range(rank..rank.saturating_add(1)).next()
+    }
+
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+        let rows = self.trees.by_deadline();
+        Box::new(rows.range(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
+    }
+
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+        let rows = self.trees.by_deadline();
+        Box::new(rows.range_back(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
+    }
+
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+        // A cursor that did not come from a scan may be too large.
+        let Some(first) = cursor.checked_mul(1 << CURSOR_SHIFT) else { return 0 };
+        let mut rest = self.trees.by_hash().from(self.key.sort_key(&self.key.row_name(first, &[])));
+        let mut last = cursor;
+        let mut visible = 0;
+        let mut expired = 0;
+        while let Some(row) = rest.element()
+            && let Some((hash, _)) = self.key.parse_row(row)
+        {
+            let position = hash >> CURSOR_SHIFT;
+            // No cursor could resume between two objects with the same cursor.
+            if (visible >= count || expired >= MAX_EXPIRED_OBJECTS) && position != last {
+                return position;
+            }
+            last = position;
+            match self.element_by_hash(row) {
+                Some(element) => {
+                    visible += 1;
+                    visit(element);
+                }
+                None => expired += 1,
+            }
+            rest.advance();
+        }
+        0
+    }
+
+    fn bytes(&self) -> usize {
+        self.count() * self.trees.bytes_per_object()
+    }
+
+    // The other methods concern other types, or the records of a stored collection.
+
+    fn oldest(&self) -> Option<Millis> {
+        None
+    }
+
+    fn expired(&self, _: Millis) -> usize {
+        0
+    }
+
+    fn last_position(&self) -> u64 {
+        0
+    }
+
+    fn rank(&self, _: &[u8]) -> Option<usize> {
+        None
+    }
+
+    fn count_before(&self, _: f64, _: &[u8]) -> usize {
+        0
+    }
+
+    fn count_below(&self, _: &[u8]) -> usize {
+        0
+    }
+
+    fn filed(
+        &self,
+        _: u64,
+        _: &[u8],
+        _: &[u8],
+    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
+        (0, Box::new(iter::empty()))
+    }
+
+    fn extents(&self) -> Cow<'_, Extents> {
+        Cow::default()
+    }
+
+    fn values(&self, _: Range<usize>, _: &mut dyn FnMut(&[u8]) -> bool) {}
+
+    fn base(&self, _: &[u8]) -> Option<Bytes<'_>> {
+        None
+    }
+
+    fn has_sums(&self) -> bool {
+        false
+    }
+
+    fn may_have_sums(&self) -> bool {
+        false
+    }
+
+    fn sums<'c>(&'c self, _: &[u8], _: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
+        None
+    }
+
+    fn remnants(&self, _: &[u8], _: Millis) -> Vec<Part<'_>> {
+        Vec::new()
+    }
+
+    fn lapsed(&self, _: &[u8], _: Millis) -> Vec<Part<'_>> {
+        Vec::new()
+    }
+
+    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+        Box::new(iter::empty())
+    }
+
+    fn remains_from(&self, _: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+        Box::new(iter::empty())
+    }
+
+    fn tally(&self) -> Option<&Tally> {
+        None
+    }
+
+    fn fingerprint(&self) -> u64 {
+        0
+    }
+
+    fn leftover_bytes(&self) -> usize {
+        0
+    }
+
+    fn note_use(&self) {}
+}

@@ -1,0 +1,558 @@
+//! The members of one type that readers see, in their order.
+//!
+//! [`Elements`] answers the reads of commands. A large collection has a [`SegmentSummary`] for
+//! questions about all members, such as the order of a sorted set by score. A small collection has
+//! none, and answers them by a pass over its one page.
+//!
+//! Members as readers see them: the value that was set, with the increments of all writers.
+//!
+//! Most members are one row, which is read as it is. A member that was incremented has a row for
+//! each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the nodes A
+//! and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such rows up.
+
+use super::large::SegmentSummary;
+use super::rows::Rows;
+use crate::map::CURSOR_SHIFT;
+use crate::page::{Page, PageKind, RowRef, SortKey, for_type};
+use std::borrow::Cow;
+use std::ops::Range;
+use std::slice;
+use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
+use tombolo_data::{Member, Part};
+
+/// The members of one type under one key.
+#[derive(Clone, Copy)]
+pub(super) struct Elements<'a> {
+    pub(super) of: CollectionType,
+    pub(super) key: &'a [u8],
+    pub(super) rows: Rows<'a>,
+    /// `None` for the one page of a small collection, which a pass over it sums up quickly.
+    pub(super) summary: Option<&'a SegmentSummary>,
+}
+
+impl<'a> Elements<'a> {
+    /// Number of members. Individually expired fields count until they are swept.
+    #[inline]
+    pub(super) fn len(self) -> usize {
+        self.rows.len()
+    }
+
+    fn index(self) -> Option<Rows<'a>> {
+        self.summary.map(|summary| Rows::in_tree(PageKind::Index, &summary.index))
+    }
+
+    fn all(self) -> impl Iterator<Item = Member<'a>> {
+        self.rows.map_ranks(0..usize::MAX, move |page, rank| element_in(self.of, page, rank))
+    }
+
+    /// Number of fields whose own expiry has passed at `now`.
+    #[inline]
+    pub(super) fn expired(self, now: Millis) -> usize {
+        if self.of != CollectionType::Hash {
+            return 0;
+        }
+        match self.index() {
+            Some(index) if index.len() == 0 => 0,
+            Some(index) => index.rank(SortKey { order: now.0.saturating_add(1), name: &[] }),
+            None if !self.rows.may_expire() => 0,
+            None => self.all().filter(|field| !field.is_visible(now)).count(),
+        }
+    }
+
+    /// Returns true if these are fields whose own expiries have all passed at `now`.
+    #[inline]
+    pub(super) fn are_all_expired(self, now: Millis) -> bool {
+        self.rows.may_expire() && self.expired(now) == self.len()
+    }
+
+    /// The highest position of a member.
+    #[inline(always)]
+    pub(super) fn last_position(self) -> u64 {
+        let mut last = 0;
+        self.rows.each(
+            0..usize::MAX,
+            #[inline(always)]
+            |row| {
+                let position = match row.plain_value() {
+                    _ if has_increments(row) => position(self.of, row),
+                    Some(value) => self.of.split(value).0,
+                    None => self.of.split(&row.value().unwrap_or_default()).0,
+                };
+                last = last.max(position);
+                true
+            },
+        );
+        last
+    }
+
+    /// The member with this name.
+    #[inline(always)]
+    pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
+        self.rows.get(
+            self.rows.kind.sort_key(name),
+            #[inline(always)]
+            |row| element(self.of, row),
+        )
+    }
+
+    /// Does [`Elements::get`] for a caller that does not have the type as a constant.
+    #[inline(never)]
+    fn any(self, name: &[u8]) -> Option<Member<'a>> {
+        self.get(name)
+    }
+
+    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    pub(super) fn rank(self, name: &[u8]) -> Option<usize> {
+        let found = self.any(name)?;
+        Some(match self.of {
+            CollectionType::SortedSet => self.count_before(found.score(), name),
+            _ => self.count_below(name),
+        })
+    }
+
+    /// Number of members of a sorted set that sort before `score` and `name`.
+    pub(super) fn count_before(self, score: f64, name: &[u8]) -> usize {
+        let order = order_of_score(score);
+        match self.index() {
+            Some(index) => index.rank(SortKey { order, name }),
+            None => self.all().filter(|element| by_score(element) < (order, name)).count(),
+        }
+    }
+
+    /// Number of the records of a stream whose names sort before `name`.
+    pub(super) fn count_below(self, name: &[u8]) -> usize {
+        self.rows.rank(self.rows.kind.sort_key(name))
+    }
+
+    /// The records of a stream that are filed under `number`, from the name `from` to just before
+    /// `to`, with their count.
+    pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
+        let Some(index) = self.index() else {
+            let between = self.range(self.count_below(from)..self.count_below(to));
+            let is_filed = |it: &Member<'_>| stream_filing(it.name(), it.value()) == Some(number);
+            let found: Vec<_> = between.filter(is_filed).collect();
+            return (found.len(), Box::new(found.into_iter()));
+        };
+        let [first, end] = [from, to].map(|name| index.rank(SortKey { order: number, name }));
+        let found = index.range(first..end, move |entry| self.any(&entry.name())).flatten();
+        (end.saturating_sub(first), Box::new(found))
+    }
+
+    /// The runs that the entries of a stream belong to.
+    pub(super) fn extents(self) -> Cow<'a, Extents> {
+        self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
+            let mut extents = Extents::default();
+            self.all().for_each(|record| extents.add(record.name(), record.value()));
+            Cow::Owned(extents)
+        })
+    }
+
+    /// The member with this rank.
+    #[inline(always)]
+    pub(super) fn nth(self, mut rank: usize) -> Option<Member<'a>> {
+        match (self.of, self.index()) {
+            _ if rank >= self.len() => None,
+            (CollectionType::SortedSet, Some(index)) => {
+                Some(scored(&index.page_at(&mut rank), rank))
+            }
+            (CollectionType::SortedSet, None) => self.sorted(rank..rank + 1).next(),
+            (of, _) => Some(self.rows.nth(
+                rank,
+                #[inline(always)]
+                |row| element(of, row),
+            )),
+        }
+    }
+
+    /// The members with these ranks, in their order.
+    #[inline]
+    pub(super) fn range(self, ranks: Range<usize>) -> ElementIter<'a> {
+        match (self.of, self.index()) {
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.map_ranks(ranks, scored)),
+            (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks)),
+            (of, _) => {
+                Box::new(self.rows.map_ranks(ranks, move |page, at| element_in(of, page, at)))
+            }
+        }
+    }
+
+    /// The members with these ranks, from the last to the first.
+    #[inline]
+    pub(super) fn range_back(self, ranks: Range<usize>) -> ElementIter<'a> {
+        match (self.of, self.index()) {
+            (CollectionType::SortedSet, Some(index)) => {
+                Box::new(index.map_ranks_back(ranks, scored))
+            }
+            (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks).rev()),
+            (of, _) => {
+                Box::new(self.rows.map_ranks_back(ranks, move |page, at| element_in(of, page, at)))
+            }
+        }
+    }
+
+    /// The members of a small sorted set with these ranks.
+    fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
+        let page = self.rows.page_at(&mut 0);
+        let order = |rank| order_of_score(element_in(self.of, &page, rank).score());
+        let mut all = Vec::with_capacity(page.len());
+        all.extend((0..page.len()).map(|rank| (order(rank), rank)));
+        // Names are read only among equal scores.
+        let name = |at| page.row(at).name();
+        all.sort_unstable_by(|one, other| {
+            one.0.cmp(&other.0).then_with(|| name(one.1).cmp(&name(other.1)))
+        });
+        let chosen = all.into_iter().take(ranks.end).skip(ranks.start);
+        chosen.map(move |(_, at)| element_in(self.of, &page, at))
+    }
+
+    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `visit`, and
+    /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
+    /// Those of a small collection, a list or a stream are passed in one call.
+    pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+        // A cursor that did not come from a scan may be too large. A small collection honours it
+        // too: the scan may have begun when it was large, or on another node.
+        let first = cursor.checked_mul(1 << CURSOR_SHIFT);
+        let Some(order) = first.filter(|_| cursor == 0 || self.rows.kind.is_hashed()) else {
+            return 0;
+        };
+        let mut rest = self.rows.from(SortKey { order, name: &[] });
+        let mut last = cursor;
+        let mut left = if self.summary.is_some() { count } else { usize::MAX };
+        while let Some(row) = rest.element() {
+            let position = row.order() >> CURSOR_SHIFT;
+            // No cursor could resume between two members with the same one.
+            if left == 0 && position != last {
+                return position;
+            }
+            last = position;
+            left = left.saturating_sub(1);
+            visit(element(self.of, row));
+            rest.advance();
+        }
+        0
+    }
+
+    /// Returns true if a member has increments.
+    pub(super) fn has_sums(self) -> bool {
+        let may_have = matches!(self.of, CollectionType::Hash | CollectionType::SortedSet);
+        let in_page = || may_have && self.rows.all(has_increments).any(|it| it);
+        self.of == CollectionType::Counter
+            || self.summary.map_or_else(in_page, |it| it.with_shards > 0)
+    }
+
+    /// Returns false if it is known without a search that no member has increments.
+    #[inline]
+    pub(super) fn may_have_sums(self) -> bool {
+        match (self.of, self.summary) {
+            (CollectionType::Hash | CollectionType::SortedSet, None) => {
+                self.rows.may_have_increments()
+            }
+            (_, summary) => summary.is_some_and(|summary| summary.with_shards > 0),
+        }
+    }
+
+    /// Calls `inspect` with the records of the member `name`, if it has increments.
+    #[inline]
+    pub(super) fn with_shards<R>(
+        self,
+        name: &[u8],
+        inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
+    ) -> Option<R> {
+        let inspect =
+            |row: RowRef<'a>| has_increments(row).then(|| with_increments(row, self.key, inspect));
+        self.may_have_sums().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
+    }
+
+    /// Does what [`Collection::sums`](tombolo_data::Collection::sums) describes.
+    #[inline]
+    pub(super) fn sums(self, name: &[u8], visit: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
+        if self.of != CollectionType::Counter {
+            return self.with_shards(name, |records| {
+                records.sums().for_each(visit);
+                records.base(self.of).map(|(_, value)| Bytes::copied(value))
+            })?;
+        }
+        if self.len() == 1 {
+            visit(
+                &self
+                    .rows
+                    .page_at(&mut 0)
+                    .row_as(PageKind::Of(CollectionType::Counter), 0)
+                    .part(self.key),
+            );
+        } else {
+            self.sorted_shards().iter().for_each(visit);
+        }
+        None
+    }
+
+    /// The shards of a counter, the oldest first.
+    #[inline(never)]
+    fn sorted_shards(self) -> Vec<Part<'a>> {
+        let mut shards = Vec::with_capacity(self.len());
+        self.rows.each(0..usize::MAX, |row| {
+            shards.push(row.part(self.key));
+            true
+        });
+        shards.sort_by_key(|shard| shard.entry().original());
+        shards
+    }
+
+    /// The last value that a member was set to, without its increments.
+    pub(super) fn base(self, name: &[u8]) -> Option<Bytes<'a>> {
+        let base = |row: RowRef<'a>| match has_increments(row) {
+            true => with_increments(row, &[], |it| {
+                it.base(self.of).map(|(_, value)| Bytes::copied(value))
+            }),
+            false => Some(element(self.of, row).into_value()),
+        };
+        self.rows.get(self.rows.kind.sort_key(name), base)?
+    }
+
+    /// A hash of the members, which is the same however they lie in pages. A fold of sums leaves it
+    /// as it is.
+    pub(super) fn fingerprint(self) -> u64 {
+        if self.of == CollectionType::Counter {
+            let mut total = Total::default();
+            let mut newest = None;
+            self.sums(&[], &mut |shard| {
+                total = total + Sum::total_in(shard.entry().value);
+                newest = Some(shard.version());
+            });
+            let Total { exact, part } = total;
+            let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
+            value.extend(&exact.fraction.to_be_bytes());
+            let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
+            return combined.map_or(0, |combined| share(self.of, &[], &combined));
+        }
+        self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
+            let of_row =
+                |row: RowRef<'_>| shown(self.of, row, |it| share(self.of, &row.name(), it));
+            self.rows.all(of_row).fold(0, u64::wrapping_add)
+        })
+    }
+}
+
+type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
+
+/// The records of one member: its sums, the oldest first, and then the value that was set. The last
+/// digit of a float depends on this order, which is the same on every node, and which a fold keeps.
+#[derive(Clone, Copy)]
+pub(super) struct ElementRecords<'s, 'a>(&'s [Part<'a>]);
+
+impl<'s, 'a> ElementRecords<'s, 'a> {
+    /// The record that was written last.
+    fn newest(self) -> &'s Part<'a> {
+        self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
+    }
+
+    /// The records without the remains of an earlier field: those that had expired when the newest
+    /// one was written. No delete reaches them, so they stay until they are swept.
+    fn live(self) -> impl Iterator<Item = &'s Part<'a>> {
+        self.0.iter().filter(move |part| {
+            let entry = part.entry();
+            let outlives = |newest: EntryRef<'_>| {
+                entry.expires == newest.expires || entry.is_visible(newest.stamp.millis())
+            };
+            entry.expires.is_none() || outlives(self.newest().entry())
+        })
+    }
+
+    /// The records that have not expired at `now`, if the member has.
+    pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+        let has_expired = !self.newest().entry().is_visible(now);
+        self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
+    }
+
+    /// The records that count, although they have expired at `now`.
+    pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s Part<'a>> {
+        self.live().filter(move |part| !part.entry().is_visible(now))
+    }
+
+    /// The sums that count.
+    pub(super) fn sums(self) -> impl Iterator<Item = &'s Part<'a>> {
+        self.live().filter(|part| part.role().is_sum())
+    }
+
+    /// The position and the value that were set last, if any.
+    pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
+        Some(of.split(self.live().find(|part| !part.role().is_sum())?.entry().value?))
+    }
+
+    /// The position, and the value with all increments.
+    fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
+        let (set_at, base) = self.base(of).unzip();
+        let mut position = set_at.unwrap_or(u64::MAX);
+        let mut total = None;
+        for shard in self.sums() {
+            position = position.min(Sum::position(shard.key().name));
+            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(shard.entry().value));
+        }
+        // Beside the sums of an earlier field, a value such as `007` stays as it was written.
+        let set = || Bytes::copied(base.unwrap_or_default());
+        let value = total.map_or_else(set, |total| total.added_to_member(of, base));
+        (if of.has_positions() { position } else { 0 }, value)
+    }
+}
+
+/// Returns the member of a sorted set that the entry with this rank in its `index` stands for.
+#[inline(always)]
+fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
+    let entry = index.row_as(PageKind::Index, rank);
+    let score = match entry.plain_value() {
+        Some(odd @ [_, ..]) => odd.into(),
+        _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
+    };
+    Member::placed(entry.name(), 0, score, entry.expires())
+}
+
+/// Returns the member with this rank in a `page` of the type `of`.
+#[inline(never)]
+fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
+    for_type(
+        of,
+        #[inline(always)]
+        |of| element(of, page.row_as(PageKind::Of(of), rank)),
+    )
+}
+
+/// The sort key of a member in score order.
+fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
+    (order_of_score(element.score()), element.name())
+}
+
+/// Returns the member that begins with `row`.
+#[inline(always)]
+pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
+    if has_increments(row) {
+        return element_with_shards(of, &{ row });
+    }
+    let Some(stored) = row.plain_value() else {
+        return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
+    };
+    let (position, value) = of.split(stored);
+    Member::placed(row.name(), position, value.into(), row.expires())
+}
+
+#[inline(never)]
+fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
+    if let Some((position, value)) = lone_shard(of, row) {
+        return Member::placed(row.name(), position, value, row.expires());
+    }
+    with_increments(*row, &[], |records| {
+        let (position, value) = records.shown(of);
+        Member::placed(row.name(), position, value, records.newest().entry().expires)
+    })
+}
+
+/// Does the same as [`ElementRecords::shown`], if the member consists of one counter shard.
+#[inline]
+fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
+    let position = row.shard_position().filter(|_| row.is_alone())?;
+    let value = Sum::total_in(row.value().as_deref()).added_to_member(of, None);
+    Some((if of.has_positions() { position } else { 0 }, value))
+}
+
+/// Returns the position of the member with increments that begins with `row`.
+pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
+    match row.shard_position().filter(|_| row.is_alone()) {
+        Some(position) => position,
+        None => with_increments(row, &[], |records| records.shown(of).0),
+    }
+}
+
+/// Returns true if the member that begins with `row` has increments.
+#[inline(always)]
+pub(super) fn has_increments(row: RowRef<'_>) -> bool {
+    row.is_increments() || !row.is_alone()
+}
+
+/// Calls `inspect` with the entry that the member shows which begins with `row`.
+#[inline]
+pub(super) fn shown<R>(
+    of: CollectionType,
+    row: RowRef<'_>,
+    inspect: impl FnOnce(&EntryRef<'_>) -> R,
+) -> R {
+    if !has_increments(row) {
+        return row.with_entry(inspect);
+    }
+    if let Some((position, value)) = lone_shard(of, &row) {
+        return inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..row.version().0 });
+    }
+    with_increments(row, &[], |records| {
+        let (position, value) = records.shown(of);
+        inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..records.newest().entry() })
+    })
+}
+
+/// Calls `inspect` with the records of the member that begins with `row`, in the collection `key`.
+fn with_increments<'a, R>(
+    row: RowRef<'a>,
+    key: &'a [u8],
+    inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
+) -> R {
+    if row.is_alone() {
+        return inspect(ElementRecords(slice::from_ref(&row.part(key))));
+    }
+    let mut parts: Vec<_> = row.rows().map(|row| row.part(key)).collect();
+    parts.sort_by_key(|part| (!part.role().is_sum(), part.entry().original()));
+    inspect(ElementRecords(&parts))
+}
+
+/// The share of a member in the fingerprint of its collection.
+#[inline]
+pub(super) fn share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
+    // The original stands for the dot, which a seal or a fold changes.
+    let Original { stamp, origin } = entry.original();
+    let dot = Dot { origin, seq: stamp.0 };
+    fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
+}
+
+/// Returns the number by which the index of its collection sorts a member, if that lists it. The
+/// index has the members of a sorted set by score, the fields of a hash that expire by that time,
+/// and the pending entries of a stream by consumer.
+#[inline]
+pub(super) fn index_order(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
+    match of {
+        CollectionType::SortedSet => Some(order_of_score(score_in(entry.value?))),
+        CollectionType::Hash => entry.expires.map(|at| at.0),
+        CollectionType::Stream => stream_filing(name, entry.value?),
+        _ => None,
+    }
+}
+
+/// Returns the score that is the value of a member.
+#[inline]
+fn score_in(value: &[u8]) -> f64 {
+    value.try_into().map_or(0.0, f64::from_be_bytes)
+}
+
+/// Maps a score to an integer with the same sort order.
+#[inline]
+fn order_of_score(score: f64) -> u64 {
+    // Adding zero turns -0 into 0, so that both have the same order.
+    let bits = (score + 0.0).to_bits();
+    if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
+}
+
+/// Returns the value of a member whose score has this order.
+#[inline]
+pub(super) fn score_of_order(order: u64) -> [u8; 8] {
+    (if order >> 63 == 1 { order ^ 1 << 63 } else { !order }).to_be_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scores_are_in_their_order() {
+        let scores = [f64::NEG_INFINITY, -1e300, -1.5, 0.0, 1e-300, 2.0, 1e300, f64::INFINITY];
+        let orders = scores.map(order_of_score);
+        assert!(orders.is_sorted_by(|one, other| one < other));
+        assert_eq!(orders.map(score_of_order), scores.map(f64::to_be_bytes));
+        assert_eq!(order_of_score(0.0), order_of_score(-0.0));
+    }
+}

@@ -1,0 +1,548 @@
+//! The one way to change a key: open it, edit it, and commit.
+//!
+//! For example, `HSET h f 1 g 2` opens `h`, and replaces the row of `f` and that of `g`. The commit
+//! (`commit.rs`) updates the table's totals, and shows both rows at once. A peer's op, a sync and
+//! the garbage collector do the same. Outside of a batch, dropping the [`StoreCursor`] commits.
+//!
+//! Readers borrow a string without a lock, so a string never changes in place. The new one waits in
+//! the open key until the commit. What happens to a collection depends on the [`BatchKind`]:
+//!
+//! | batch | edits | readers of the collection | undo journal |
+//! |---|---|---|---|
+//! | none, or `Short` | in place | wait from the opening to the commit | no |
+//! | `Direct` | in place | wait from the opening to the commit | yes |
+//! | `Long` | in a clone | see the old collection | no |
+//!
+//! A *batch* here is a group of changes that readers see at once, not a pipeline of commands.
+//! [`BatchKind::of`] chooses `Short` or `Long` by the size of the changes, so the commit of a long
+//! script that writes little is `Short`. The collections of a bag are always edited in a clone.
+//!
+//! Invariant: the writer reads an open key only through its [`OpenKey`]. The entry in the map lacks
+//! the edits, and may be busy until the commit, so the writer would wait for itself.
+//!
+//! The keys that the writer has opened since the last commit.
+//!
+//! One lookup *opens* a key, and further reads and edits of that key need none. `editing.rs`
+//! changes the open keys, and `commit.rs` shows them to readers.
+//!
+//! A key that was only read is closed when the next one is opened, so only the changed keys and
+//! the last one can make their readers wait until the commit.
+//!
+//! The undo journal of a direct transaction.
+//!
+//! A direct transaction edits its keys at once, and may still fail. So each edit first saves what
+//! it replaces. For example, `HSET h f 1 g 2` saves the old version of `f`, and that `g` had none.
+//! A rollback writes the saved versions back, the last one first.
+//!
+//! No other change of the store can fail, so the journal is empty outside of direct transactions.
+
+use super::ConcurrentStore;
+use crate::collections::{self, IncomingPage, OpenCollection, RangeDeletes, UndoBounds};
+use crate::record::{Record, Removal, RemovalFilter};
+use hashbrown::HashTable;
+use std::collections::BTreeSet;
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+use tombolo_core::{
+    BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey, VisibleOwners,
+};
+use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::{Collection, KeyView, OpenKeys};
+
+const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
+
+/// Number of open keys up to which a search compares them all, which is faster than an index.
+const UNINDEXED_KEYS: usize = 8;
+
+/// Number of items for which a list keeps its memory after a commit.
+const RETAINED_ITEMS: usize = 64;
+
+/// Bytes for which a buffer keeps its memory after a commit.
+const RETAINED_BYTES: usize = 16 << 10;
+
+/// The result of [`Store::open_key`](tombolo_core::Store::open_key).
+pub(crate) struct StoreCursor<'s> {
+    store: &'s mut ConcurrentStore,
+    key: &'s [u8],
+    /// The number of the key among the open keys. Only the first edit opens the key, so that
+    /// readers never wait for a change that turns out to have no effect.
+    number: Option<usize>,
+}
+
+impl<'s> StoreCursor<'s> {
+    #[inline]
+    pub(crate) fn new(store: &'s mut ConcurrentStore, key: &'s [u8]) -> StoreCursor<'s> {
+        StoreCursor { store, key, number: None }
+    }
+}
+
+impl KeyCursor for StoreCursor<'_> {
+    #[inline]
+    fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        self.store.versions(record, visit);
+    }
+
+    #[inline(always)]
+    fn exchange(
+        &mut self,
+        record: &RecordKey<'_>,
+        mut removes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let StoreCursor { store, key, number } = self;
+        debug_assert_eq!(record.key, *key, "the record belongs to the open key");
+        let is_lone = record.part.is_none() && number.is_none() && store.batch.is_none();
+        if is_lone && store.replace_lone_string(key, &mut |old| removes(&old), new) {
+            return;
+        }
+        if store.records.bag.is_some() {
+            store.note_bag_change(record.encoded);
+        }
+        let number = *number.get_or_insert_with(|| store.open_number(key));
+        match PartKey::of_record(record) {
+            Some(part) => store.edit_part(number, (part, record.encoded), removes, new),
+            None => store.edit_string(number, key, &mut |old| removes(&old), new),
+        }
+    }
+
+    fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
+        let StoreCursor { store, key, number } = self;
+        debug_assert_eq!(*page.key, **key, "the page belongs to the open key");
+        debug_assert_ne!(store.batch, Some(BatchKind::Direct), "an adoption cannot be undone");
+        // The ordered index of a table lists each record.
+        if store.records.index.is_some() {
+            return false;
+        }
+        let number = *number.get_or_insert_with(|| store.open_number(key));
+        let OpenKey { string, collection, .. } = &mut store.open.keys[number];
+        // The sender of an entire key has no string under it. If it has deleted this string, the
+        // sync must remove the string in the step that adds the records.
+        !(page.is_entire_key && string.is_some())
+            && collection.adopt(&IncomingPage::already_checked(page), records)
+    }
+}
+
+impl Drop for StoreCursor<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.store.batch.is_none() && self.number.is_some() {
+            self.store.commit_open_keys();
+        }
+    }
+}
+
+impl ConcurrentStore {
+    /// Returns the number of `key` among the open keys, and opens it if it is none of them.
+    #[inline]
+    fn open_number(&mut self, key: &[u8]) -> usize {
+        self.open.current(key).unwrap_or_else(|| self.open_other(key))
+    }
+
+    #[inline(never)]
+    fn open_other(&mut self, key: &[u8]) -> usize {
+        let hash = self.writer.hash(key);
+        if let Some(number) = self.open.switch_to(hash, key) {
+            return number;
+        }
+        // This also applies to a key that is only read. A capture would wait for the busy entry,
+        // and hold the lock meanwhile that the next opening needs.
+        self.snapshots.preserve(&self.records, key);
+        let number = self.open.push(hash, key);
+        let Some(entry) = self.writer.get_hashed(hash, key) else { return number };
+        let open = &mut self.open.keys[number];
+        open.string = entry.string().cloned();
+        // Readers of a bag look records up while they hold a lock that the commit needs.
+        let edits_clone = self.batch == Some(BatchKind::Long) || self.records.bag.is_some();
+        match entry.collection() {
+            Some(collection) if edits_clone => open.collection.open_clone(collection),
+            Some(collection) => open.collection.open(collection),
+            None => {}
+        }
+        number
+    }
+
+    /// Returns `key` with its edits, if it is open.
+    #[inline]
+    pub(crate) fn opened(&self, key: &[u8]) -> Option<&OpenKey> {
+        if self.open.keys.is_empty() {
+            return None;
+        }
+        let number = self.open.current(key).or_else(|| self.open.find(self.writer.hash(key), key));
+        Some(&self.open.keys[number?])
+    }
+
+    /// Passes the versions of `record` to `visit`, with the edits so far.
+    pub(crate) fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        let open = self.opened(record.key);
+        let entry = if open.is_none() { self.writer.get(record.key) } else { None };
+        let Some(part) = PartKey::of_record(record) else {
+            let stored = || entry.as_deref().and_then(Record::string);
+            let string = open.map_or_else(stored, |open| open.string.as_ref());
+            return string.into_iter().flat_map(Record::versions).for_each(|it| visit(it.entry()));
+        };
+        if let Some(open) = open {
+            open.collection.versions(part, visit);
+        } else if let Some(found) = entry.as_deref().and_then(Record::collection) {
+            collections::versions(found, part, visit);
+        }
+    }
+
+    /// Edits and commits a string without listing its key as open, which would make each `insert`
+    /// a tenth slower. Returns false if the commit has to do more than replace the string.
+    #[inline(never)]
+    fn replace_lone_string(
+        &mut self,
+        key: &[u8],
+        removes: &mut RemovalFilter<'_>,
+        new: Option<EntryRef<'_>>,
+    ) -> bool {
+        let slot = self.writer.slot(key);
+        let old = slot.get();
+        if self.records.bag.is_some() || old.as_deref().is_some_and(Record::is_collection) {
+            return false;
+        }
+        self.snapshots.preserve(&self.records, key);
+        let after = Record::replaced(key, old.as_deref(), &mut Removal::Chosen(removes), new);
+        let [had_value, has_value] = self.records.publish_string(slot, key, after);
+        match self.records.index_of(key) {
+            Some(index) if has_value && !had_value => index.insert(key),
+            Some(index) if had_value && !has_value => index.remove(key),
+            _ => {}
+        }
+        true
+    }
+
+    #[inline(never)]
+    fn edit_string(
+        &mut self,
+        number: usize,
+        key: &[u8],
+        removes: &mut RemovalFilter<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let open = &mut self.open.keys[number];
+        let after = Record::replaced(key, open.string.as_ref(), &mut Removal::Chosen(removes), new);
+        open.is_string_changed = true;
+        let before = mem::replace(&mut open.string, after);
+        if self.records.index.is_some() {
+            let has_value = open.string.as_ref().is_some_and(Record::has_value);
+            if has_value != before.as_ref().is_some_and(Record::has_value) {
+                self.update_index(key, has_value);
+            }
+        }
+        if self.batch == Some(BatchKind::Direct) {
+            self.journal.save_string(number, before);
+        }
+    }
+
+    /// Edits the record `part`, whose encoded key is `record`.
+    #[inline(always)]
+    fn edit_part(
+        &mut self,
+        number: usize,
+        (part, record): (PartKey<'_>, &[u8]),
+        mut removes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        if self.records.index.is_some() {
+            self.update_index(record, new.is_some_and(|new| new.value.is_some()));
+        }
+        let collection = &mut self.open.keys[number].collection;
+        let mut journal = (self.batch == Some(BatchKind::Direct)).then_some(&mut self.journal);
+        if let Some(journal) = &mut journal {
+            journal.begin_part(number, part, collection.bounds(new.as_ref()));
+        }
+        let mut save = |old: EntryRef<'_>| {
+            journal.iter_mut().for_each(|journal| journal.save_version(&old));
+            removes(&old)
+        };
+        collection.edit(part, &mut Removal::Chosen(&mut save), new, &mut self.range_deletes);
+    }
+
+    /// Follows an edit that may have given `record` its first value, or else taken its last one.
+    ///
+    /// A range shows only the records that readers see, so a record may enter the ordered index
+    /// before the commit. It must not leave the index until after the commit.
+    #[cold]
+    fn update_index(&mut self, record: &[u8], has_value: bool) {
+        let Some(index) = self.records.index_of(record) else { return };
+        if has_value {
+            index.insert(record);
+        }
+        if !has_value || self.batch == Some(BatchKind::Direct) {
+            self.at_commit.index_removals.push(record.into());
+        }
+    }
+}
+
+impl OpenKeys for ConcurrentStore {
+    #[inline]
+    fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        let OpenKey { string, collection, .. } = &mut self.open.keys[number];
+        let has_siblings = string.as_ref().is_some_and(|string| string.as_indirect().is_some());
+        KeyView {
+            string: string.as_ref().map(Record::entry).filter(|entry| entry.is_visible(now)),
+            has_siblings,
+            collection: collection.view(now).map(|collection| collection as _),
+        }
+    }
+
+    #[inline]
+    fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        self.open.keys[number].collection.view(now).map(|collection| collection as _)
+    }
+
+    fn note_use_of_string(&mut self, key: &[u8]) {
+        assert!(self.batch.is_some(), "{IN_BATCH}");
+        let number = self.open_number(key);
+        self.records.note_use_of_string(self.open.keys[number].string.as_ref());
+    }
+}
+
+/// The open keys, each with a number. The list is empty between two batches.
+#[derive(Default)]
+pub(crate) struct OpenKeyList {
+    /// The keys that were changed. The last one may have been read only.
+    pub(crate) keys: Vec<OpenKey>,
+    /// The bytes of these keys.
+    pub(crate) key_bytes: Vec<u8>,
+    /// The numbers of the keys after the first [`UNINDEXED_KEYS`], by their hashes.
+    ///
+    /// Invariant: the index lacks no such key but `current`.
+    index: HashTable<usize>,
+    /// The number of the key that was opened last.
+    current: usize,
+}
+
+impl OpenKeyList {
+    /// Returns the number of `key`, if that is the key that was opened last.
+    #[inline]
+    pub(crate) fn current(&self, key: &[u8]) -> Option<usize> {
+        let open = self.keys.get(self.current)?;
+        (self.key_bytes[open.bytes.clone()] == *key).then_some(self.current)
+    }
+
+    /// Returns the number of `key`, if that is open and not the [current](Self::current) key.
+    #[inline(never)]
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        let OpenKeyList { keys, key_bytes, index, .. } = self;
+        let is = |at: &usize| keys[*at].hash == hash && key_bytes[keys[*at].bytes.clone()] == *key;
+        (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
+    }
+
+    /// Leaves the current key, and makes `key` the current one if it is open. Returns its number
+    /// then. After `None`, the caller must [push](Self::push) the key.
+    #[inline]
+    fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
+        if self.keys.is_empty() {
+            return None;
+        }
+        self.close_unchanged();
+        let OpenKeyList { keys, index, .. } = self;
+        for number in UNINDEXED_KEYS + index.len()..keys.len() {
+            index.insert_unique(keys[number].hash, number, |other| keys[*other].hash);
+        }
+        self.find(hash, key).inspect(|number| self.current = *number)
+    }
+
+    /// Adds `key` without any content, as the current key. Returns its number.
+    #[inline]
+    pub(crate) fn push(&mut self, hash: u64, key: &[u8]) -> usize {
+        self.current = self.keys.len();
+        self.keys.push(OpenKey {
+            bytes: append(&mut self.key_bytes, key),
+            hash,
+            string: None,
+            is_string_changed: false,
+            collection: OpenCollection::default(),
+            marker: None,
+        });
+        self.current
+    }
+
+    /// Gives the last key back to its readers, if it was only read.
+    #[inline]
+    pub(crate) fn close_unchanged(&mut self) {
+        let is_changed = |open: &OpenKey| open.is_string_changed || open.collection.is_edited();
+        if self.keys.last().is_some_and(|last| !is_changed(last)) {
+            self.close_last();
+        }
+    }
+
+    #[inline(never)]
+    fn close_last(&mut self) {
+        let Some(last) = self.keys.last_mut() else { return };
+        last.collection.release_unchanged();
+        self.key_bytes.truncate(last.bytes.start);
+        self.keys.truncate(self.keys.len() - 1);
+    }
+
+    /// Forgets the keys after their commit.
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        if self.keys.capacity() > RETAINED_ITEMS || self.key_bytes.capacity() > RETAINED_BYTES {
+            return self.free_memory();
+        }
+        self.keys.clear();
+        self.key_bytes.clear();
+        self.index.clear();
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        *self = OpenKeyList::default();
+    }
+}
+
+/// The content of a key, with the edits so far.
+pub(crate) struct OpenKey {
+    /// The place of the key in [`OpenKeyList::key_bytes`].
+    pub(crate) bytes: Range<usize>,
+    pub(crate) hash: u64,
+    pub(crate) string: Option<Record>,
+    pub(crate) is_string_changed: bool,
+    pub(crate) collection: OpenCollection,
+    /// Set once the commit has to visit the key's entry a second time.
+    pub(crate) marker: Option<CommitMarker>,
+}
+
+/// The way in which a commit of several keys hides the change of one key until all are ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitMarker {
+    /// The map has a [pending](Record::pending) entry.
+    Pending,
+    /// The map has the new string, or the one that is to be removed, and it is busy.
+    Busy,
+}
+
+/// The changes of a batch that belong to no key, and wait for the commit.
+#[derive(Default)]
+pub(crate) struct TableChanges {
+    /// The visible owners, if the batch changes them.
+    pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
+    pub(crate) hidden_keys: Option<usize>,
+    /// The records that may have to leave the ordered index.
+    pub(crate) index_removals: Vec<Box<[u8]>>,
+}
+
+/// What it takes to undo the edits of a transaction, the oldest first.
+#[derive(Default)]
+pub(crate) struct Journal {
+    /// The edits, each with the number of its open key.
+    edits: Vec<(usize, Undo)>,
+    /// The saved versions, each with the range of its value.
+    versions: Vec<(EntryRef<'static>, Option<Range<usize>>)>,
+    /// The names of the edited records, and the values of the saved versions.
+    bytes: Vec<u8>,
+}
+
+impl Journal {
+    /// Returns the number of edits.
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.edits.len()
+    }
+
+    /// Saves the `string` that an edit has taken from the open key with this number.
+    #[inline]
+    fn save_string(&mut self, key: usize, string: Option<Record>) {
+        self.edits.push((key, Undo::String(string)));
+    }
+
+    /// Notes an edit of the record `part`, in the open key with this number. The caller must then
+    /// pass each version that the record has to [`Journal::save_version`].
+    #[inline]
+    fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
+        let name = append(&mut self.bytes, part.name);
+        let first_version = self.versions.len();
+        self.edits.push((key, Undo::Part { role: part.role, name, first_version, bounds }));
+    }
+
+    #[inline]
+    fn save_version(&mut self, version: &EntryRef<'_>) {
+        let value = version.value.map(|value| append(&mut self.bytes, value));
+        self.versions.push((EntryRef { value: None, ..*version }, value));
+    }
+
+    /// Undoes all edits of the `open` keys but the first `savepoint`.
+    pub(crate) fn undo(
+        &mut self,
+        savepoint: usize,
+        open: &mut OpenKeyList,
+        range_deletes: &mut RangeDeletes,
+    ) {
+        let Journal { edits, versions, bytes } = self;
+        let mut small_keys = BTreeSet::new();
+        for (number, undo) in edits.drain(savepoint..).rev() {
+            let edited = &mut open.keys[number];
+            match undo {
+                Undo::String(string) => edited.string = string,
+                Undo::Part { role, name, first_version, bounds } => {
+                    let key = &open.key_bytes[edited.bytes.clone()];
+                    let part = PartKey { role, key, name: &bytes[name.clone()] };
+                    let mut restored = versions.drain(first_version..).map(|(version, value)| {
+                        EntryRef { value: value.map(|value| &bytes[value]), ..version }
+                    });
+                    let collection = &mut edited.collection;
+                    collection.edit(part, &mut { Removal::ALL }, restored.next(), range_deletes);
+                    for sibling in restored {
+                        collection.edit(
+                            part,
+                            &mut Removal::These(&[]),
+                            Some(sibling),
+                            range_deletes,
+                        );
+                    }
+                    match bounds {
+                        Some(bounds) => collection.restore(bounds),
+                        None => _ = small_keys.insert(number),
+                    }
+                    bytes.truncate(name.start);
+                }
+            }
+        }
+        small_keys.into_iter().for_each(|number| open.keys[number].collection.restore_small());
+    }
+
+    /// Forgets the edits after their commit.
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        let items = self.edits.capacity().max(self.versions.capacity());
+        if items > RETAINED_ITEMS || self.bytes.capacity() > RETAINED_BYTES {
+            return self.free_memory();
+        }
+        self.edits.clear();
+        self.versions.clear();
+        self.bytes.clear();
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        *self = Journal::default();
+    }
+}
+
+enum Undo {
+    String(Option<Record>),
+    Part {
+        role: Role,
+        name: Range<usize>,
+        /// The number of the first saved version. The others follow up to those of the next edit.
+        first_version: usize,
+        /// The bounds of the collection, if it was large.
+        bounds: Option<UndoBounds>,
+    },
+}
+
+/// Appends `piece` to `bytes`, and returns its range there.
+#[inline]
+pub(crate) fn append(bytes: &mut Vec<u8>, piece: &[u8]) -> Range<usize> {
+    bytes.extend_from_slice(piece);
+    bytes.len() - piece.len()..bytes.len()
+}

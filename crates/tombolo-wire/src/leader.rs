@@ -1,0 +1,301 @@
+//! Encoding of atomic operations: leases, requests and replies.
+//!
+//! Encoding of the routes to a leader.
+//!
+//! The request that a write executes, with its result. Ops and the chunks of a sync both carry it.
+
+use crate::fields::{
+    MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,
+    write_node_id, write_option,
+};
+use crate::read::{DecodeProblem, DecodeResult, FieldReader};
+use crate::write::{self, Tags};
+use std::sync::Arc;
+use tombolo_core::{
+    AtomicMessage, Done, Following, Incarnation, NodeId, Refused, Remembered, Reply, Request,
+    RequestId, RequestRef, Route, Standing, TOLD_BYTES,
+};
+
+// Tags of the atomic messages.
+const READY: u8 = 1;
+const FOLLOWING: u8 = 2;
+const PROBE: u8 = 3;
+const ECHO: u8 = 4;
+const RELAYED: u8 = 5;
+const REQUEST: u8 = 6;
+const REPLY: u8 = 7;
+const DEFER: u8 = 8;
+const CAUGHT_UP: u8 = 9;
+
+// Tags of the replies.
+const DONE: u8 = 1;
+const AGAIN: u8 = 2;
+const UNCERTAIN: u8 = 3;
+const REFUSED: u8 = 4;
+
+/// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
+const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequest::MIN_BYTES + 1;
+
+const LEADER_PRIORITIES: Tags<Standing> =
+    &[(1, Standing::Preferred), (2, Standing::Ordinary), (3, Standing::Leaving)];
+
+pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
+    match body {
+        AtomicMessage::Ready => out.push(READY),
+        AtomicMessage::Defer { defers } => {
+            out.push(DEFER);
+            write::flag(out, *defers);
+        }
+        AtomicMessage::CaughtUp { wants_reply } => {
+            out.push(CAUGHT_UP);
+            write::flag(out, *wants_reply);
+        }
+        AtomicMessage::Following(following) => {
+            out.push(FOLLOWING);
+            write_following(out, following);
+        }
+        AtomicMessage::Probe { serial } => {
+            out.push(PROBE);
+            write::varint(out, *serial);
+        }
+        AtomicMessage::Echo { serial, serves } => {
+            out.push(ECHO);
+            write::varint(out, *serial);
+            write::flag(out, *serves);
+        }
+        AtomicMessage::Relayed { path, serial, body } => {
+            out.push(RELAYED);
+            write_path(out, path);
+            write::varint(out, *serial);
+            write_atomic(out, body);
+        }
+        AtomicMessage::Request(request) => {
+            out.push(REQUEST);
+            write_request(out, request);
+        }
+        AtomicMessage::Reply { id, attempt, reply } => {
+            out.push(REPLY);
+            write_id(out, *id);
+            write::varint(out, (*attempt).into());
+            write_reply(out, reply);
+        }
+    }
+}
+
+pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMessage> {
+    reader.name_frame("serial");
+    match reader.u8("what")? {
+        READY => Ok(AtomicMessage::Ready),
+        DEFER => Ok(AtomicMessage::Defer { defers: reader.flag("defers")? }),
+        CAUGHT_UP => Ok(AtomicMessage::CaughtUp { wants_reply: reader.flag("wants reply")? }),
+        FOLLOWING => read_following(reader).map(AtomicMessage::Following),
+        RELAYED => {
+            let path = read_path(reader)?;
+            let serial = reader.varint("route")?;
+            let what = reader.u8("what")?;
+            Ok(AtomicMessage::Relayed { path, serial, body: read_relayable(reader, what)?.into() })
+        }
+        what => read_relayable(reader, what),
+    }
+}
+
+/// Reads one of the messages that peers may pass on.
+fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<AtomicMessage> {
+    match what {
+        PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
+        ECHO => {
+            let serial = reader.varint("route")?;
+            Ok(AtomicMessage::Echo { serial, serves: reader.flag("serves")? })
+        }
+        // Rename the reader, so that errors name the request instead of the whole group of
+        // messages.
+        REQUEST => read_request(reader.name_frame("request")).map(AtomicMessage::Request),
+        REPLY => {
+            reader.name_frame("reply");
+            let id = read_id(reader)?;
+            let attempt = reader.narrow_varint("attempt")?;
+            Ok(AtomicMessage::Reply { id, attempt, reply: read_reply(reader)? })
+        }
+        other => Err(reader.unknown("what", other)),
+    }
+}
+
+fn write_id(out: &mut Vec<u8>, id: RequestId) {
+    write::u64(out, id.origin.0);
+    write::varint(out, id.number);
+}
+
+fn read_id(reader: &mut FieldReader<'_>) -> DecodeResult<RequestId> {
+    let origin = Incarnation(reader.u64("asker")?);
+    Ok(RequestId { origin, number: reader.varint("number")? })
+}
+
+fn write_request(out: &mut Vec<u8>, request: &Request) {
+    write_id(out, request.id);
+    write::varint(out, request.floor);
+    write::varint(out, request.attempt.into());
+    write::flag(out, request.is_recall);
+    write::varint(out, request.after);
+    write::bytes(out, &request.call);
+    write_option(out, request.copies, write::u32);
+    write::u32(out, request.patience);
+}
+
+fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
+    let id = read_id(reader)?;
+    let floor = reader.varint("floor")?;
+    let attempt = reader.narrow_varint("attempt")?;
+    let is_recall = reader.flag("recall")?;
+    let after = reader.varint("after")?;
+    let call = reader.bytes("call")?.into();
+    let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
+    let patience = reader.u32("patience")?;
+    Ok(Request { id, floor, attempt, is_recall, after, call, copies, patience })
+}
+
+fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
+    match reply {
+        Reply::Done(Done { dot, read, told, lost, by, missing }) => {
+            out.push(DONE);
+            write_option(out, *dot, write_dot);
+            write_option(out, *read, write_dot);
+            write_option(out, told.as_deref(), write::bytes);
+            write::flag(out, *lost);
+            write_names(out, by);
+            write_names(out, missing);
+        }
+        Reply::Refused(refused) => out.extend([REFUSED, refused.number() as u8]),
+        Reply::Again => out.push(AGAIN),
+        Reply::Uncertain => out.push(UNCERTAIN),
+    }
+}
+
+fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
+    match reader.u8("answer")? {
+        DONE => Ok(Reply::Done(Done {
+            dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
+            read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
+            told: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
+            lost: reader.flag("lost")?,
+            by: read_names(reader)?.into(),
+            missing: read_names(reader)?,
+        })),
+        REFUSED => {
+            let number = reader.u8("refusal")?;
+            let refused = Refused::ALL.get(usize::from(number)).cloned();
+            refused.map(Reply::Refused).ok_or_else(|| reader.unknown("refusal", number))
+        }
+        AGAIN => Ok(Reply::Again),
+        UNCERTAIN => Ok(Reply::Uncertain),
+        other => Err(reader.unknown("answer", other)),
+    }
+}
+
+fn read_names(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<String>> {
+    reader.list("names", 1, |reader| read_name(reader, "name"))
+}
+
+pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[Remembered]) {
+    write::list(out, requests, |out, known| {
+        write_dot(out, known.dot);
+        let Remembered { id, floor, lost, .. } = *known;
+        write_executed_request(out, &RequestRef { id, floor, told: known.told.as_deref(), lost });
+        write::flag(out, known.old);
+    });
+}
+
+pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Remembered>> {
+    reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
+        let dot = read_dot(reader, "dot")?;
+        let RequestRef { id, floor, told, lost } = read_executed_request(reader)?;
+        let told = told.map(Arc::from);
+        let old = reader.flag("old")?;
+        Ok(Remembered { id, floor, dot, told, lost, old })
+    })
+}
+
+fn write_following(out: &mut Vec<u8>, following: &Following) {
+    write_option(out, following.route.as_ref(), write_route);
+    write::varint(out, following.serial);
+    write::flag(out, following.lease);
+}
+
+fn read_following(reader: &mut FieldReader<'_>) -> DecodeResult<Following> {
+    let route = read_option(reader, "route", read_route)?;
+    let serial = reader.varint("route")?;
+    Ok(Following { route, serial, lease: reader.flag("lease")? })
+}
+
+fn write_route(out: &mut Vec<u8>, route: &Route) {
+    write_node_id(out, &route.leader);
+    write::tag(out, LEADER_PRIORITIES, &route.standing);
+    write::varint(out, route.term);
+    write_path(out, &route.path);
+    write::u32(out, route.cost);
+}
+
+fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
+    let name = read_name(reader, "leader's name")?;
+    let leader = NodeId { name, started: read_start(reader, "leader's start")? };
+    let standing = reader.tag("standing", LEADER_PRIORITIES)?;
+    let term = reader.varint("term")?;
+    let path = read_path(reader)?;
+    Ok(Route { leader, standing, term, path, cost: reader.u32("cost")? })
+}
+
+fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
+    write::list(out, path, |out, node| write::u64(out, node.0));
+}
+
+fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
+    reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
+}
+
+/// The part of an op that identifies the request it executes, with the result.
+pub(crate) struct ExecutedRequest;
+
+impl ExecutedRequest {
+    /// Length of the fixed-size fields: request id, floor, and length of the result.
+    const MIN_BYTES: usize = 26;
+    /// Reserved length that means "no result".
+    const NO_PAYLOAD: u16 = u16::MAX;
+    /// Reserved length that means "the result is lost".
+    const LOST: u16 = u16::MAX - 1;
+}
+
+/// Appends the request that an op executes, with its result.
+pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
+    let length = match request.told {
+        // The two largest lengths can serve as markers, because `TOLD_BYTES` is far below them.
+        _ if request.lost => ExecutedRequest::LOST,
+        None => ExecutedRequest::NO_PAYLOAD,
+        Some(told) => told.len() as u16,
+    };
+    out.extend_from_slice(&request.id.origin.0.to_le_bytes());
+    out.extend_from_slice(&request.id.number.to_le_bytes());
+    out.extend_from_slice(&request.floor.to_le_bytes());
+    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(request.told.unwrap_or_default());
+}
+
+/// Reads the request that an op executes, with its result.
+pub(crate) fn read_executed_request<'a>(
+    reader: &mut FieldReader<'a>,
+) -> DecodeResult<RequestRef<'a>> {
+    let origin = Incarnation(reader.u64("asker")?);
+    let id = RequestId { origin, number: reader.u64("number")? };
+    let floor = reader.u64("floor")?;
+    let length = reader.u16("told")?;
+    // Two reserved lengths mean "no result" and "the result is lost".
+    let (told, lost) = match length {
+        ExecutedRequest::NO_PAYLOAD => (None, false),
+        ExecutedRequest::LOST => (None, true),
+        length if usize::from(length) > TOLD_BYTES => {
+            let length = length.into();
+            let limit = TOLD_BYTES;
+            return Err(reader.error("told", DecodeProblem::Length { length, limit }));
+        }
+        length => (Some(reader.take("told", length.into())?), false),
+    };
+    Ok(RequestRef { id, floor, told, lost })
+}

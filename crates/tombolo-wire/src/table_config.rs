@@ -1,0 +1,247 @@
+//! Encoding of a table's declaration and its history.
+//!
+//! Links and backups use the same frame, with one difference: see [`ConfigLayout`].
+
+use crate::fields::{read_option, read_table_name, write_option};
+use crate::framing::framed;
+use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
+use crate::write::{self, Tags};
+use std::time::Duration;
+use tombolo_core::{
+    Arguments, Consistency, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past, Policy,
+    TableConfig, is_full_name,
+};
+
+const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];
+const ENCODINGS: Tags<Encoding> = &[(0, Encoding::Bytes), (1, Encoding::Typed)];
+const OWNER_DOWNS: Tags<OwnerDown> = &[(1, OwnerDown::Keep), (2, OwnerDown::Hide)];
+const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Manual)];
+const CONSISTENCIES: Tags<Consistency> = &[
+    (0, Consistency::Eventual),
+    (1, Consistency::Ordered),
+    (2, Consistency::Strict),
+    (3, Consistency::Zonal),
+];
+const EVICTS: Tags<Evict> = &[
+    (0, Evict::NoEviction),
+    (1, Evict::AllKeysLru),
+    (2, Evict::AllKeysLfu),
+    (3, Evict::AllKeysRandom),
+    (4, Evict::VolatileLru),
+    (5, Evict::VolatileLfu),
+    (6, Evict::VolatileRandom),
+    (7, Evict::VolatileTtl),
+];
+
+/// Encoded length of an earlier declaration, in bytes.
+const PAST_CONFIG_BYTES: usize = 9;
+
+/// Maximum length of a policy's argument, in bytes.
+const MAX_ARGUMENT_BYTES: usize = 200;
+
+/// The kind of a frame that declares a table.
+pub(crate) const DECLARE: u8 = 2;
+
+/// The two layouts of a declaration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConfigLayout {
+    /// On links, in snapshots and in the Raft log.
+    Message,
+    /// In backups, whose format is shared with all earlier releases. It has one more number after
+    /// the TTL: up to 0.3.0, the number of fragments of the table. The number is written as 1.
+    /// A backup stores the keys of all fragments as those of one table.
+    Backup,
+}
+
+/// Appends the frame that declares a table in a backup.
+pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
+    // A table that a restore creates has never been altered, so a backup needs no epochs.
+    let versions = Epochs::default();
+    framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
+}
+
+/// A table as a backup declares it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupTable {
+    /// The name of the table.
+    pub name: String,
+    /// The table's configuration.
+    pub config: TableConfig,
+    /// True if the table was split into fragments, which releases up to 0.3.0 could do.
+    pub had_fragments: bool,
+}
+
+/// Decodes the frame that declares a table in a backup.
+///
+/// # Errors
+///
+/// [`DecodeError`] if the frame is anything else.
+pub fn decode_backup_config(frame: &[u8]) -> Result<BackupTable, DecodeError> {
+    let mut reader = FieldReader::new("declare", frame);
+    reader.tag("kind of frame", &[(DECLARE, ())])?;
+    let (table, _) = read_table_config(&mut reader, ConfigLayout::Backup)?;
+    reader.end()?;
+    Ok(table)
+}
+
+pub(crate) fn write_declare(
+    out: &mut Vec<u8>,
+    layout: ConfigLayout,
+    name: &str,
+    config: &TableConfig,
+    versions: &Epochs,
+) {
+    write::string(out, name);
+    write::tag(out, KINDS, &config.kind);
+    write_policy(out, &config.policy);
+    write::tag(out, OWNER_DOWNS, &config.owner_down);
+    write::tag(out, MERGES, &config.merge);
+    // 0 encodes "no time to live". A time to live of 0 cannot be declared.
+    write::varint(out, config.ttl_millis().unwrap_or(0));
+    if layout == ConfigLayout::Backup {
+        write::varint(out, 1);
+    }
+    write::tag(out, CONSISTENCIES, &config.consistency);
+    // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
+    write::varint(out, config.max_memory.unwrap_or(0));
+    write::tag(out, EVICTS, &config.evict);
+    write::tag(out, ENCODINGS, &config.encoding);
+    write::list(out, versions.past(), |out, past| {
+        write::u64(out, past.declaration);
+        write::flag(out, past.last_writer_wins);
+    });
+    write::flag(out, versions.is_settled());
+}
+
+/// Reads a declaration in the layout [`ConfigLayout::Message`].
+pub(crate) fn read_declare(
+    reader: &mut FieldReader<'_>,
+) -> DecodeResult<(String, TableConfig, Epochs)> {
+    let (table, versions) = read_table_config(reader, ConfigLayout::Message)?;
+    Ok((table.name, table.config, versions))
+}
+
+fn read_table_config(
+    reader: &mut FieldReader<'_>,
+    layout: ConfigLayout,
+) -> DecodeResult<(BackupTable, Epochs)> {
+    reader.name_frame("declare");
+    let name = read_table_name(reader, is_full_name)?;
+    let kind = reader.tag("kind of table", KINDS)?;
+    let policy = read_policy(reader)?;
+    let owner_down = reader.tag("owner down", OWNER_DOWNS)?;
+    let merge = reader.tag("merge", MERGES)?;
+    let ttl = Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero());
+    let had_fragments = layout == ConfigLayout::Backup && reader.varint("fragments")? > 1;
+    let consistency = reader.tag("consistency", CONSISTENCIES)?;
+    let max_memory = Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0);
+    let evict = reader.tag("evict", EVICTS)?;
+    let encoding = reader.tag("encoding", ENCODINGS)?;
+    let config = TableConfig {
+        kind,
+        policy,
+        owner_down,
+        merge,
+        ttl,
+        consistency,
+        max_memory,
+        evict,
+        encoding,
+    };
+    Ok((BackupTable { name, config, had_fragments }, read_config_versions(reader)?))
+}
+
+fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
+    out.push(policy.facts().number);
+    let Arguments { first, per } = policy.arguments();
+    if let Some(first) = first {
+        write::string(out, &first);
+    }
+    if let Some(per) = per {
+        write_option(out, per.as_deref(), write::string);
+    }
+}
+
+/// Reads a policy. Refuses one whose text would not parse to the same policy: the text appears in
+/// logs and hashes, and must mean the same on every node.
+fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
+    let number = reader.u8("policy")?;
+    let Some(policy) = Policy::numbered(number) else {
+        return Err(reader.unknown("policy", number));
+    };
+    let Arguments { mut first, mut per } = policy.arguments();
+    if let Some(first) = &mut first {
+        *first = reader.short_string("argument of the policy", MAX_ARGUMENT_BYTES)?;
+    }
+    if let Some(per) = &mut per {
+        let field = "second key of the policy";
+        *per = read_option(reader, field, |reader| reader.short_string(field, MAX_ARGUMENT_BYTES))?;
+    }
+    let policy = policy.with(Arguments { first, per });
+    // Only the parser knows which characters a name may have.
+    match policy.to_string().parse::<Policy>() {
+        Ok(same) if same == policy => Ok(policy),
+        _ => Err(reader.error("policy", DecodeProblem::Policy)),
+    }
+}
+
+fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<Epochs> {
+    let past = reader.list("epochs", PAST_CONFIG_BYTES, |reader| {
+        Ok(Past { declaration: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
+    })?;
+    let count = past.len();
+    let limit = Epochs::MOST;
+    let settled = reader.flag("in use")?;
+    // An epoch number must fit into one byte.
+    let many = || reader.error("epochs", DecodeProblem::TooManyItems { count, limit });
+    Epochs::from_past(past, settled).ok_or_else(many)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // The matches have no wildcard that a new value could reach, so that it must get a tag.
+    #[test]
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn every_value_has_its_tag() {
+        fn check<T: Copy>(tags: Tags<T>, count: usize, tag: fn(T) -> u8) {
+            assert_eq!(tags.len(), count);
+            tags.iter().for_each(|(known, value)| assert_eq!(*known, tag(*value)));
+        }
+        check(KINDS, 3, |kind| match kind {
+            Kind::Set => 1,
+            Kind::OrderedSet => 2,
+            Kind::Bag => 3,
+        });
+        check(OWNER_DOWNS, 2, |choice| match choice {
+            OwnerDown::Keep => 1,
+            OwnerDown::Hide => 2,
+        });
+        check(ENCODINGS, 2, |encoding| match encoding {
+            Encoding::Bytes => 0,
+            Encoding::Typed => 1,
+        });
+        check(MERGES, 2, |merge| match merge {
+            Merge::Auto => 1,
+            Merge::Manual => 2,
+        });
+        check(CONSISTENCIES, 4, |consistency| match consistency {
+            Consistency::Eventual => 0,
+            Consistency::Ordered => 1,
+            Consistency::Strict => 2,
+            Consistency::Zonal => 3,
+        });
+        check(EVICTS, 8, |evict| match evict {
+            Evict::NoEviction => 0,
+            Evict::AllKeysLru => 1,
+            Evict::AllKeysLfu => 2,
+            Evict::AllKeysRandom => 3,
+            Evict::VolatileLru => 4,
+            Evict::VolatileLfu => 5,
+            Evict::VolatileRandom => 6,
+            Evict::VolatileTtl => 7,
+            _ => unreachable!("clippy refuses an eviction policy without an arm"),
+        });
+    }
+}
